@@ -1,7 +1,5 @@
 //! Problems of machines, clocks and what people do by hand.
 
-use std::process::Command;
-
 use hafleet_tests::{clock, disk, is_long};
 use rustix::process::Signal;
 
@@ -112,22 +110,12 @@ pub(crate) fn go_to<'s>(scene: &'s Scene<'_>, seconds: i64) -> Undo<'s> {
     Box::new(move || set(0))
 }
 
-/// The disks of the nodes `numbers` are full, and there is something to write down.
+/// The disks of the nodes `numbers` are full, and nobody has tried to write since.
 fn fill<'s>(scene: &'s Scene<'_>, numbers: &[usize]) -> Undo<'s> {
     let data = |number: &usize| scene.fleet.node(*number).settings().data();
     let disks: Vec<_> = numbers.iter().map(data).collect();
     for disk in &disks {
         disk::fill(disk);
-    }
-    // More than a store has room for without growing. A leader with a full disk refuses it, and leaves the next one to another.
-    let random = Command::new("openssl")
-        .args(["rand", "-hex", "500000"])
-        .output();
-    let random = String::from_utf8(random.expect("openssl is installed").stdout).expect("text");
-    let spec = format!("{}# {random}", scene.spec);
-    for _ in 0..2 {
-        scene.client().apply(&spec, &[]);
-        scene.fleet.leader();
     }
     Box::new(move || disks.iter().for_each(|disk| disk::empty(disk)))
 }

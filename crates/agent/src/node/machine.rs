@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
@@ -33,10 +33,14 @@ pub(crate) const PACE: Pace = Pace {
 const CUT_FOR: Duration = Duration::from_secs(4);
 /// The most paths that are named.
 const NAMED: usize = 3;
+/// The room that an agent needs on its disk: for a configuration to check, and for what the store grows by.
+pub(crate) const ROOM_BYTES: usize = 64 * 1024;
 
 /// Looks at the machine again and again.
 pub(crate) struct MachineLoop {
     cluster: Cluster,
+    /// Where the agent's files are.
+    data: PathBuf,
     /// Where the agent listens, and where clients reach HAProxy.
     addresses: Vec<IpAddr>,
     /// What the agent's file says that is not well.
@@ -66,6 +70,7 @@ impl MachineLoop {
         let addresses = addresses.filter(|address| !address.is_unspecified() && is_own(*address));
         Self {
             cluster,
+            data: config.data_dir.clone(),
             addresses: addresses.collect(),
             settings: of_settings(config),
             tokens: config
@@ -124,6 +129,18 @@ fn of_settings(config: &Config) -> BTreeMap<MachineTrouble, String> {
         .collect()
 }
 
+/// That the disk of `data` is full. A node that has nothing to write would not learn it before the next change, which it then misses.
+fn full_disk(data: &Path) -> Option<String> {
+    let disk = occupy(|| rustix::fs::statvfs(data)).ok()?;
+    let free = match rustix::process::geteuid().is_root() {
+        true => disk.f_bfree,
+        false => disk.f_bavail,
+    };
+    // File systems without a size say 0 of both.
+    let is_full = disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < ROOM_BYTES as u64;
+    is_full.then(|| format!("No space left on the disk of {}", data.display()))
+}
+
 /// Whether the machine has `address`. One that cannot be told is taken for its own.
 fn is_own(address: IpAddr) -> bool {
     let bound = UdpSocket::bind((address, 0));
@@ -166,8 +183,9 @@ impl Reconcile for MachineLoop {
             self.all.clone_from(&all);
             self.cluster.report(|report| report.machine = all);
         }
+        let disk = self.cluster.storage_trouble();
         let found = [
-            (MachineTrouble::Disk, self.cluster.storage_trouble()),
+            (MachineTrouble::Disk, disk.or_else(|| full_disk(&self.data))),
             (MachineTrouble::Address, self.lost_address(&view)),
             (MachineTrouble::Path, cut_paths(&view)),
             (MachineTrouble::Port, self.missing_ports()),

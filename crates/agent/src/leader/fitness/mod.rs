@@ -16,10 +16,12 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, Liveness, Role, View};
 use hafleet_identity::Credentials;
+use hafleet_model::report::MachineTrouble;
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::node::machine::ROOM_BYTES;
 use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 use rule::Rule;
 pub(crate) use rule::{Inability, Job};
@@ -30,9 +32,6 @@ pub(crate) const PACE: Pace = Pace {
     first_pause: Duration::from_secs(1),
     longest_pause: Duration::from_secs(5),
 };
-
-/// The room that a leader finds on its disk: for a configuration to check, and for what the store grows by.
-const ROOM_BYTES: usize = 64 * 1024;
 
 /// How many files a leader can open at once beside those that are open: a check of a configuration takes some.
 const FREE_DESCRIPTORS: usize = 16;
@@ -93,6 +92,12 @@ fn standing(view: &View) -> rule::Standing {
         leads: matches!(view.leadership.role, Role::Leader(_)),
         is_another_fit: fit.next().is_some(),
     }
+}
+
+/// What this node has found wrong with its disk, without writing to it.
+fn disk_trouble(view: &View) -> Option<String> {
+    let troubles = &view.own()?.report.troubles;
+    troubles.get(&MachineTrouble::Disk).cloned()
 }
 
 /// What a leader needs of its machine.
@@ -182,10 +187,11 @@ impl Reconcile for FitnessLoop {
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
         let standing = standing(&self.view.borrow_and_update());
         if activation == Activation::Timer || !standing.leads {
-            let mut failed = self.cluster.storage_trouble().map(Inability::Refused);
-            if standing.leads && failed.is_none() {
-                failed = self.machine.inability().await;
-            }
+            let failed = match self.cluster.storage_trouble() {
+                Some(trouble) => Some(Inability::Refused(trouble)),
+                None if standing.leads => self.machine.inability().await,
+                None => disk_trouble(&self.view.borrow()).map(Inability::Refused),
+            };
             self.fitness.tell(Job::Storage, failed);
             let machine = standing.leads.then_some(&self.machine);
             let out_of_time = machine.and_then(|machine| machine.out_of_time(Timestamp::now()));
