@@ -27,6 +27,8 @@ const ROUND: Duration = Duration::from_millis(250);
 const GONE_FOR: Duration = Duration::from_secs(1);
 /// One that says nothing for less is busy.
 const SILENT_FOR: Duration = Duration::from_secs(3);
+/// A keepalived that has run for so long is started again at once when it ends: its addresses stay on the interface until then.
+const PROVED: Duration = Duration::from_secs(3);
 /// How long keepalived may take to give its addresses away.
 const PARTING: Duration = Duration::from_secs(3);
 
@@ -125,6 +127,7 @@ struct Keepalived {
     /// The process, and the configuration that it has read last.
     running: Option<(Child, String)>,
     backoff: Backoff,
+    /// When it may be started; while it runs, when it was.
     next_start: Instant,
     /// The addresses of the machine, with their times.
     held: BTreeMap<IpAddr, i64>,
@@ -148,6 +151,7 @@ impl Keepalived {
                 (None, Some(wanted)) if Instant::now() >= self.next_start => {
                     let child = self.command().spawn().map_err(VrrpError::Keepalived)?;
                     self.running = Some((child, wanted));
+                    self.next_start = Instant::now();
                 }
                 (Some((_, read)), Some(wanted)) if *read != wanted => {
                     read.clone_from(&wanted);
@@ -157,7 +161,6 @@ impl Keepalived {
                 _ => {}
             }
             self.note_held();
-            let started = Instant::now();
             let Some((child, _)) = &mut self.running else {
                 tokio::time::sleep(ROUND).await;
                 continue;
@@ -166,7 +169,11 @@ impl Keepalived {
                 // Addresses that it has left on the interface go when the next one starts.
                 tracing::error!(?status, "keepalived has ended, and is started again");
                 self.running = None;
-                self.next_start = started + self.backoff.failed();
+                if self.next_start.elapsed() < PROVED {
+                    self.next_start = Instant::now() + self.backoff.failed();
+                } else {
+                    self.backoff.reset();
+                }
             }
         }
     }
