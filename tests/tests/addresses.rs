@@ -8,14 +8,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hafleet_tests::existing::has;
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::moving::FREE;
 use hafleet_tests::request::ask_from;
 use hafleet_tests::spec::TRAFFIC_PORT;
-use hafleet_tests::{Fleet, wait_for};
+use hafleet_tests::{Fleet, wait_for, while_it_lasts};
 
 const SIX: &str = "fd77::50";
 
@@ -92,6 +92,17 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     let refused = fleet.client().apply(&owned, &[]).expect_code(2);
     assert!(refused.stderr.contains("n2's own address"), "{refused}");
 
+    let misspelt = fleet.spec("first") + "addresses: [{ip: 10.78.0.50}]\n";
+    let warned = fleet.client().apply(&misspelt, &[]).expect_code(0);
+    let warning = "has no interface in the network of 10.78.0.50";
+    assert!(warned.stderr.contains(warning), "{warned}");
+    wait_for("the status names the cause", PATIENCE, || {
+        let problems = fleet.status_of(1)?.problems;
+        let mut causes = problems.iter().map(|problem| &problem.cause);
+        let is_named = causes.any(|cause| cause.contains("an interface in its network"));
+        is_named.then_some(()).ok_or(format!("{problems:?}"))
+    });
+
     fleet.apply_everywhere(1, &spec(&fleet));
     wait_problem(&fleet, "address-not-served", true);
     wait_problem(&fleet, "address-nowhere", true);
@@ -104,7 +115,11 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     wait_problem(&fleet, "address-twice", false);
     let (four, six) = (IpAddr::from(FREE[0]), SIX.parse().expect("an address"));
     let all = fleet.numbers();
-    wait_at(&fleet, six, &all);
+    // Once all can have them they are shared, and nothing is left to move.
+    wait_for("all nodes take part", PATIENCE, || {
+        let [one, other] = [four, six].map(|address| wait_at(&fleet, address, &all));
+        (one != other).then_some(()).ok_or("one node has both")
+    });
     let first = wait_at(&fleet, four, &all);
     wait_problem(&fleet, "address-not-served", false);
     wait_problem(&fleet, "address-nowhere", false);
@@ -114,8 +129,8 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     let others = fleet.but(&[first]);
     let drained = fleet.client().run(&["node", "drain", &id]);
     drained.expect_code(0);
-    let second = wait_at(&fleet, four, &others);
     wait_at(&fleet, six, &others);
+    let second = wait_at(&fleet, four, &others);
     wait_for("the status says why", PATIENCE, || {
         let told = told(&fleet, 1, four)?;
         let expected = (
@@ -125,6 +140,20 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
         (told == expected).then_some(()).ok_or(format!("{told:?}"))
     });
     fleet.client().run(&["node", "undrain", &id]).expect_code(0);
+
+    // The agents are cut in two, and VRRP passes: nobody takes the address from the node that they do not hear.
+    fleet.cut(second);
+    wait_for("the others miss the address", PATIENCE, || {
+        let problems = fleet.status_of(first)?.problems;
+        let mut causes = problems.iter().map(|problem| &problem.cause);
+        let is_told = causes.any(|cause| cause.contains("may have it still"));
+        is_told.then_some(()).ok_or(format!("{problems:?}"))
+    });
+    while_it_lasts(Instant::now(), Duration::from_secs(2), || {
+        assert_eq!(fleet.at(four), [second]);
+    });
+    fleet.heal(second);
+    fleet.wait_formed();
 
     // Without agents, too: HAProxy dies on one node, then a machine is gone.
     fleet
@@ -136,7 +165,7 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     let third = wait_at(&fleet, four, &fleet.but(&[second]));
     fleet.unplug(third);
     let last = fleet.but(&[second, third]);
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     wait_for("another machine answers", PATIENCE, || {
         let there = SocketAddr::new(four, 80);
         ask_from(fleet.outside(), there, Duration::from_millis(200))

@@ -299,6 +299,15 @@ fn a_spec_by_which_a_request_goes_astray_is_refused() {
         let spec = fleet.spec(marker);
         format!("{spec}tests: [{{url: 'http://a.test:8080/', backend: {backend}}}]\n")
     };
+    let routed = |host: &str| {
+        let route = format!("    routes: [{{host: {host}, backend: other}}]\n    default_backend:");
+        let spec = tested("first", "app").replace("    default_backend:", &route);
+        spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
+    };
+    fleet.apply_everywhere(1, &routed("b.test"));
+    // Though it takes no reload, and HAProxy is sure to accept it.
+    let refused = client.apply(&routed("a.test"), &[]);
+    refused.expect_refusal(2, &["wanted backend app, found backend other"]);
     fleet.apply_everywhere(1, &tested("first", "app"));
 
     let found = "wanted backend other, found backend app, by frontends[0].default_backend";

@@ -1,5 +1,9 @@
 //! Addresses that move between load balancers, each of which one of them has.
 
+use std::net::IpAddr;
+
+use hafleet_cluster::Member;
+use hafleet_model::report::MachineTrouble;
 use hafleet_query::{Level, Problem};
 
 use super::judge::{Scene, at, named, problem};
@@ -36,34 +40,47 @@ pub(super) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
                     )
                 });
             }
-            ([], _) => {
-                let mut silent = scene.view.members.iter();
-                let last = silent.find(|member| {
-                    let had = member.report.moving.get(address);
-                    !member.liveness.is_live() && matches!(had, Some(Some(_)))
-                });
-                let cause = last.map_or_else(
-                    || "keepalived gives it to none of them".to_owned(),
-                    |last| {
-                        format!(
-                            "{} had it, is silent, and may have it still",
-                            last.report.id
-                        )
-                    },
-                );
-                problems.push(Problem {
-                    subject,
-                    cause,
-                    next: "`systemctl status hafleet-vrrp` on the load balancers".to_owned(),
-                    ..problem(
-                        "address-nowhere",
-                        Level::Critical,
-                        format!("No live load balancer has {address}"),
-                    )
-                });
-            }
+            ([], _) => problems.push(nowhere(scene, *address)),
             _ => {}
         }
     }
     problems
+}
+
+/// That no live load balancer has `address`, and why not.
+fn nowhere(scene: &Scene<'_>, address: IpAddr) -> Problem {
+    let subject = address.to_string();
+    let had_it = |member: &&Member| {
+        let had = member.report.moving.get(&address);
+        !member.liveness.is_live() && matches!(had, Some(Some(_)))
+    };
+    let could_have_it = |member: &Member| {
+        let unserved = member.report.troubles.get(&MachineTrouble::Keepalived);
+        member.report.moving.contains_key(&address)
+            || unserved.is_some_and(|all| all.split(", ").any(|one| one == subject))
+    };
+    let unit = "`systemctl status hafleet-vrrp` on the load balancers";
+    let (cause, next) = match scene.view.members.iter().find(had_it) {
+        Some(last) => {
+            let id = &last.report.id;
+            (
+                format!("{id} had it, is silent, and may have it still"),
+                unit,
+            )
+        }
+        None if scene.balancers().any(could_have_it) => {
+            ("keepalived gives it to none of them".to_owned(), unit)
+        }
+        None => (
+            "None of them has told of an interface in its network".to_owned(),
+            "compare `addresses` in the spec with `ip route` on the load balancers",
+        ),
+    };
+    let sentence = format!("No live load balancer has {address}");
+    Problem {
+        subject,
+        cause,
+        next: next.to_owned(),
+        ..problem("address-nowhere", Level::Critical, sentence)
+    }
 }

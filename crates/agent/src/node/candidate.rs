@@ -59,6 +59,7 @@ impl Documents {
             spec::examine(&loaded, standing, newest).map_err(Failure::InvalidSpec)?;
             advice = spec::advice(&loaded.spec, newest);
             let view = self.overrides.cluster().view().borrow().clone();
+            advice.extend(moving::warnings(&loaded.spec, newest, &view));
             let faults = moving::faults(&loaded.spec, &view).into_iter();
             let faults: Vec<_> = faults.map(|fault| loaded.locate(fault)).collect();
             if !faults.is_empty() {
@@ -185,6 +186,14 @@ impl Candidate {
             }
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
+    }
+
+    /// Whether it has tests that count, and differs from the fleet's `newest` spec in more than servers.
+    pub(crate) fn needs_tests(&self, newest: Option<&Spec>) -> bool {
+        let spec = &self.loaded.spec;
+        self.is_tested
+            && !spec.tests.is_empty()
+            && !newest.is_some_and(|newest| spec.is_like_but_for_servers(newest))
     }
 
     /// Has HAProxy say whether requests take the ways that the spec's tests want. Returns the rules that no test reaches, if there are

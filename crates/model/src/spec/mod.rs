@@ -145,6 +145,19 @@ impl Spec {
     /// The version of the format that this build reads.
     pub const VERSION: u32 = 1;
 
+    /// Whether it is `other`, but for the servers of its backends and where they come from. Requests take the same ways then.
+    pub fn is_like_but_for_servers(&self, other: &Self) -> bool {
+        let without_servers = |spec: &Self| {
+            let mut spec = spec.clone();
+            for backend in &mut spec.backends {
+                backend.servers.clear();
+                backend.sources.clear();
+            }
+            spec
+        };
+        without_servers(self) == without_servers(other)
+    }
+
     /// Those of `files` by which issuers of certificates are trusted.
     pub fn files_of_issuers(&self) -> BTreeMap<String, SpecFile> {
         let issuers = self.certificates.iter().flat_map(|order| &order.issuers);

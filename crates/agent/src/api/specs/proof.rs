@@ -88,12 +88,14 @@ impl AdminApi {
     ) -> Result<(Texts, Vec<Finding>), Failure> {
         stopwatch.begin("read the spec");
         let texts = self.whole(spec, HashMap::new())?.texts;
-        let candidate = self.documents.read(spec, origin)?;
+        let mut candidate = self.documents.read(spec, origin)?;
+        let newest = self.documents.specs.newest();
+        candidate.is_tested = candidate.needs_tests(newest.as_ref().map(|newest| &newest.spec));
         self.expect_files_known(&candidate.spec)?;
         self.expect_newer_known(&candidate.spec)?;
         stopwatch.begin("check with HAProxy");
         let known = candidate.known_warnings(&self.documents.inspector);
-        if let Some(warnings) = known.filter(|_| !self.has_new_tests(&candidate)) {
+        if let Some(warnings) = known.filter(|_| !candidate.is_tested) {
             return Ok((texts, warnings));
         }
         let said = self.ask_all_versions(&candidate, (spec, origin), None);
@@ -103,15 +105,6 @@ impl AdminApi {
             self.refuse_taken_ports(&candidate, spec).await?;
         }
         Ok((texts, warnings))
-    }
-
-    /// Whether `candidate` has tests that are to be run and are none of the fleet's spec.
-    fn has_new_tests(&self, candidate: &Candidate) -> bool {
-        let tests = &candidate.spec.tests;
-        let newest = self.documents.specs.newest();
-        let are_known =
-            tests.is_empty() || newest.is_some_and(|newest| newest.spec.tests == *tests);
-        candidate.is_tested && !are_known
     }
 
     /// What to know before only some load balancers run `spec`.

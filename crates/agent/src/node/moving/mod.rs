@@ -352,3 +352,22 @@ pub(crate) fn faults(spec: &Spec, view: &View) -> Vec<Finding> {
     });
     faults.collect()
 }
+
+/// The addresses of `spec` that the fleet's `newest` one lacks, and that this node cannot have. Mostly they are misspelt.
+pub(crate) fn warnings(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<Finding> {
+    let known = newest.into_iter().flat_map(Spec::virtual_routers);
+    let known: BTreeSet<_> = known.map(|(ip, _)| ip).collect();
+    let addresses = spec.addresses.iter().enumerate();
+    let warnings = addresses.filter_map(|(index, address)| {
+        let ip = address.ip.filter(|ip| !known.contains(ip))?;
+        let own = &view.own()?.report.id;
+        Networks::read().interface(ip).is_none().then(|| {
+            let message = format!(
+                "{own} has no interface in the network of {ip}, and will not have it: unless other load balancers do, give an \
+                 address of their network"
+            );
+            Finding::new(format!("addresses[{index}].ip"), message)
+        })
+    });
+    warnings.collect()
+}
