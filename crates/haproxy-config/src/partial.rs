@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::render::{Listener, listeners_by_line, listeners_in_line};
 use crate::text::{Bind, split};
@@ -34,8 +34,8 @@ impl Obstacles {
         }
     }
 
-    /// Notes the binds of `text` that name a file that is not there.
-    pub fn add_without_files(&mut self, text: &str, is_there: impl Fn(&Path) -> bool) {
+    /// Notes the binds of `text` that name a file for which `missing` tells one that is not there: itself, or one that it lists.
+    pub fn add_without_files(&mut self, text: &str, missing: impl Fn(&Path) -> Option<PathBuf>) {
         for (index, line) in text.lines().enumerate() {
             let all = addresses(line);
             let words = if all.is_empty() {
@@ -47,7 +47,7 @@ impl Obstacles {
                 .windows(2)
                 .filter(|pair| FILES.contains(&pair[0].as_str()));
             let mut paths = named.map(|pair| Path::new(&pair[1]));
-            if let Some(path) = paths.find(|path| path.is_absolute() && !is_there(path)) {
+            if let Some(path) = paths.find_map(&missing) {
                 let why = format!("{} is not there", path.display());
                 for address in all {
                     self.note(index, address, &why);
@@ -231,7 +231,9 @@ mod tests {
         obstacles.add(TEXT, |listener| {
             (listener.port == 80).then(|| "port 80 is taken by nginx (process 812)".to_owned())
         });
-        obstacles.add_without_files(TEXT, |path| path != Path::new("/run/y.pem"));
+        obstacles.add_without_files(TEXT, |path| {
+            (path == Path::new("/run/y.pem")).then(|| path.to_owned())
+        });
         assert_eq!(
             obstacles.words(),
             [

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{Bind, BindAddress, BindTls, Frontend, Mode};
 
-use super::beside::{Beside, FileBeside, ON_THE_LINE, pages};
+use super::beside::{Beside, CertificateList, FileBeside, ON_THE_LINE, pages};
 use super::condition::remember_host;
 use super::forwarded::Scheme;
 use super::given::Purpose;
@@ -28,6 +28,8 @@ pub(super) struct Place<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) families: Families,
     pub(super) held: &'a Held,
+    /// Whether certificates are to come while HAProxy runs, with the services that they are for.
+    pub(super) takes_certificates: bool,
     /// Whether the defaults have requests logged, in a form that mode tcp does not know.
     pub(super) is_logged: bool,
     /// The port at which browsers that name ports find TLS.
@@ -72,8 +74,9 @@ pub(super) fn frontend(
         if item.http3 {
             http3::bind(lines, &origin, item, place, &certificates);
         }
-        if let Certificates::InAList(list) = certificates {
-            beside.files.push(list);
+        if let Certificates::InAList(file, changeable) = certificates {
+            beside.files.push(file);
+            beside.certificate_lists.extend(changeable);
         }
     }
     http3::tell(lines, path, frontend);
@@ -142,7 +145,8 @@ fn rules(lines: &mut Lines, path: &str, frontend: &Frontend, tls_port: u16, list
 /// Where the certificates of a bind are named.
 pub(super) enum Certificates {
     OnTheLine(Vec<String>),
-    InAList(FileBeside),
+    /// With what is in it, if that can change while HAProxy runs.
+    InAList(FileBeside, Option<CertificateList>),
 }
 
 impl Certificates {
@@ -152,7 +156,13 @@ impl Certificates {
                 let files = files.iter();
                 files.fold(line, |line, file| line.fixed("crt").word(file))
             }
-            Self::InAList(list) => line.fixed("crt-list").file_beside(&list.file_name),
+            Self::InAList(file, None) => line.fixed("crt-list").file_beside(&file.file_name),
+            Self::InAList(file, Some(list)) => {
+                // It is shown to clients that name no host, and HAProxy keeps it for that.
+                let first = list.files.first().map_or("", String::as_str);
+                line.fixed("crt-list")
+                    .changeable_file_beside(&file.file_name, first)
+            }
         }
     }
 }
@@ -167,11 +177,17 @@ fn certificates(
     let dir = &place.node.certificate_dir;
     let files = tls.certificates.iter();
     let files: Vec<_> = files.map(|file| place.held.resolve(file, dir)).collect();
-    if files.len() <= ON_THE_LINE {
+    let can_change = place.takes_certificates && files.iter().all(|file| place.held.has_file(file));
+    let fits = files.len() <= ON_THE_LINE;
+    if fits && !can_change {
         return Certificates::OnTheLine(files);
     }
-    match FileBeside::crt_list(frontend, index, &files) {
-        Ok(list) => Certificates::InAList(list),
+    let name = format!("{frontend}.{index}");
+    match FileBeside::crt_list(&name, &files) {
+        Ok(file) => {
+            Certificates::InAList(file, can_change.then_some(CertificateList { name, files }))
+        }
+        Err(_) if fits => Certificates::OnTheLine(files),
         Err(file) => {
             let message = format!(
                 "more than {ON_THE_LINE} certificates stand in a list, which cannot have {file:?}: use a path without spaces, \

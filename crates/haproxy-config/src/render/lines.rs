@@ -329,6 +329,15 @@ impl<'a> Line<'a> {
         self.naming(&[file], &format!("${{{MAPS}}}/{file}"))
     }
 
+    /// The same of a file whose entries the Runtime API can change, but for the one that `stays`.
+    pub(super) fn changeable_file_beside(self, file: &str, stays: &str) -> Self {
+        let length = self.shape.len();
+        let mut line = self.file_beside(file);
+        line.shape.truncate(length);
+        let _ = write!(line.shape, " {stays} _");
+        line
+    }
+
     /// An expression of HAProxy's own, in quotes, if what it has of others is `names`.
     fn naming(mut self, names: &[&str], expression: &str) -> Self {
         if let Some(other) = names.iter().find(|name| !super::is_name(name)) {

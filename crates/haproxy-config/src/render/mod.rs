@@ -55,6 +55,7 @@ pub use crate::text::quote_word;
 pub use access::SharedRate;
 pub use acme::ANSWER as ANSWER_TO_ISSUERS;
 pub use backend::{RenderedBackend, algorithm};
+pub use beside::CertificateList;
 pub use changeable_servers::{
     ChangeableBackend, ChangeableBackends, ChangeableServer, without_empty_slots,
 };
@@ -130,7 +131,7 @@ pub struct Machine {
     pub known_by: KnownBy,
     /// Whether servers with cookies can come while HAProxy runs.
     pub takes_cookies: bool,
-    /// Whether backends can.
+    /// Whether backends can, and certificates with them.
     pub takes_backends: bool,
 }
 
@@ -256,6 +257,7 @@ fn render_text(
             node,
             families: machine.families,
             held,
+            takes_certificates: machine.takes_backends,
             is_logged: process::is_logged(&spec.global, &spec.defaults),
             tls_port,
             answers_issuers: acme::is_asked(spec),

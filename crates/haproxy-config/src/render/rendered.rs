@@ -10,7 +10,7 @@ use hafleet_model::spec::Finding;
 
 use super::access::SharedRate;
 use super::backend::RenderedBackend;
-use super::beside::{Beside, FileBeside};
+use super::beside::{Beside, CertificateList, FileBeside};
 use super::changeable_servers::ChangeableBackends;
 use super::given::{GivenFile, Names};
 use super::lines::{Built, Origin};
@@ -51,6 +51,7 @@ pub struct Rendered {
     reload_signature: ReloadSignature,
     pub(super) patience: Duration,
     pub(super) certificates: Vec<HeldCertificate>,
+    certificate_lists: Vec<CertificateList>,
     counting: Vec<String>,
 }
 
@@ -290,6 +291,11 @@ impl Rendered {
         &self.certificates
     }
 
+    /// The binds whose certificates can come and go while HAProxy runs.
+    pub fn certificate_lists(&self) -> &[CertificateList] {
+        &self.certificate_lists
+    }
+
     /// The same with the certificates that are `held` now, in the same files as those before them.
     pub fn with_certificates(&self, held: &Held) -> Self {
         let newest = |before: &HeldCertificate| held.get(before.name()).unwrap_or(before).clone();
@@ -361,6 +367,7 @@ impl Rendered {
         let Beside {
             maps,
             files,
+            certificate_lists,
             counting,
         } = beside;
         Self {
@@ -382,6 +389,7 @@ impl Rendered {
             maps,
             files,
             given: Vec::new(),
+            certificate_lists,
             counting,
             body: Arc::new(built.text),
         }

@@ -20,6 +20,7 @@ pub(crate) fn between(
     let is_like = backends::difference(known, wanted).is_none()
         && before.changeable_backends() == wanted.changeable_backends()
         && before.written() == wanted.written()
+        && before.certificate_lists() == wanted.certificate_lists()
         && before.certificates().len() == wanted.certificates().len();
     if !is_like {
         return None;

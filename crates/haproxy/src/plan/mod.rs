@@ -6,6 +6,7 @@
 
 mod backends;
 mod between;
+mod certificates;
 mod checks;
 mod files;
 mod known;
@@ -21,13 +22,13 @@ use std::sync::Arc;
 use hafleet_model::report::Change;
 
 use crate::binary::Version;
-use crate::certificates::HeldCertificate;
 use crate::render::{GivenFile, Rendered};
 use crate::runtime::{AdminState, MapEntry, ServersState};
 use crate::warming::Warming;
 
 pub(crate) use backends::{are_accepted, difference};
 pub(crate) use between::between;
+pub use certificates::RunningList;
 pub use known::{Known, KnownServers};
 pub use step::{MapName, Step, Target};
 
@@ -62,6 +63,8 @@ pub struct Running {
     /// The SHA-1 of the certificates that it serves, by file; none for a file that it has not loaded. Only for files
     /// of the fleet's certificates that it could be asked for.
     pub certificates: BTreeMap<String, Option<String>>,
+    /// The lists in which certificates can come and go, by the names of their binds.
+    pub certificate_lists: BTreeMap<String, RunningList>,
     /// The files that came with the configuration that it was last brought to, where they are at hand.
     pub(crate) given: Vec<GivenFile>,
 }
@@ -80,6 +83,7 @@ impl Running {
             lowered_limit: None,
             warming: Warming::default(),
             certificates: BTreeMap::new(),
+            certificate_lists: BTreeMap::new(),
             given: Vec::new(),
         }
     }
@@ -217,7 +221,7 @@ impl Draft {
     fn in_order(mut self) -> Result<Self, String> {
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 2,
-            Step::RemoveBackend(_) => 1,
+            Step::RemoveBackend(_) | Step::RemoveCertificate { .. } => 1,
             _ => 0,
         });
         for step in &self.steps {
@@ -287,10 +291,7 @@ fn draft(running: &Running, known: &Known, wanted: &Rendered) -> Result<Draft, S
     maps::compare(&mut draft, &running.maps, wanted, is_same)?;
     backends::remove(&mut draft, running, known, wanted);
     files::compare(&mut draft, &known.given, &running.given, wanted);
-    for certificate in wanted.certificates() {
-        let step = certificate_step(running, known, certificate)?;
-        draft.steps.extend(step);
-    }
+    certificates::compare(&mut draft, running, known, wanted)?;
     draft.in_order()
 }
 
@@ -304,28 +305,6 @@ fn reason(steps: &[Step], is_drift: bool) -> String {
         return format!("changed behind hafleet's back: {subjects}");
     }
     format!("only these differ: {subjects}")
-}
-
-/// What has a process serve `certificate`, or why only a new process can.
-fn certificate_step(
-    running: &Running,
-    known: &Known,
-    certificate: &HeldCertificate,
-) -> Result<Option<Step>, String> {
-    let path = certificate.path();
-    let is_noted = known.certificates.get(path) == Some(&certificate.digest());
-    let is_served = match running.certificates.get(path) {
-        Some(Some(sha1)) => certificate.is_served_as(sha1),
-        Some(None) => {
-            return Err(format!(
-                "HAProxy has not loaded certificate {}",
-                certificate.name()
-            ));
-        }
-        None => true,
-    };
-    let step = || Step::ReplaceCertificate(certificate.clone());
-    Ok((!is_noted || !is_served).then(step))
 }
 
 #[cfg(test)]

@@ -207,6 +207,20 @@ pub enum Step {
     },
     /// Serve another certificate in the place of one (`set ssl cert`, `commit ssl cert`).
     ReplaceCertificate(HeldCertificate),
+    /// Serve a further certificate at a bind (`new ssl cert`, what replaces one, `add ssl crt-list`).
+    AddCertificate {
+        /// The bind's list, as the process calls it.
+        list: String,
+        /// What comes to its end.
+        certificate: HeldCertificate,
+    },
+    /// Serve a certificate at a bind no more (`del ssl crt-list`), and forget it unless another has it (`del ssl cert`).
+    RemoveCertificate {
+        /// The bind's list, as the process calls it.
+        list: String,
+        /// The certificate's file.
+        file: String,
+    },
 }
 
 impl Step {
@@ -282,6 +296,12 @@ impl Step {
             Self::ReplaceCertificate(certificate) => {
                 Command::new(&["set", "ssl", "cert", certificate.path()])
             }
+            Self::AddCertificate { list, certificate } => {
+                Command::new(&["add", "ssl", "crt-list", list, certificate.path()])
+            }
+            Self::RemoveCertificate { list, file } => {
+                Command::new(&["del", "ssl", "crt-list", list, file])
+            }
         }
     }
 
@@ -304,6 +324,8 @@ impl Step {
                 | Self::LimitFrontend { .. }
                 | Self::EditFile { .. }
                 | Self::ReplaceCertificate(_)
+                | Self::AddCertificate { .. }
+                | Self::RemoveCertificate { .. }
         )
     }
 
@@ -331,7 +353,9 @@ impl Step {
             | Self::ReplaceMap { map, .. } => map.subject(),
             Self::EditFile { .. } => "entries of files",
             Self::EnableFrontend { .. } => "frontends",
-            Self::ReplaceCertificate(_) => "certificates",
+            Self::ReplaceCertificate(_)
+            | Self::AddCertificate { .. }
+            | Self::RemoveCertificate { .. } => "certificates",
         }
     }
 }
@@ -392,6 +416,13 @@ impl fmt::Display for Step {
             }
             Self::ReplaceCertificate(certificate) => {
                 write!(f, "replace certificate {}", certificate.name())
+            }
+            Self::AddCertificate { certificate, .. } => {
+                write!(f, "add certificate {}", certificate.name())
+            }
+            Self::RemoveCertificate { file, .. } => {
+                let name = file.rsplit('/').next().unwrap_or(file);
+                write!(f, "remove certificate {name}")
             }
         }
     }

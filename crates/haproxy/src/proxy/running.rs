@@ -1,6 +1,7 @@
 //! What a process runs, as it says itself.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hafleet_statistics::Row;
@@ -8,7 +9,9 @@ use hafleet_statistics::Row;
 use super::adopt::Current;
 use crate::certificates::HeldCertificate;
 use crate::files::Files;
-use crate::plan::{FrontendState, Known, Running, RunningFrontend, RunningMap, Target};
+use crate::plan::{
+    FrontendState, Known, Running, RunningFrontend, RunningList, RunningMap, Target,
+};
 use crate::render::Rendered;
 use crate::runtime::{RuntimeError, RuntimeSocket, ServersState};
 
@@ -59,8 +62,32 @@ pub(super) async fn read(
         server_limits: server_limits(&socket, current, rendered).await?,
         lowered_limit: info.lowered_limit(),
         certificates: socket.certificates(certificates).await?,
+        certificate_lists: certificate_lists(&socket, rendered, files).await?,
         given: Vec::new(),
     })
+}
+
+/// The lists of certificates of `rendered` as the process has them, wherever below our directory they were.
+async fn certificate_lists(
+    socket: &RuntimeSocket,
+    rendered: &Rendered,
+    files: &Files,
+) -> Result<BTreeMap<String, RunningList>, RuntimeError> {
+    let mut lists = BTreeMap::new();
+    if rendered.certificate_lists().is_empty() {
+        return Ok(lists);
+    }
+    let root = files.maps_root();
+    for path in socket.certificate_lists().await? {
+        let place = Path::new(&path);
+        let mut wanted = rendered.certificate_lists().iter();
+        if let Some(list) = wanted.find(|list| place.starts_with(&root) && list.is_in(place))
+            && let Some(files) = socket.certificates_in(&path).await?
+        {
+            lists.insert(list.name.clone(), RunningList { path, files });
+        }
+    }
+    Ok(lists)
 }
 
 /// The files whose certificates a process is asked for: those that it should have others of; where there are none, some of all, so
@@ -136,7 +163,7 @@ pub(super) async fn map_ids(
     let loaded = socket.maps().await?;
     let ids = rendered.maps().iter().filter_map(|map| {
         let name = map.file_name();
-        let is_it = |path: &std::path::Path| path.starts_with(&root) && path.ends_with(&name);
+        let is_it = |path: &Path| path.starts_with(&root) && path.ends_with(&name);
         let found = loaded.iter().find(|loaded| is_it(&loaded.path))?;
         Some((map.name.clone(), found.id))
     });

@@ -216,6 +216,13 @@ async fn run_step(
         let replaced = socket.replace_certificate(certificate.path(), certificate.pem());
         return replaced.await;
     }
+    if let Step::AddCertificate { list, certificate } = step {
+        let added = socket.add_certificate(list, certificate.path(), certificate.pem());
+        return added.await;
+    }
+    if let Step::RemoveCertificate { list, file } = step {
+        return socket.remove_certificate(list, file).await;
+    }
     if let Step::ReplaceMap { map, entries } = step {
         let entries = entries.iter();
         let entries = entries.map(|(key, value)| (key.as_str(), value.as_str()));

@@ -1,7 +1,8 @@
 //! What of a configuration the machine cannot have, such as ports that other programs listen on.
 
+use std::fs;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use hafleet_model::spec::Finding;
 
@@ -9,7 +10,7 @@ use super::Inspector;
 use super::adopt::Current;
 use crate::partial::Obstacles;
 use crate::process::{ProcessId, find_ours, strangers};
-use crate::render::{Listener, Rendered};
+use crate::render::{Listener, MAPS, Prelude, Rendered};
 
 impl Inspector {
     /// The processes that we or the service have started. The one that serves may be from another directory.
@@ -77,7 +78,8 @@ impl Inspector {
             let error = TcpListener::bind((listener.address?, 0)).err()?;
             Some(format!("cannot be listened on: {error}"))
         });
-        obstacles.add_without_files(text, Path::exists);
+        let maps = Prelude::value(text, &format!("setenv {MAPS}"));
+        obstacles.add_without_files(text, |path| missing_file(path, maps.as_deref()));
         obstacles
     }
 
@@ -105,6 +107,19 @@ impl Inspector {
         self.alive()
             .map_or_else(Vec::new, |current| current.left_out)
     }
+}
+
+/// The file `path` of a bind if it is not there; of a list of certificates in the directory `maps`, the first of them that is not.
+fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
+    let is_missing = |path: &&Path| path.is_absolute() && !path.exists();
+    let list = path.strip_prefix(format!("${{{MAPS}}}")).ok();
+    let list = list.filter(|list| list.extension().is_some_and(|end| end == "crt-list"));
+    let Some((maps, list)) = maps.zip(list) else {
+        return Some(path).filter(is_missing).map(Path::to_owned);
+    };
+    let files = fs::read_to_string(maps.join(list)).ok()?;
+    let missing = files.lines().map(Path::new).find(is_missing);
+    missing.map(Path::to_owned)
 }
 
 /// Adds the binds of `text` at ports that are `taken`, and by whom.

@@ -1,4 +1,4 @@
-//! Certificates of a running process: which one it serves from a file, and another one in its place.
+//! Certificates of a running process: which one it serves from a file, another one in its place, and more or fewer at a bind.
 
 use std::collections::BTreeMap;
 
@@ -91,7 +91,7 @@ impl RuntimeSocket {
         let set = command(&["set", "ssl", "cert", path])?;
         let commit = command(&["commit", "ssl", "cert", path])?;
         let replaced = match self.answered(&set, Some(pem.expose().trim_end())).await {
-            Ok(reply) if reply.contains("Transaction ") => self.commit(&commit).await,
+            Ok(reply) if reply.contains("Transaction ") => self.expect(&commit, "Success!").await,
             Ok(reply) => Err(refused(&set, &reply)),
             Err(error) => Err(error),
         };
@@ -103,12 +103,69 @@ impl RuntimeSocket {
         replaced
     }
 
-    async fn commit(&self, commit: &Command) -> Result<(), RuntimeError> {
-        let reply = self.ask(commit).await?;
-        if reply.trim_end().ends_with("Success!") {
-            return Ok(());
+    /// The lists of certificates that the process has read (`show ssl crt-list`).
+    ///
+    /// # Errors
+    /// When there is no answer.
+    pub(crate) async fn certificate_lists(&self) -> Result<Vec<String>, RuntimeError> {
+        let reply = self.ask(&Command::fixed("show ssl crt-list")).await?;
+        Ok(listed(&reply))
+    }
+
+    /// The files of the certificates in `list`; none where that cannot stand in a command.
+    ///
+    /// # Errors
+    /// When there is no answer.
+    pub(crate) async fn certificates_in(
+        &self,
+        list: &str,
+    ) -> Result<Option<Vec<String>>, RuntimeError> {
+        let Ok(show) = command(&["show", "ssl", "crt-list", list]) else {
+            return Ok(None);
+        };
+        Ok(Some(listed(&self.ask(&show).await?)))
+    }
+
+    /// Has the binds with `list` serve `pem` too, as if the list ended with the file `path`.
+    ///
+    /// # Errors
+    /// As [`Self::replace_certificate`].
+    pub(crate) async fn add_certificate(
+        &self,
+        list: &str,
+        path: &str,
+        pem: &Confidential,
+    ) -> Result<(), RuntimeError> {
+        // Another list may have it already. If it is missing after this, the next command says so.
+        self.ask(&command(&["new", "ssl", "cert", path])?).await?;
+        self.replace_certificate(path, pem).await?;
+        let add = command(&["add", "ssl", "crt-list", list, path])?;
+        self.expect(&add, "Success!").await
+    }
+
+    /// Has the binds with `list` serve the certificate of the file `path` no more.
+    ///
+    /// # Errors
+    /// When there is no answer, or HAProxy refuses.
+    pub(crate) async fn remove_certificate(
+        &self,
+        list: &str,
+        path: &str,
+    ) -> Result<(), RuntimeError> {
+        let remove = command(&["del", "ssl", "crt-list", list, path])?;
+        self.expect(&remove, "deleted in crtlist").await?;
+        // HAProxy refuses this while another bind has it.
+        let forget = command(&["del", "ssl", "cert", path])?;
+        self.ask(&forget).await.map(drop)
+    }
+
+    /// Gives `command`, which has failed unless its answer has `words`.
+    async fn expect(&self, command: &Command, words: &str) -> Result<(), RuntimeError> {
+        let reply = self.ask(command).await?;
+        match reply.contains(words) {
+            true => Ok(()),
+            false => Err(refused(command, &reply)),
         }
-        Err(refused(commit, &reply))
     }
 }
 
@@ -138,6 +195,13 @@ fn loaded(reply: &str) -> impl Iterator<Item = &str> {
     lines
         .skip(1)
         .filter(|line| !line.is_empty() && !line.starts_with(['#', '*']))
+}
+
+/// The first word of each line of `reply` that is no comment.
+fn listed(reply: &str) -> Vec<String> {
+    let lines = reply.lines().filter(|line| !line.starts_with('#'));
+    let words = lines.filter_map(|line| line.split_whitespace().next());
+    words.map(str::to_owned).collect()
 }
 
 fn command(words: &[&str]) -> Result<Command, RuntimeError> {

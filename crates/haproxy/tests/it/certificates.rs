@@ -3,12 +3,15 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
+use hafleet_haproxy::render::WITH_BACKENDS;
+use hafleet_haproxy::runtime::Command as Words;
 use hafleet_haproxy::{CheckError, FleetCertificate, Proxy, RuntimeSocket};
 use hafleet_model::report::Change;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
+use crate::last::go_down;
 use crate::sandbox::{Home, apply, is_running, rendered, revision, sandboxed, until};
-use crate::web::application;
+use crate::web::{application, who};
 
 /// A certificate for `subject` with its key, and the SHA-1 that HAProxy names it by.
 fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
@@ -37,9 +40,14 @@ fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
 
 /// Whom the certificate that a client is shown is for.
 async fn shown(port: u16) -> String {
+    shown_for(port, "other.test").await
+}
+
+/// The same where it asks for `host`.
+async fn shown_for(port: u16, host: &str) -> String {
     let target = format!("127.0.0.1:{port}");
     let output = tokio::process::Command::new("openssl")
-        .args(["s_client", "-connect", &target])
+        .args(["s_client", "-connect", &target, "-servername", host])
         .stdin(std::process::Stdio::null())
         .output()
         .await
@@ -105,6 +113,96 @@ fn a_certificate_is_replaced_in_the_running_process() {
         assert_eq!(reloaded.change, Change::Reload);
         assert_eq!(shown(8443).await, "two.example.com");
         until("the old process ends", async || !is_running(first.pid)).await;
+    });
+}
+
+#[test]
+fn certificates_come_to_a_bind_and_leave_it_while_a_haproxy_runs_that_takes_backends() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::opened().await;
+        let application = application("a").await;
+        let all = ["a", "b", "c"].map(|name| certificate(&home, name, &format!("{name}.test")));
+        hold(&proxy, &all.each_ref());
+        let is_new = proxy.binary().version >= WITH_BACKENDS;
+        let kept = if is_new {
+            Change::Runtime
+        } else {
+            Change::Reload
+        };
+        let served = async || {
+            let (b, c) = (shown_for(8443, "b.test"), shown_for(8443, "c.test"));
+            [b.await, c.await]
+        };
+        apply(&mut proxy, &spec("a", "", application), 1).await;
+        for (list, change, expected) in [
+            ("a, b", kept, ["b.test", "a.test"]),
+            ("a, c", kept, ["a.test", "c.test"]),
+            ("a, c, b", kept, ["b.test", "c.test"]),
+            ("a, b, c", Change::Reload, ["b.test", "c.test"]),
+            ("b", Change::Reload, ["b.test", "b.test"]),
+            ("b, c", kept, ["b.test", "c.test"]),
+        ] {
+            let text = spec(list, "", application);
+            let applied = apply(&mut proxy, &text, 2).await;
+            assert_eq!(applied.change, change, "{list}: {applied:?}");
+            assert_eq!(served().await, expected, "{list}");
+            let again = apply(&mut proxy, &text, 2).await;
+            assert_eq!(again.change, Change::Nothing, "{list}: {again:?}");
+        }
+        if !is_new {
+            return;
+        }
+
+        // Somebody else takes it away, while another agent begins.
+        drop(proxy);
+        let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
+        let lists = Words::new(&["show", "ssl", "crt-list"]).unwrap();
+        let list = socket.ask(&lists).await.unwrap();
+        let file = home.path().join("certificates/c").display().to_string();
+        let remove = Words::new(&["del", "ssl", "crt-list", list.trim(), &file]).unwrap();
+        socket.ask(&remove).await.unwrap();
+        assert_eq!(served().await, ["b.test", "b.test"]);
+        let mut proxy = home.open().await;
+        hold(&proxy, &all.each_ref());
+        let mended = apply(&mut proxy, &spec("b, c", "", application), 2).await;
+        assert_eq!(mended.change, Change::Runtime, "{mended:?}");
+        assert_eq!(served().await, ["b.test", "c.test"]);
+    });
+}
+
+#[test]
+fn a_certificate_that_is_missing_in_a_list_keeps_no_other_bind_from_serving() {
+    sandboxed(async || {
+        let (home, mut proxy) = Home::opened().await;
+        let application = application("a").await;
+        let names: Vec<_> = (0..17).map(|number| format!("c{number}")).collect();
+        let all: Vec<_> = names
+            .iter()
+            .map(|name| certificate(&home, name, "a.test"))
+            .collect();
+        hold(&proxy, &all.iter().collect::<Vec<_>>());
+        let text = spec(&names.join(", "), "", application);
+        let first = apply(
+            &mut proxy,
+            &text.replace("binds: [", "binds: [{port: 8080}, "),
+            1,
+        )
+        .await;
+        let file = home.path().join("certificates/c9");
+        go_down(proxy, first.pid, &file).await;
+        std::fs::remove_file(&file).unwrap();
+
+        let mut proxy = home.open().await;
+        let restart = proxy.restore_last().await.unwrap().unwrap();
+        assert!(restart.left_out.join("\n").contains("c9"), "{restart:?}");
+        assert_eq!(who(([127, 0, 0, 1], 8080).into(), "x", "/").await, "a");
+        drop(proxy);
+        let mut proxy = home.open().await;
+        assert_eq!(
+            proxy.complete_last().await.unwrap(),
+            None,
+            "it is still missing"
+        );
     });
 }
 

@@ -31,7 +31,7 @@ fn spec(app: SocketAddr, binds: &str) -> String {
 }
 
 /// As a machine goes down: no process is left, nor what was in `lost`.
-async fn go_down(proxy: Proxy, pid: u32, lost: &Path) {
+pub(crate) async fn go_down(proxy: Proxy, pid: u32, lost: &Path) {
     drop(proxy);
     kill(pid, Signal::KILL);
     until("it is dead", async || !is_running(pid)).await;
