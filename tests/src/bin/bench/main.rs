@@ -144,7 +144,7 @@ impl Group {
                 }
                 figures
             }
-            Self::Versions => versions::measure(rounds),
+            Self::Versions => versions::measure(rounds, &arguments.part),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! What the newest HAProxy changes while it runs: whole services, and how many reloads a day has.
 
+mod cost;
 mod day;
 mod services;
 
@@ -19,16 +20,20 @@ const PROGRAM: &str = ".tools/haproxy/3.4/bin/haproxy";
 /// How long anything may take.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Measures; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
+/// Measures the parts with `part` in their names; `rounds` gives how often something is done, by how often it is done in full.
+pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
     let Ok(program) = PathBuf::from(PROGRAM).canonicalize() else {
         let why = "HAProxy 3.4 is missing: make haproxy-versions";
         return vec![Figure::missing("a new service with HAProxy 3.4", "ms", why)];
     };
-    let mut figures = told(services::measure(&program, &rounds));
-    figures.extend(told(day::measure(&program)));
-    figures.extend(told(vec![many_more_servers()]));
-    figures
+    let parts: [(&str, &dyn Fn() -> Vec<Figure>); 4] = [
+        ("services", &|| services::measure(&program, &rounds)),
+        ("day", &|| day::measure(&program)),
+        ("growth", &|| vec![many_more_servers()]),
+        ("cost", &|| cost::measure(rounds(200))),
+    ];
+    let wanted = parts.into_iter().filter(|(name, _)| name.contains(part));
+    wanted.flat_map(|(_, measure)| told(measure())).collect()
 }
 
 /// One load balancer with the HAProxy at `program`.

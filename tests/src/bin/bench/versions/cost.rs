@@ -1,0 +1,36 @@
+//! What one server more costs: time, and the agent's memory.
+
+use std::env;
+
+use hafleet_tests::Fleet;
+use hafleet_tests::fleet::Builder;
+
+use crate::change::{one_by_one, spec};
+use crate::figure::Figure;
+use crate::reloads::count;
+
+/// Servers, and the limits for them in milliseconds and megabytes.
+const SIZES: [(usize, f64, f64); 2] = [(1_000, 4.5, 25.0), (10_000, 14.0, 50.0)];
+
+pub(super) fn measure(rounds: u32) -> Vec<Figure> {
+    let mut figures = Vec::new();
+    for (servers, time_limit, memory_limit) in SIZES {
+        let of = |fleet: Builder| {
+            let fleet = fleet.nodes(1).start();
+            fleet.apply_everywhere(1, &spec(&fleet, servers, 0));
+            let time = one_by_one(&fleet, &format!("{servers} servers"), rounds, time_limit);
+            let memory = count(fleet.node(1).agent_process().resident_bytes()) / 1e6;
+            let name = format!("{servers} servers: the agent's memory after {rounds} more");
+            [time, Figure::under(&name, memory, "MB", memory_limit)]
+        };
+        let own = of(Fleet::builder());
+        let before = env::var_os("BASELINE").map(|program| {
+            let fleet = Fleet::builder();
+            let measured = of(fleet.settings(move |settings| settings.program = (&program).into()));
+            measured
+                .map(|one| Figure::plain(&format!("{} by BASELINE", one.name), one.value, one.unit))
+        });
+        figures.extend(own.into_iter().chain(before.into_iter().flatten()));
+    }
+    figures
+}
