@@ -6,7 +6,7 @@
 
 mod figures;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use csv::{ReaderBuilder, StringRecord, Writer};
 
@@ -134,10 +134,21 @@ pub fn is_untested(check_status: &str) -> bool {
 
 const KEYS: [&str; 3] = ["pxname", "svname", "type"];
 
+/// The place of each name in `header`; of one that stands twice, the first.
+fn columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
+    let mut columns = BTreeMap::new();
+    for (place, name) in header.iter().enumerate() {
+        columns.entry(name.into()).or_insert(place);
+    }
+    columns
+}
+
 /// A statistics page, or a part of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statistics {
     header: StringRecord,
+    /// The place of each column: HAProxy has some two hundred.
+    columns: BTreeMap<Box<str>, usize>,
     places: [usize; 3],
     rows: Vec<(RowKind, StringRecord)>,
 }
@@ -168,8 +179,7 @@ impl<'a> Row<'a> {
 
     /// The value of a column; none where HAProxy leaves it empty, and where it has no such column.
     pub fn field(self, name: &str) -> Option<&'a str> {
-        let place = self.page.header.iter().position(|column| column == name)?;
-        self.record.get(place).filter(|value| !value.is_empty())
+        self.at(self.page.column(name)?)
     }
 
     /// The value at the place of a column, as [`Statistics::column`] gives it; none where it is empty.
@@ -240,6 +250,7 @@ impl Statistics {
             rows.push((kind, record.clone()));
         }
         Ok(Self {
+            columns: columns(&header),
             header,
             places,
             rows,
@@ -253,7 +264,7 @@ impl Statistics {
 
     /// The place of a column, for those who read it of many rows.
     pub fn column(&self, name: &str) -> Option<usize> {
-        self.header.iter().position(|column| column == name)
+        self.columns.get(name).copied()
     }
 
     /// How many rows it has.
@@ -312,6 +323,7 @@ impl Statistics {
         });
         let rows = rows.map(|row| (row.kind, keep(row.record))).collect();
         Self {
+            columns: columns(&header),
             header,
             places,
             rows,

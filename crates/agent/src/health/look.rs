@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_haproxy::Inspector;
+use hafleet_kit::occupy;
 use hafleet_model::Revision;
 use hafleet_model::report::{BackendTrouble, TroubledBackends};
 use hafleet_query::{Row, RowKind, ServerState, Statistics};
@@ -116,7 +117,7 @@ impl HealthLoop {
     /// What HAProxy says of the rows in `mask`; none where it does not run, or does not answer, which others notice.
     async fn ask(&self, mask: u8) -> Option<Statistics> {
         let words = self.inspector.words(mask, false).await.ok()??;
-        Statistics::parse(&words.stat).ok()
+        occupy(|| Statistics::parse(&words.stat)).ok()
     }
 
     async fn look(&mut self) -> Option<()> {
@@ -147,24 +148,16 @@ impl HealthLoop {
             true => Some(self.ask(RowKind::Server.mask()).await?),
             false => None,
         };
-        let now_ms = jiff::Timestamp::now().as_millisecond();
-        for row in asked {
-            let own = match &all {
-                Some(_) => None,
-                None => Some(self.inspector.servers_of(row.number("iid")?).await.ok()??),
-            };
-            let servers = all.as_ref().or(own.as_ref())?;
-            let needs_servers = self.inspector.needs_servers(row.proxy());
-            let mut trouble = trouble(row, servers, needs_servers, now_ms);
-            if let Some(trouble) = &mut trouble {
-                self.begun.date(trouble);
+        let mut pages = Vec::from_iter(all);
+        if pages.is_empty() {
+            for row in &asked {
+                pages.push(self.inspector.servers_of(row.number("iid")?).await.ok()??);
             }
-            let seen = Seen {
-                figures: figures(row),
-                trouble,
-                all: all_serving(row, servers),
-            };
-            self.seen.insert(row.proxy().to_owned(), seen);
+        }
+        let servers = by_backend(&pages);
+        for row in asked {
+            let own = servers.get(row.proxy()).map_or(&[][..], Vec::as_slice);
+            self.see(row, own);
         }
         let there: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
         self.seen.retain(|name, _| there.contains(name.as_str()));
@@ -175,6 +168,22 @@ impl HealthLoop {
             self.begun.keep(is_ill);
         }
         Some(())
+    }
+
+    /// Notes how `backend` is, which has `servers`.
+    fn see(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
+        let needs_servers = self.inspector.needs_servers(backend.proxy());
+        let now_ms = jiff::Timestamp::now().as_millisecond();
+        let mut trouble = trouble(backend, servers, needs_servers, now_ms);
+        if let Some(trouble) = &mut trouble {
+            self.begun.date(trouble);
+        }
+        let seen = Seen {
+            figures: figures(backend),
+            trouble,
+            all: all_serving(backend, servers),
+        };
+        self.seen.insert(backend.proxy().to_owned(), seen);
     }
 
     /// Whether as many servers of a backend take requests as should. Then none has to be asked for.
@@ -224,13 +233,18 @@ fn serving(backend: Row<'_>) -> u64 {
     count("act") + count("bck")
 }
 
-/// How many servers of `backend` take requests, where all do that it has.
-fn all_serving(backend: Row<'_>, page: &Statistics) -> Option<u64> {
-    let mut servers = page.of(RowKind::Server);
-    let is_all = servers.all(|row| {
-        let state = ServerState::of(row);
-        row.proxy() != backend.proxy() || serves(state)
-    });
+/// The servers on `pages`, by their backends. In an outage all of a thousand backends are looked at.
+fn by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
+    let mut servers = BTreeMap::<_, Vec<_>>::new();
+    for row in pages.iter().flat_map(|page| page.of(RowKind::Server)) {
+        servers.entry(row.proxy()).or_default().push(row);
+    }
+    servers
+}
+
+/// How many servers of `backend` take requests, where all of its `servers` do.
+fn all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
+    let is_all = servers.iter().all(|row| serves(ServerState::of(*row)));
     is_all.then(|| serving(backend))
 }
 
@@ -252,13 +266,12 @@ fn is_down(state: ServerState) -> bool {
 /// What is wrong with the servers of `backend`; nothing where all that should take requests do.
 fn trouble(
     backend: Row<'_>,
-    page: &Statistics,
+    servers: &[Row<'_>],
     needs_servers: bool,
     now_ms: i64,
 ) -> Option<BackendTrouble> {
-    let servers = page.of(RowKind::Server);
-    let servers = servers.filter(|row| row.proxy() == backend.proxy());
-    let servers: Vec<_> = servers.map(|row| (row, ServerState::of(row))).collect();
+    let servers = servers.iter().map(|row| (*row, ServerState::of(*row)));
+    let servers: Vec<_> = servers.collect();
     let serving = servers.iter().filter(|(_, state)| serves(*state)).count();
     let down: Vec<_> = servers
         .iter()
@@ -371,9 +384,19 @@ mod tests {
         well,BACKEND,UP,1,1,0,0,7,,,6,1,\n\
         none,BACKEND,UP,0,0,0,0,7,,,7,1,\n";
 
+    fn servers<'p>(page: &'p Statistics, name: &str) -> Vec<Row<'p>> {
+        let mut all = by_backend(std::slice::from_ref(page));
+        all.remove(name).unwrap_or_default()
+    }
+
     fn of(name: &str) -> Option<BackendTrouble> {
         let page = Statistics::parse(PAGE).unwrap();
-        trouble(page.backend(name).unwrap(), &page, false, 100_000)
+        trouble(
+            page.backend(name).unwrap(),
+            &servers(&page, name),
+            false,
+            100_000,
+        )
     }
 
     #[test]
@@ -400,19 +423,22 @@ mod tests {
     #[test]
     fn a_backend_is_whole_when_all_serve_that_it_has() {
         let page = Statistics::parse(PAGE).unwrap();
-        let all = |name| all_serving(page.backend(name).unwrap(), &page);
+        let all = |name| all_serving(page.backend(name).unwrap(), &servers(&page, name));
         assert_eq!((all("site"), all("spare"), all("well")), (None, None, None));
         let page = PAGE
             .replace("DRAIN", "UP")
             .replace("well,BACKEND,UP,1,1", "well,BACKEND,UP,2,2");
         let page = Statistics::parse(&page).unwrap();
-        assert_eq!(all_serving(page.backend("well").unwrap(), &page), Some(2));
+        assert_eq!(
+            all_serving(page.backend("well").unwrap(), &servers(&page, "well")),
+            Some(2)
+        );
     }
 
     #[test]
     fn a_backend_without_servers_is_down_for_its_clients() {
         let page = Statistics::parse(PAGE).unwrap();
-        let none = trouble(page.backend("none").unwrap(), &page, true, 100_000).unwrap();
+        let none = trouble(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
         assert_eq!((none.is_down, none.up, none.wanted), (true, 0, 0));
         assert_eq!(none.cause, NO_SERVERS);
     }
