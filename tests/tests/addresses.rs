@@ -108,6 +108,11 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     wait_problem(&fleet, "address-nowhere", true);
     fleet.network().let_vrrp(false);
     for number in fleet.numbers() {
+        // As after a boot, another program has the id that keepalived had.
+        let files = fleet.node(number).settings().data().join("vrrp");
+        wait_for("the agent has written its files", PATIENCE, || {
+            std::fs::write(files.join("vrrp.pid"), "1\n").map_err(|error| error.to_string())
+        });
         drop(fleet.start_vrrp(number));
     }
     wait_problem(&fleet, "address-twice", true);

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
 use hafleet_haproxy::ProcessId;
 use hafleet_haproxy::noted::{Answer, NotedHaproxy};
-use hafleet_kit::Backoff;
+use hafleet_kit::{Backoff, file};
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -76,7 +77,7 @@ pub async fn run(config: &Config) -> Result<(), VrrpError> {
     };
     forget_places(&files).map_err(unusable)?;
     let mut keepalived = Keepalived::new(files.clone());
-    keepalived.end_former().await;
+    keepalived.clear_up().await;
     let noted = NotedHaproxy::of(&config.haproxy.files_in(&config.data_dir));
     let ended = tokio::select! {
         ended = keepalived.look_after() => ended,
@@ -149,6 +150,7 @@ impl Keepalived {
             let wanted = fs::read_to_string(self.files.configuration()).ok();
             match (&mut self.running, wanted) {
                 (None, Some(wanted)) if Instant::now() >= self.next_start => {
+                    self.clear_up().await;
                     let child = self.command().spawn().map_err(VrrpError::Keepalived)?;
                     self.running = Some((child, wanted));
                     self.next_start = Instant::now();
@@ -179,21 +181,23 @@ impl Keepalived {
     }
 
     fn command(&self) -> Command {
+        let [parent, child] = self.pid_files();
         let mut command = Command::new("keepalived");
         command
             .args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"])
             .arg("--use-file")
             .arg(self.files.configuration())
             .arg("--pid")
-            .arg(self.pid_file())
+            .arg(parent)
             .arg("--vrrp_pid")
-            .arg(self.files.directory().join("vrrp.pid"))
+            .arg(child)
             .stdin(Stdio::null());
         command
     }
 
-    fn pid_file(&self) -> std::path::PathBuf {
-        self.files.directory().join("keepalived.pid")
+    /// Where its two processes write their ids.
+    fn pid_files(&self) -> [PathBuf; 2] {
+        ["keepalived.pid", "vrrp.pid"].map(|name| self.files.directory().join(name))
     }
 
     /// Has it read its file again. It would end over a faulty one, and leave its addresses on the interface.
@@ -224,15 +228,20 @@ impl Keepalived {
         self.running = None;
     }
 
-    /// The same of one that a `hafleet vrrp` has left behind that was killed.
-    async fn end_former(&self) {
-        let former = fs::read_to_string(self.pid_file()).ok();
-        let former = former.and_then(|pid| ProcessId::of(pid.trim().parse().ok()?));
-        let configuration = self.files.configuration();
-        if let Some(former) = former
-            && former.command_line().contains(&configuration.into())
-        {
-            part_with(former).await;
+    /// Ends what is left of an earlier one, and removes its pid files. keepalived does not start while any process has an id in there,
+    /// as another program may after a boot.
+    async fn clear_up(&self) {
+        let configuration = self.files.configuration().into();
+        for path in self.pid_files() {
+            let former = fs::read_to_string(&path).ok();
+            let former = former.and_then(|pid| ProcessId::of(pid.trim().parse().ok()?));
+            if let Some(former) = former
+                && former.command_line().contains(&configuration)
+            {
+                part_with(former).await;
+            }
+            // Mostly it is not there. If it stays, keepalived says so.
+            let _ = file::remove(&path);
         }
     }
 
