@@ -24,7 +24,7 @@ use crate::view::{LinkState, Side};
 /// Why a connection ended that its peer ended in good order.
 const ENDED: &str = "it ended the stream of gossip";
 
-/// A connection that lasted for less counts as a failure.
+/// Connections that last for less, one after the other, count as failures.
 const SHORT_LIVED: Duration = Duration::from_secs(1);
 
 /// The task behind one link.
@@ -49,6 +49,7 @@ impl Runner {
     }
 
     async fn keep_up(&mut self) {
+        let mut was_short = false;
         loop {
             match self.links.network.connect(self.address).await {
                 Ok(connection) => {
@@ -58,13 +59,18 @@ impl Runner {
                     }
                     let began = Instant::now();
                     self.be_connected(connection).await;
-                    if began.elapsed() >= SHORT_LIVED {
-                        // The peer's process may just have died. The next attempt tells.
+                    let is_short = began.elapsed() < SHORT_LIVED;
+                    let fails = std::mem::replace(&mut was_short, is_short) && is_short;
+                    if !fails {
+                        // The peer's process may just have died, also right after its start. The next attempt tells.
                         self.pause = FIRST_PAUSE;
                         continue;
                     }
                 }
-                Err(error) => self.fail(&error),
+                Err(error) => {
+                    was_short &= !error.is_refused();
+                    self.fail(&error);
+                }
             }
             self.rest().await;
         }
