@@ -312,7 +312,9 @@ impl Stamp {
 /// The text of `path`; none when there is no such file. In the place of what is no UTF-8, as in comments of old, stands a sign for it.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, FileError> {
     match fs::read(path) {
-        Ok(content) => Ok(Some(String::from_utf8_lossy(&content).into_owned())),
+        Ok(content) => Ok(Some(String::from_utf8(content).unwrap_or_else(|other| {
+            String::from_utf8_lossy(other.as_bytes()).into_owned()
+        }))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(FileError::io("reading", path)(error)),
     }

@@ -94,7 +94,8 @@ impl AgentPorts {
     pub fn warnings(&self, spec: &Spec) -> Vec<Finding> {
         let mut written = Vec::new();
         for (at, backend) in spec.backends.iter().enumerate() {
-            for (index, server) in backend.servers.iter().enumerate() {
+            let servers = backend.servers.iter().enumerate();
+            for (index, server) in servers.filter(|(_, one)| self.0.contains_key(&one.port)) {
                 let place = place(&server.address, server.port);
                 written.extend(
                     place.map(|place| (format!("backends[{at}].servers[{index}].port"), place)),

@@ -14,8 +14,8 @@ use hafleet_kit::occupy;
 /// So many texts are remembered: the fleet's newest, the one before it, and one that somebody proposes.
 const REMEMBERED: usize = 3;
 
-/// Specs by the digests of their texts, the one that was wanted last first.
-type Remembered = VecDeque<(Digest, Arc<LoadedSpec>)>;
+/// Specs, the one that was wanted last first. They are known by their texts: to compare one is quicker than to digest it.
+type Remembered = VecDeque<Arc<LoadedSpec>>;
 
 /// Files by their digests.
 type Offered = Vec<(Digest, Weak<str>)>;
@@ -55,7 +55,7 @@ impl SpecCache {
     /// # Errors
     /// What is wrong with it.
     pub(crate) fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Findings> {
-        self.load(document.stamp().digest, document.body(), document.texts())
+        self.load(document.body(), document.texts())
     }
 
     /// Has specs that name `texts` read with them, as long as somebody holds these.
@@ -94,19 +94,19 @@ impl SpecCache {
     /// # Errors
     /// What is wrong with it.
     pub(crate) fn read_text(&self, text: &str) -> Result<Arc<LoadedSpec>, Findings> {
-        self.load(Digest::of(text.as_bytes()), text, &Texts::default())
+        self.load(text, &Texts::default())
     }
 
     /// One that is being read is waited for rather than read beside.
-    fn load(&self, digest: Digest, text: &str, texts: &Texts) -> Result<Arc<LoadedSpec>, Findings> {
+    fn load(&self, text: &str, texts: &Texts) -> Result<Arc<LoadedSpec>, Findings> {
         occupy(|| {
             let mut read = self.read.lock();
-            let known = read.iter().position(|(known, _)| *known == digest);
+            let known = read.iter().position(|known| known.text() == text);
             let loaded = match known.and_then(|at| read.remove(at)) {
-                Some((_, loaded)) => loaded,
+                Some(loaded) => loaded,
                 None => {
                     let loaded = match read.front() {
-                        Some((_, last)) => spec::load_after(text, last)?,
+                        Some(last) => spec::load_after(text, last)?,
                         None => spec::load(text)?,
                     };
                     elb::examine(&loaded)?;
@@ -114,7 +114,7 @@ impl SpecCache {
                 }
             };
             let loaded = self.filled(loaded, texts);
-            read.push_front((digest, Arc::clone(&loaded)));
+            read.push_front(Arc::clone(&loaded));
             read.truncate(REMEMBERED);
             Ok(loaded)
         })

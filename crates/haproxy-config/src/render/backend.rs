@@ -41,6 +41,8 @@ pub struct RenderedBackend {
     pub kind: Option<Arc<str>>,
     /// Whether its clients get errors while it has no server: a frontend leads to it, and no raw line may answer them.
     pub needs_servers: bool,
+    /// The places that its servers have in the spec.
+    order: Vec<usize>,
     traits: Traits,
 }
 
@@ -159,7 +161,8 @@ pub(super) fn backend(
     };
     let may_come = traits.is_dynamic && backend.raw.is_empty();
     let kind = may_come.then(|| kinds.of(lines, begun)).flatten();
-    let (servers, backups) = servers(lines, path, backend, &traits, context);
+    let order = by_name(backend, context.last);
+    let (servers, backups) = servers(lines, path, (backend, &order), &traits, context);
     RenderedBackend {
         name: backend.name.clone(),
         is_dynamic: traits.is_dynamic,
@@ -173,8 +176,20 @@ pub(super) fn backend(
         patience: backend.drain_timeout.map(TimeSpan::duration),
         kind,
         needs_servers: backend.raw.is_empty() && context.led_to.contains(backend.name.as_str()),
+        order,
         traits,
     }
+}
+
+/// The places of the servers of `backend` in the spec, by their names. The sort begins with the order of the `last` rendering, where
+/// it has little to do when servers came at the end.
+fn by_name(backend: &Backend, last: Option<&RenderedBackend>) -> Vec<usize> {
+    let count = backend.servers.len();
+    let last = last.map_or(&[][..], |last| &last.order);
+    let last = if last.len() <= count { last } else { &[] };
+    let mut order: Vec<_> = last.iter().copied().chain(last.len()..count).collect();
+    order.sort_by_key(|index| (backend.servers.get(*index).map(|one| &one.name), *index));
+    order
 }
 
 /// Writes the servers of `backend` by their names, but the backups among them as the spec has them: HAProxy takes the first that works.
@@ -184,12 +199,12 @@ pub(super) fn backend(
 fn servers(
     lines: &mut Lines,
     path: &str,
-    backend: &Backend,
+    (backend, order): (&Backend, &[usize]),
     traits: &Traits,
     context: Context<'_>,
 ) -> (Vec<Arc<RenderedServer>>, Vec<Arc<str>>) {
-    let mut sorted: Vec<_> = backend.servers.iter().enumerate().collect();
-    sorted.sort_by(|a, b| a.1.name.cmp(&b.1.name));
+    let sorted = order.iter();
+    let sorted = sorted.filter_map(|index| Some((*index, backend.servers.get(*index)?)));
     let ids = match traits.known_by {
         Some(KnownBy::Id) => ids(&backend.servers),
         Some(KnownBy::Address) | None => Vec::new(),
@@ -201,10 +216,13 @@ fn servers(
     let is_numbered = backend.servers.len() >= MANY && !has_own_servers(backend);
     let is_numbered = is_numbered && ids.is_empty();
     let place: Arc<str> = path.into();
-    let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(sorted.len());
-    let (mut written, mut backups) = (Vec::with_capacity(sorted.len()), Vec::new());
+    let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
+    let (mut written, mut backups) = (Vec::with_capacity(order.len()), Vec::new());
     for (index, item) in sorted {
-        while last.next_if(|known| *known.name < *item.name).is_some() {}
+        let is_before = |known: &&Arc<RenderedServer>| {
+            !Arc::ptr_eq(&known.source, item) && *known.name < *item.name
+        };
+        while last.next_if(is_before).is_some() {}
         let origin = Origin::Server(Arc::clone(&place), index);
         let one = match last.next_if(|known| known.source == *item) {
             Some(known) => Arc::clone(known),

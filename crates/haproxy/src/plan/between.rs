@@ -5,6 +5,7 @@
 //! What somebody else has changed meanwhile is found by the comparison with what HAProxy says, which follows within seconds.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Draft, Known, Plan, RunningMap, Step, Target, backends, files, maps};
 use crate::render::{Rendered, RenderedBackend, RenderedServer};
@@ -76,6 +77,9 @@ fn compare(draft: &mut Draft, before: &RenderedBackend, wanted: &RenderedBackend
         before.is_dynamic.then_some(())
     };
     for server in &wanted.servers {
+        if old.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
+            continue;
+        }
         while let Some(gone) = old.next_if(|old| old.name < server.name) {
             remove(draft, gone)?;
         }

@@ -1,20 +1,22 @@
-//! Reading a spec that differs from one that was read in some servers of one backend: those alone are read.
+//! Reading a spec that is much like one that was read: of some other servers in one backend those alone are read, and else all but
+//! the backends that are written as before.
 //!
 //! Only lists that are written with a dash for each server count, and the lines that changed must be whole servers in the old
 //! text as in the new. What the old lines say has to be what the earlier spec has in that place. In any doubt all is read.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use super::load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, parse};
-use super::{Findings, Server, Spec, validate};
+use super::load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, count, load, read};
+use super::{Backend, Findings, Server, Spec, validate};
 
-/// As [`load`], and soon where `text` differs from that of `earlier` in a few servers.
+/// As [`load`], and soon where `text` differs from that of `earlier` in a few servers or backends.
 ///
 /// # Errors
 /// As there.
 pub fn load_after(text: &str, earlier: &LoadedSpec) -> Result<LoadedSpec, Findings> {
-    match changed(text, earlier) {
+    match changed(text, earlier).or_else(|| with_known_backends(text, earlier)) {
         Some((spec, values)) => Ok(LoadedSpec {
             spec,
             text: text.into(),
@@ -62,20 +64,21 @@ fn items_of(lines: &[&str], list: &str, items: Range<usize>) -> Option<Range<usi
 
 /// The lines of the item at `index` of the list that `range` begins with.
 fn item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<usize>> {
-    let said = range.filter(|at| lines.get(*at).is_some_and(|line| !is_blank(line)));
-    let mut said = said.peekable();
-    let indent = indent_of(lines.get(*said.peek()?)?);
-    let of_list = |at: &usize| {
-        let line = lines.get(*at).copied().unwrap_or_default();
-        indent_of(line) > indent || (indent_of(line) == indent && is_item(line))
-    };
-    let mut begun = 0;
-    let of_item = said.take_while(of_list).filter(|at| {
-        begun += usize::from(lines.get(*at).is_some_and(|line| indent_of(line) == indent));
-        begun == index + 1
-    });
-    let of_item: Vec<_> = of_item.collect();
-    Some(*of_item.first()?..of_item.last()? + 1)
+    let said = range.filter_map(|at| Some((at, *lines.get(at)?)));
+    let mut said = said.filter(|(_, line)| !is_blank(line)).peekable();
+    let indent = indent_of(said.peek()?.1);
+    let (mut begun, mut found) = (0, None::<Range<usize>>);
+    for (at, line) in said {
+        let own = indent_of(line);
+        begun += usize::from(own == indent);
+        if own < indent || (own == indent && !is_item(line)) || begun > index + 1 {
+            break;
+        }
+        if begun == index + 1 {
+            found = Some(found.map_or(at, |found| found.start)..at + 1);
+        }
+    }
+    found
 }
 
 /// What `text` says and how many values it has at most, if that can be told from `earlier`.
@@ -149,10 +152,99 @@ fn servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usize)> {
     if lines.iter().any(|line| line.contains(['&', '*'])) {
         return None;
     }
-    let root = parse(&lines.join("\n"), MAX_SPEC_VALUES).ok()?;
-    let values = root.value.count();
-    let value = root.value.into_value();
+    let value = read(&lines.join("\n"), MAX_SPEC_VALUES).ok()?;
+    let values = count(&value);
     Some((serde_json::from_value(value).ok()?, values))
+}
+
+/// What `text` says and how many values it has at most, where it has backends in the same words as `earlier`.
+///
+/// The text is read with one empty backend in the place of each run of these. That all are found there shows that they are backends
+/// in the new text too, and no lines inside of something else.
+fn with_known_backends(text: &str, earlier: &LoadedSpec) -> Option<(Spec, usize)> {
+    const LEFT_OUT: &str = "(left out)";
+    // Without anchors, what a backend says does not depend on other lines.
+    let is_plain = |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(LEFT_OUT);
+    if text.len() > MAX_SPEC_BYTES || !is_plain(text) || !is_plain(&earlier.text) {
+        return None;
+    }
+    let (old, new) = (Backends::of(&earlier.text)?, Backends::of(text)?);
+    if old.items.len() != earlier.spec.backends.len() {
+        return None;
+    }
+    let known: HashMap<_, _> = old.items.into_iter().zip(&earlier.spec.backends).collect();
+    let mut short = new.before.to_owned();
+    // For each backend of the short text, those that it stands for; none where it is itself.
+    let mut meant: Vec<Vec<&Backend>> = Vec::new();
+    for item in new.items {
+        match (known.get(item), meant.last_mut()) {
+            (Some(backend), Some(run)) if !run.is_empty() => run.push(backend),
+            (Some(backend), _) => {
+                let indent = item.get(..indent_of(item))?;
+                short.extend([indent, "- {name: ", LEFT_OUT, "}\n"]);
+                meant.push(vec![backend]);
+            }
+            (None, _) => {
+                short.push_str(item);
+                meant.push(Vec::new());
+            }
+        }
+    }
+    short.push_str(new.after);
+    let value = read(&short, MAX_SPEC_VALUES).ok()?;
+    // No value is written in less than half a byte.
+    let values = (earlier.values + count(&value)).min(2 * text.len());
+    let mut spec: Spec = serde_json::from_value(value).ok()?;
+    let found = std::mem::take(&mut spec.backends);
+    if found.len() != meant.len() || values > MAX_SPEC_VALUES {
+        return None;
+    }
+    for (backend, run) in found.into_iter().zip(meant) {
+        match (backend.name == LEFT_OUT, run.is_empty()) {
+            (true, false) => spec.backends.extend(run.into_iter().cloned()),
+            (false, true) => spec.backends.push(backend),
+            _ => return None,
+        }
+    }
+    validate::validate(&spec)
+        .is_empty()
+        .then_some((spec, values))
+}
+
+/// The text of a spec whose backends have a dash each.
+struct Backends<'t> {
+    before: &'t str,
+    /// Each with the empty lines and comments behind it.
+    items: Vec<&'t str>,
+    after: &'t str,
+}
+
+impl<'t> Backends<'t> {
+    fn of(text: &'t str) -> Option<Self> {
+        let lines = text.split_inclusive('\n').scan(0, |end, line| {
+            let begin = std::mem::replace(end, *end + line.len());
+            Some((begin, line))
+        });
+        let mut lines = lines.filter(|(_, line)| !is_blank(line));
+        lines.find(|(_, line)| line.trim_end() == "backends:")?;
+        let (first, line) = lines.next().filter(|(_, line)| is_item(line))?;
+        let indent = indent_of(line);
+        let (mut items, mut begin, mut end) = (Vec::new(), first, text.len());
+        for (at, line) in lines.filter(|(_, line)| indent_of(line) <= indent) {
+            if indent_of(line) < indent || !is_item(line) {
+                end = at;
+                break;
+            }
+            items.push(text.get(begin..at)?);
+            begin = at;
+        }
+        items.push(text.get(begin..end)?);
+        Some(Self {
+            before: text.get(..first)?,
+            items,
+            after: text.get(end..)?,
+        })
+    }
 }
 
 /// Where a list of servers is.
@@ -209,18 +301,26 @@ fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(u
     None
 }
 
+// These are asked of each line of a long text, so they look at bytes.
+
 fn is_item(line: &str) -> bool {
-    line.trim_start_matches(' ').starts_with("- ")
+    matches!(
+        line.as_bytes().get(indent_of(line)..),
+        Some([b'-', b' ', ..])
+    )
 }
 
 /// Whether it says nothing: it is empty, or a comment.
 fn is_blank(line: &str) -> bool {
-    let line = line.trim_start();
-    line.is_empty() || line.starts_with('#')
+    matches!(line.as_bytes().trim_ascii_start(), [] | [b'#', ..])
 }
 
 fn indent_of(line: &str) -> usize {
-    line.len() - line.trim_start_matches(' ').len()
+    let mut rest = line.as_bytes();
+    while let [b' ', behind @ ..] = rest {
+        rest = behind;
+    }
+    line.len() - rest.len()
 }
 
 #[cfg(test)]

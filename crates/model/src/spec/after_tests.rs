@@ -98,6 +98,28 @@ fn all_is_read_where_more_changes() {
 }
 
 #[test]
+fn backends_that_are_written_as_before_are_not_read_again() {
+    let earlier = load(TEXT).unwrap();
+    let last = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
+    for (from, to, is_valid) in [
+        ("- name: blocks", "- {name: more}\n- name: blocks", true),
+        ("leastconn", "roundrobin", true),
+        ("port: 80}]", "port: 81}]", true),
+        ("- name: blocks", "- name: last", false),
+        ("default_backend: app", "default_backend: gone", false),
+        // What looks like a backend is a part of a text now.
+        ("  balance: leastconn", "  balance: 'leastconn", false),
+    ] {
+        let text = TEXT.replacen(from, to, 1);
+        both(&text);
+        let found = with_known_backends(&text, &earlier);
+        let is_kept =
+            found.is_some_and(|(spec, _)| Arc::ptr_eq(&last(&spec), &last(&earlier.spec)));
+        assert_eq!(is_kept, is_valid, "{text}");
+    }
+}
+
+#[test]
 fn servers_know_their_lines() {
     let lines = |backend, servers| {
         let lines = lines_of_servers(TEXT, backend, servers)?;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use serde_path_to_error::Segment;
 
 use super::finding::Finding;
+use super::load::count;
 use super::located::{Node, Positions};
 use super::validate::nearest;
 use super::{Spec, unknown, validate};
@@ -26,6 +27,7 @@ pub(super) fn all(root: &Node, first: Fault) -> Vec<Finding> {
     let positions = root.positions();
     let mut found = Vec::new();
     let mut value = root.to_value();
+    let is_small = count(&value) < MANY_VALUES;
     let mut repaired = Repaired::default();
     let mut fault = first;
     loop {
@@ -34,7 +36,7 @@ pub(super) fn all(root: &Node, first: Fault) -> Vec<Finding> {
         if !repaired.explains(&path, &message) {
             found.push(finding(&path, &message, &positions));
         }
-        let goes_on = found.len() < MOST && root.count() < MANY_VALUES;
+        let goes_on = found.len() < MOST && is_small;
         if !goes_on || !repaired.repair(&mut value, &path, &message) {
             break;
         }

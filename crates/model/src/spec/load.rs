@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::Spanned;
 use serde_saphyr::budget::BudgetBreach;
@@ -33,6 +34,11 @@ pub struct LoadedSpec {
 }
 
 impl LoadedSpec {
+    /// What it was read from.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
     /// Ties a finding that was made later (by a template, or by HAProxy) to the line of its path.
     pub fn locate(&self, finding: Finding) -> Finding {
         let positions = self.positions.get_or_init(|| positions(&self.text));
@@ -58,10 +64,8 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
         );
         return Err(Finding::new("", message).into());
     }
-    let root: Spanned<Node> =
-        parse(text, MAX_SPEC_VALUES).map_err(|found| pasted(text).unwrap_or(found))?;
-    let values = root.value.count();
-    let value = root.value.into_value();
+    let value = read(text, MAX_SPEC_VALUES).map_err(|found| pasted(text).unwrap_or(found))?;
+    let values = count(&value);
     if !value.is_object() {
         let message = "a mapping is expected that begins with `version: 1` and has `frontends` and `backends`";
         return Err(Finding {
@@ -131,10 +135,24 @@ fn pasted(text: &str) -> Option<Findings> {
 /// # Errors
 /// The first fault of the notation.
 pub fn read(text: &str, max_values: usize) -> Result<Value, Findings> {
-    Ok(parse(text, max_values)?.value.into_value())
+    // To note where each value stands takes as long as to read it, so that is left to texts with a fault.
+    deserialize(text, max_values).or_else(|_| Ok(parse(text, max_values)?.value.to_value()))
 }
 
-pub(super) fn parse(text: &str, max_values: usize) -> Result<Spanned<Node>, Findings> {
+/// How many values `value` has, with itself and with keys.
+pub(super) fn count(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(count).sum::<usize>(),
+        Value::Object(fields) => 1 + fields.values().map(|one| 1 + count(one)).sum::<usize>(),
+        _ => 1,
+    }
+}
+
+fn parse(text: &str, max_values: usize) -> Result<Spanned<Node>, Findings> {
+    deserialize(text, max_values)
+}
+
+fn deserialize<T: DeserializeOwned>(text: &str, max_values: usize) -> Result<T, Findings> {
     let options = serde_saphyr::options! {
         strict_booleans: true,
         with_snippet: false,

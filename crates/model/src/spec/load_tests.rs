@@ -175,3 +175,10 @@ fn later_findings_are_tied_to_the_same_text() {
     let finding = loaded.locate(Finding::new("backends[1].raw[3]", "no"));
     assert_eq!(finding.line, Some(13));
 }
+
+#[test]
+fn a_text_says_the_same_with_and_without_its_positions() {
+    let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
+    let plain: Value = deserialize(text, 100).unwrap();
+    assert_eq!(plain, parse(text, 100).unwrap().value.to_value());
+}

@@ -55,20 +55,6 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// How many values it has, with itself and with keys.
-    pub(super) fn count(&self) -> usize {
-        match self {
-            Self::Scalar(_) => 1,
-            Self::Sequence(items) => 1 + items.iter().map(|item| item.value.count()).sum::<usize>(),
-            Self::Mapping(entries) => {
-                let entries = entries.iter();
-                1 + entries
-                    .map(|(_, entry)| 1 + entry.value.count())
-                    .sum::<usize>()
-            }
-        }
-    }
-
     /// What it says, for a second look at it.
     pub(super) fn to_value(&self) -> Value {
         match self {
@@ -80,22 +66,6 @@ impl Node {
                 let entries = entries.iter();
                 let entries =
                     entries.map(|(key, entry)| (key.value.clone(), entry.value.to_value()));
-                Value::Object(entries.collect())
-            }
-        }
-    }
-
-    /// What it says.
-    pub(super) fn into_value(self) -> Value {
-        match self {
-            Self::Scalar(value) => value,
-            Self::Sequence(items) => {
-                let items = items.into_iter();
-                Value::Array(items.map(|item| item.value.into_value()).collect())
-            }
-            Self::Mapping(entries) => {
-                let entries = entries.into_iter();
-                let entries = entries.map(|(key, entry)| (key.value, entry.value.into_value()));
                 Value::Object(entries.collect())
             }
         }

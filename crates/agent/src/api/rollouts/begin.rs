@@ -203,12 +203,14 @@ impl AdminApi {
         author: &str,
         force: bool,
     ) -> Result<Option<Finding>, Failure> {
-        let digest = Digest::of(spec.as_bytes());
         let current = self.documents.specs.document();
-        let current = current.map(|current| current.stamp().digest);
-        if current == Some(digest) {
+        if current
+            .as_ref()
+            .is_some_and(|current| current.body() == spec)
+        {
             return Ok(None);
         }
+        let current = current.map(|current| current.stamp().digest);
         let stored = self.documents.overrides.newest().overrides;
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.documents.overrides.document();
@@ -219,7 +221,7 @@ impl AdminApi {
             }
             return Ok(None);
         };
-        if rollout.change_of(digest).is_some() {
+        if rollout.change_of(Digest::of(spec.as_bytes())).is_some() {
             let rewrite = |stored: &Overrides| -> Result<Option<Rewrite>, Failure> {
                 let mut overrides = stored.clone();
                 overrides.take_back(format!("{author} wrote another spec"), now_ms());
@@ -238,7 +240,7 @@ impl AdminApi {
         let holding = self.documents.overrides.holding();
         Ok(current.and_then(|current| {
             let rollout = holding.rollout_beside(current)?;
-            let is_promoted = rollout.change_of(current)?.makes == digest;
+            let is_promoted = rollout.change_of(current)?.makes == Digest::of(spec.as_bytes());
             (!is_promoted).then(|| Finding::new("", ended(rollout)))
         }))
     }
