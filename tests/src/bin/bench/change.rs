@@ -116,7 +116,12 @@ pub(crate) struct Caller {
 
 impl Caller {
     pub(crate) fn new(fleet: &Fleet) -> Self {
-        let runtime = runtime();
+        // Its thread answers the agent between calls, too, and is where clients are.
+        let runtime = fleet.outside().run(|| {
+            let mut builder = tokio::runtime::Builder::new_multi_thread();
+            let builder = builder.worker_threads(1).enable_all();
+            builder.build().expect("a runtime")
+        });
         let client = fleet.client_of(1);
         let identity = client.identity.expect("the fleet's client has an identity");
         let credentials = Credentials::load(&IdentityFiles::from_directory(&identity));
