@@ -476,16 +476,24 @@ impl Cluster {
         let _held = self.shared.writer.hold().await;
         self.shared.own.hand_over();
         let mut view = self.view();
+        let follows = |view: &Arc<View>| !view.leadership.is_leader();
         // An end of the view is the end of all.
-        let _ = view.wait_for(|view| !view.leadership.is_leader()).await;
+        if timeout(HANDOVER, view.wait_for(follows)).await.is_ok() {
+            return;
+        }
+        tracing::info!("no other node leads yet: the others choose one when this one is gone");
+        // The successor may just be late. A write that went on in this term would be stored here alone.
+        self.resign(Some("its agent is stopping"));
+        let _ = view.wait_for(follows).await;
     }
 
     /// Leaves leading to another node, says goodbye and leaves: peers see at once that this node is gone. The service answers no
     /// more.
     pub async fn shutdown(&self) {
         let is_leader = self.shared.view.borrow().leadership.is_leader();
-        if is_leader && timeout(HANDOVER, self.hand_over()).await.is_err() {
-            tracing::info!("no other node leads yet: the others choose one when this one is gone");
+        if is_leader {
+            // A disk that hangs keeps writes and looks from ending.
+            let _ = timeout(2 * HANDOVER, self.hand_over()).await;
         }
         self.shared.own.change(|facts| {
             facts.has_left = true;
