@@ -76,7 +76,7 @@ impl Day {
     /// The spec as it is by now.
     pub fn spec(&self) -> String {
         let mut text = format!(
-            "version: 1\nglobal: {{maxconn: 10000}}\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  \
+            "version: 1\nglobal: {{maxconn: 8000}}\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  \
              maxconn: {}\n  timeouts: {{client: {}s}}\n  routes:\n",
             self.limit, self.timeout
         );
