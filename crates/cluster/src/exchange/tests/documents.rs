@@ -50,17 +50,6 @@ async fn pushes_that_make_no_sense_are_refused() {
         header: None,
         body: String::new(),
     };
-    let mut of_itself = push(5, document(5, 2, "one"));
-    of_itself.ancestry = vec![
-        of_itself
-            .document
-            .clone()
-            .unwrap()
-            .header
-            .unwrap()
-            .stamp
-            .unwrap(),
-    ];
     let mut unknown = document(5, 1, "one");
     unknown.header.as_mut().unwrap().kind = "dreams".into();
     let cases = [
@@ -70,12 +59,25 @@ async fn pushes_that_make_no_sense_are_refused() {
         push(5, document(6, 1, "one")),
         push(u64::MAX, document(5, 1, "one")),
         push(5, unknown),
-        of_itself,
     ];
     for case in cases {
         let status = peer.store_document(case.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{case:?}: {status:?}");
     }
+    // Its term is looked at first, and on a busy machine the node has claimed a later one by then.
+    let mut term = 5;
+    let status = loop {
+        let own = document(term, 2, "one");
+        let stamp = own.header.clone().unwrap().stamp.unwrap();
+        let mut of_itself = push(term, own);
+        of_itself.ancestry = vec![stamp];
+        let status = peer.store_document(of_itself).await.unwrap_err();
+        if status.code() != Code::FailedPrecondition || term > 1_000 {
+            break status;
+        }
+        term += 100;
+    };
+    assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
     let status = peer.heads(as_leader_of(u64::MAX)).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     scene.is_well().await;
