@@ -61,7 +61,7 @@ fn wanted(name: &str) -> Wanted {
 #[ignore = "needs root"]
 fn a_customer_gets_certificates_and_another_key_though_nonces_are_refused() {
     let (namespace, scratch) = (Namespace::new("issuer"), Scratch::new());
-    let often = [("PEBBLE_WFE_NONCEREJECT", "40"), ("PEBBLE_AUTHZREUSE", "0")];
+    let often = [("PEBBLE_WFE_NONCEREJECT", "50"), ("PEBBLE_AUTHZREUSE", "0")];
     let pebble = Pebble::start_for_customers(&namespace, Ipv4Addr::LOCALHOST, &scratch, &often);
     let mut account = new_account().unwrap();
     let thumbprint = account.thumbprint.clone();

@@ -40,8 +40,6 @@ pub struct AcmeError {
     pub retry_after: Option<Timestamp>,
     /// Where a person can have the issuer go on.
     pub link: Option<String>,
-    /// A nonce was refused, which happens to whoever is slow: the order may be made anew at once.
-    pub(crate) is_bad_nonce: bool,
 }
 
 impl fmt::Display for AcmeError {
@@ -63,7 +61,6 @@ impl AcmeError {
                 .collect(),
             retry_after: None,
             link: None,
-            is_bad_nonce: false,
         }
     }
 
@@ -92,10 +89,7 @@ impl AcmeError {
             "serverInternal" => Kind::Unreachable,
             _ => Kind::Refused,
         };
-        Self {
-            is_bad_nonce: kind == "badNonce",
-            ..Self::new(known, words)
-        }
+        Self::new(known, words)
     }
 }
 

@@ -1,5 +1,7 @@
 //! An issuer, and the fleet's account at it.
 
+use std::sync::Arc;
+
 use hafleet_identity::WebTrust;
 use hafleet_model::secrets::AcmeAccount;
 use hafleet_model::spec::Challenge;
@@ -16,6 +18,7 @@ use crate::account::key_of;
 use crate::binding::{change_key, register};
 use crate::caa::{self, Asker};
 use crate::error::{AcmeError, Kind};
+use crate::signed::{Persistent, Signer};
 use crate::web::{Web, retry_after};
 
 /// How often a renewal window is asked for, where the issuer does not say (RFC 9773, section 4.3).
@@ -106,7 +109,10 @@ impl Issuer {
             }
         }
         let der = key_of(&account.key)?;
-        let builder = Account::builder_with_http(Box::new(web.clone()));
+        let builder = Account::builder_with_http(Box::new(Persistent {
+            web: web.clone(),
+            signer: Arc::new(Signer::of(&account.key)?),
+        }));
         let opened = match known.and_then(|known| known.binding.as_ref()) {
             Some(binding) => {
                 let id = register(&web, &listed, account, binding).await?;

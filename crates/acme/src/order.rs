@@ -16,8 +16,6 @@ use rcgen::{
 use crate::error::{AcmeError, Kind, words_of};
 use crate::issuer::{Issuer, mark_of};
 
-/// How often an order is made anew whose nonces were refused.
-const ATTEMPTS: usize = 5;
 /// How long an issuer may take to ask its questions, and then to issue.
 const PATIENCE: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(300))
@@ -69,23 +67,6 @@ impl Issuer {
     /// # Errors
     /// Why there is none.
     pub async fn obtain(
-        &self,
-        wanted: &Wanted,
-        steps: &impl Steps,
-    ) -> Result<Confidential, AcmeError> {
-        let mut attempts = 1..=ATTEMPTS;
-        loop {
-            attempts.next();
-            match self.attempt(wanted, steps).await {
-                Err(error) if error.is_bad_nonce && !attempts.is_empty() => {
-                    tracing::debug!(%error, "the order is made anew");
-                }
-                done => return done,
-            }
-        }
-    }
-
-    async fn attempt(
         &self,
         wanted: &Wanted,
         steps: &impl Steps,
@@ -145,7 +126,7 @@ impl Issuer {
                 Ok(order) => return Ok(order),
                 Err(error) => {
                     let error = self.web.explained(error);
-                    if error.kind == Kind::Unreachable || error.is_bad_nonce {
+                    if error.kind == Kind::Unreachable {
                         return Err(error);
                     }
                     tracing::debug!(%error, "the issuer does not take the order as a renewal");

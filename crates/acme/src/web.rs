@@ -1,22 +1,20 @@
 //! HTTP to issuers: TLS alone, with a deadline, a limit to what is read, and the way through a proxy where the machine has one.
 
 use std::error::Error;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hafleet_identity::WebTrust;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
-use http::{Request, Uri};
-use http_body_util::{BodyExt as _, Limited};
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
-use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 
@@ -31,7 +29,7 @@ const MAX_REST: Duration = Duration::from_secs(10);
 const AGENT: &str = concat!("hafleet/", env!("CARGO_PKG_VERSION"));
 
 /// The body of a request.
-type Body = BodyWrapper<Bytes>;
+type Body = Full<Bytes>;
 
 /// The way to issuers. Cheap to clone.
 #[derive(Clone)]
@@ -83,21 +81,20 @@ impl Web {
     /// The headers and the text that `uri` has.
     pub(crate) async fn get(&self, uri: &str) -> Result<(HeaderMap, Bytes), AcmeError> {
         let wrong = |error: http::Error| AcmeError::new(Kind::Own, format!("{uri:?}: {error}"));
-        let request = Request::get(uri).body(Body::default()).map_err(wrong)?;
-        let mut response = self.clone().send(request).await?;
-        let body = response.body.into_bytes().await;
-        let body = body.map_err(|error| AcmeError::new(Kind::Unreachable, error.to_string()))?;
-        match response.parts.status.is_success() {
-            true => Ok((response.parts.headers, body)),
+        let request = Request::get(uri).body(Bytes::new()).map_err(wrong)?;
+        let (parts, body) = self.send(request).await?.into_parts();
+        match parts.status.is_success() {
+            true => Ok((parts.headers, body)),
             false => {
-                let words = format!("the issuer answers {}", response.parts.status);
+                let words = format!("the issuer answers {}", parts.status);
                 Err(AcmeError::new(Kind::Unreachable, words))
             }
         }
     }
 
     /// Has `request` answered, whatever the answer is.
-    pub(crate) async fn send(self, mut request: Request<Body>) -> Result<BytesResponse, AcmeError> {
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, AcmeError> {
+        let mut request = request.map(Full::new);
         let headers = request.headers_mut();
         headers.insert(USER_AGENT, HeaderValue::from_static(AGENT));
         let host = request.uri().authority().map_or("", |host| host.as_str());
@@ -132,24 +129,7 @@ impl Web {
                 });
             }
         }
-        Ok(BytesResponse {
-            parts,
-            body: Box::new(body),
-        })
-    }
-}
-
-impl HttpClient for Web {
-    fn request(
-        &self,
-        request: Request<Body>,
-    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, instant_acme::Error>> + Send>> {
-        let answer = self.clone().send(request);
-        Box::pin(async move {
-            answer
-                .await
-                .map_err(|error| instant_acme::Error::Other(Box::new(error)))
-        })
+        Ok(Response::from_parts(parts, body))
     }
 }
 
