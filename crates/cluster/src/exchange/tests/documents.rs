@@ -135,14 +135,15 @@ async fn only_those_documents_are_named_that_the_caller_knows() {
         scene.cluster.write(request).await.unwrap();
     }
     let mut peer = scene.peer().await;
-    for (kinds, expected) in [
-        (vec![], vec!["spec"]),
-        (vec!["blocks", "dreams"], vec!["blocks"]),
-        (vec!["spec", "blocks"], vec!["spec", "blocks"]),
+    // The node soon claims the term above each one that it has promised.
+    for (term, kinds, expected) in [
+        (1_000, vec![], vec!["spec"]),
+        (2_000, vec!["blocks", "dreams"], vec!["blocks"]),
+        (3_000, vec!["spec", "blocks"], vec!["spec", "blocks"]),
     ] {
         let request = proto::HeadsRequest {
             kinds: kinds.into_iter().map(str::to_owned).collect(),
-            ..as_leader_of(1_000)
+            term,
         };
         let heads = peer.heads(request).await.unwrap().into_inner().heads;
         let named: Vec<_> = heads.iter().map(|head| head.kind.as_str()).collect();
