@@ -12,8 +12,8 @@ use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
 /// For how many intervals nobody must have heard of a node that does not answer.
 const SILENT_INTERVALS: u32 = 4;
-/// For how many of them it is enough to ask the others: longer than a pause of a second can make it.
-const QUIET_INTERVALS: f64 = 2.5;
+/// For how many of them it is enough to ask the others. A pause of a second can make it as long, but does not break a connection.
+const QUIET_INTERVALS: u32 = 2;
 
 /// When each node's heart was last heard of.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl HeartbeatMonitor {
 
     /// Whether a heartbeat of `id` has just come.
     pub(crate) fn is_beating(&self, id: &ChitchatId, now: Instant) -> bool {
-        self.silence(id, now) <= self.interval.mul_f64(QUIET_INTERVALS)
+        self.silence(id, now) <= self.interval * QUIET_INTERVALS
     }
 
     fn silence(&self, id: &ChitchatId, now: Instant) -> Duration {

@@ -11,7 +11,7 @@ use crate::packet::Entry;
 use crate::plan::Millis;
 
 /// For how long no heartbeat has to come before others are asked.
-const QUIET: Millis = 2_500;
+const QUIET: Millis = 2_000;
 
 /// What one node has heard.
 #[derive(Debug)]
