@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::alarm::{Cause, Share};
 use crate::before::{Before, KNOWN};
+use crate::figures::Figure;
 use crate::odds::{float, whole};
 use crate::reading::{Count, Counts, Line, Place, Servers};
 use crate::tracks::Series;
@@ -66,6 +67,7 @@ impl Sides<'_> {
         let is_down = patience.down.is_so(self.now, down.is_some(), DOWN);
         (down.filter(|_| is_down))
             .or_else(|| self.fails())
+            .or_else(|| self.shuts_out())
             .or_else(|| full.filter(|_| is_full))
             .or_else(|| self.hangs())
             .or_else(|| self.quiet())
@@ -114,6 +116,28 @@ impl Sides<'_> {
             here,
             there,
             is_before,
+        })
+    }
+
+    /// Hardly a connection gets through its handshake, and elsewhere most do. So many are not just under way.
+    fn shuts_out(&self) -> Option<Cause> {
+        let (window, enough) = FAILING;
+        let unfinished = |counts: Counts| Share {
+            bad: counts[Count::Connections].saturating_sub(counts[Count::Sessions]),
+            all: counts[Count::Connections],
+        };
+        let here = unfinished(self.here.within(self.now, window));
+        let there = unfinished(self.elsewhere(window));
+        let is_so = self.age() > Duration::ZERO
+            && here.all >= enough
+            && here.bad * 10 > here.all * 9
+            && there.all >= COMPARABLE
+            && there.bad * 2 < there.all;
+        is_so.then(|| Cause::Worse {
+            figure: Figure::Handshakes,
+            place: self.place.clone(),
+            here,
+            there,
         })
     }
 

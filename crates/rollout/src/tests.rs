@@ -170,10 +170,21 @@ fn each_alarm_says_what_was_seen() {
         web.counts[Count::Broken] += 50;
     });
     let (second, found) = words(handshakes);
-    assert!(second <= 12, "{second}");
+    assert!(second <= 9, "{second}");
     assert!(
         found.starts_with("lb3 fails in TLS handshakes on web: "),
         "{found}"
+    );
+    let shuts_out = only_lb3(|web, _| {
+        for count in [Count::Sessions, Count::Requests, Count::Responses] {
+            web.counts[count] -= 98;
+        }
+        web.counts[Count::Broken] += 98;
+    });
+    expect(
+        &words(shuts_out),
+        2,
+        "lb3 fails in TLS handshakes on web: 196 of 200 connections, there 0 of 400",
     );
     let hangs = only_lb3(|web, _| web.counts[Count::Responses] -= 90);
     expect(
@@ -242,6 +253,21 @@ fn a_node_that_does_not_answer_is_an_alarm_after_a_while() {
             Some((second, watch.see(now, heard)?.to_string()))
         });
         expect(&found.expect("an alarm"), second, words);
+    }
+}
+
+#[test]
+fn a_node_that_is_silent_for_some_seconds_is_not_taken_for_one_without_clients() {
+    let mut fleet = Fleet::new();
+    let mut watch = Watch::new([id("lb3")].into(), Rules::default());
+    watch.see(Duration::ZERO, fleet.heard());
+    fleet.reload(Group::New);
+    for second in 1..=30 {
+        let (now, mut heard) = fleet.run(|_, _, _| {});
+        if (10..18).contains(&second) {
+            heard.insert(id("lb3"), Heard::Silent);
+        }
+        assert_eq!(watch.see(now, heard), None, "second {second}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::reading::{Count, Counts, Line, Place, Reading};
 
 /// For so many readings a connection without a session may still be in its handshake. Afterwards the handshake has failed.
-const HANDSHAKE: usize = 5;
+const HANDSHAKE: usize = 3;
 
 /// For so long differences are kept one by one.
 const KEPT: Duration = Duration::from_secs(10);
@@ -30,11 +30,11 @@ impl Handshakes {
     /// How many more have failed.
     fn see(&mut self, counts: &Counts) -> u64 {
         self.without_session.push_back(counts[Count::Broken]);
-        if self.without_session.len() <= HANDSHAKE {
+        if self.without_session.len() < HANDSHAKE {
             return 0;
         }
-        self.without_session.pop_front();
         let broken = self.without_session.iter().min().copied();
+        self.without_session.pop_front();
         let broken = broken.unwrap_or_default().max(self.broken.unwrap_or(0));
         let before = self.broken.replace(broken);
         before.map_or(0, |before| broken - before)

@@ -252,7 +252,8 @@ impl Tried {
         looked_at: &mut u32,
     ) -> Result<Vec<(f64, Cause)>, Cause> {
         let is_settled = self.is_settled(now);
-        let (Some(since), Some(track)) = (self.since, &self.track) else {
+        // What came to a node that does not answer is not known, rather than nothing.
+        let (Some(since), Some(track), None) = (self.since, &self.track, &self.trouble) else {
             return Ok(Vec::new());
         };
         let mut suspicions = Vec::new();
