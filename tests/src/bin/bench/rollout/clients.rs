@@ -24,6 +24,8 @@ pub(super) const RATE: u32 = 100;
 const LIMIT: Duration = Duration::from_secs(4);
 /// Requests that are later than this are left out.
 const LATE: Duration = Duration::from_millis(100);
+/// The share of the connections that use TLS.
+const TLS: f64 = 0.05;
 /// The name that certificates have to have.
 pub(super) const NAME: &str = "shop.test";
 /// For so long a scanner stays at one load balancer, and in one of so many such times there is one.
@@ -35,8 +37,8 @@ pub(super) struct Mix {
     pub(super) service: u16,
     /// The share of the requests that goes to that service.
     pub(super) share: f64,
-    /// The share of the connections that use TLS.
-    pub(super) tls: f64,
+    /// A load balancer, from 0, to which that share of the connections uses TLS. Two cores do not bear it for all.
+    pub(super) by_tls: Option<usize>,
 }
 
 impl Default for Mix {
@@ -44,7 +46,7 @@ impl Default for Mix {
         Self {
             service: 0,
             share: 1.0 / f64::from(SERVICES),
-            tls: 0.05,
+            by_tls: None,
         }
     }
 }
@@ -139,7 +141,9 @@ async fn run(
             drawn if drawn > 0.999 => ("/broken", "500"),
             _ => ("/", "200"),
         };
-        let trust = chance.random_bool(mix.tls).then(|| trust.clone());
+        let is_named = mix.by_tls == Some(node);
+        let by_tls = if is_named { mix.share } else { TLS };
+        let trust = chance.random_bool(by_tls).then(|| trust.clone());
         let port = if trust.is_some() { tls } else { plain };
         let (address, lost) = ((nodes[node], port).into(), Arc::clone(&lost));
         let request =

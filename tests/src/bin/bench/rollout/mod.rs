@@ -102,12 +102,7 @@ impl Trials {
             let ended = self.one(change, run, share);
             let words = format!("{}, {:.0} % of the requests", change.name, share * 100.0);
             let seconds = ended.lasted.as_secs_f64();
-            progress(
-                "bad changes",
-                run + 1,
-                runs,
-                &format!("{words}: {seconds:.1} s"),
-            );
+            eprintln!("bad change {} of {runs}, {words}: {seconds:.1} s", run + 1);
             lost += ended.lost;
             times.push(ended.lasted);
             if share >= 1.0 {
@@ -154,14 +149,13 @@ impl Trials {
 
     fn one(&self, change: &Change, run: u32, share: f64) -> Ended {
         let service = change.service(run.try_into().expect("a few"));
-        let tls = if change.is_of_tls() { share } else { 0.05 };
+        let (fleet, canary) = (&self.fleet, self.canary(run));
         self.clients.ask_for(Mix {
             service,
             share,
-            tls,
+            by_tls: change.is_of_tls().then_some(canary - 1),
         });
         pass(BEFORE);
-        let (fleet, canary) = (&self.fleet, self.canary(run));
         let marker = format!("bad{run}");
         let spec = change.make(&shop::spec(fleet, &marker), service);
         let (marks, before) = (Marks::start(fleet), self.clients.lost());
@@ -169,6 +163,8 @@ impl Trials {
         let words = ["--nodes", id, "--for", LIMIT, "-m", &marker];
         fleet.client().apply(&spec, &words).expect_code(0);
         let ended = wait_for("a trial ends", 3 * PATIENCE, || {
+            // Each look is a process, and takes the clients' processor.
+            pass(Duration::from_millis(500));
             let shown = rollout(fleet);
             let last = shown.taken_back.filter(|last| comment(last) == marker);
             last.ok_or_else(|| format!("{:?}", shown.comparison))
@@ -206,8 +202,12 @@ impl Trials {
         }
         pass(RECORDED.saturating_sub(begun.elapsed()));
         let recording = recorder.stop();
-        let wrong = (0..replays).filter(|seed| recording.is_ended((*seed).into()));
-        let share = count(wrong.count() as u64) / f64::from(replays) * 100.0;
+        let wrong = (0..replays).filter_map(|seed| recording.replay(seed.into()));
+        let wrong: Vec<_> = wrong.collect();
+        for alarm in wrong.iter().take(20) {
+            eprintln!("a replay was ended: {alarm}");
+        }
+        let share = count(wrong.len() as u64) / f64::from(replays) * 100.0;
         vec![
             Figure::exactly(
                 "good changes ended for no reason",

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hafleet_haproxy::RuntimeSocket;
 use hafleet_model::NodeId;
-use hafleet_rollout::{Advice, Group, Heard, Judge, Reading, Rules};
+use hafleet_rollout::{Advice, Alarm, Group, Heard, Judge, Reading, Rules};
 use hafleet_tests::Fleet;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -71,8 +71,8 @@ impl Recording {
     /// For so long a change is watched.
     const WATCHED: usize = 75;
 
-    /// Has one node try a good change again, by the seed, beside others at other times. Whether it is ended, which is wrong.
-    pub(super) fn is_ended(&self, seed: u64) -> bool {
+    /// Has one node try a good change again, by the seed, beside others at other times. Why it is ended, which is wrong.
+    pub(super) fn replay(&self, seed: u64) -> Option<Alarm> {
         let mut chance = StdRng::seed_from_u64(seed);
         let canary = chance.random_range(0..self.0.len());
         let series = &self.0[canary];
@@ -108,9 +108,9 @@ impl Recording {
                 None => group,
                 Some(Advice::Pause(_)) => Group::Old,
                 Some(Advice::Resume(_)) => Group::New,
-                Some(Advice::TakeBack(_)) => return true,
+                Some(Advice::TakeBack(alarm)) => return Some(alarm),
             };
         }
-        false
+        None
     }
 }
