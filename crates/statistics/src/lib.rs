@@ -4,12 +4,14 @@
 //! The page is kept as HAProxy wrote it and read by the names of its columns, so that every column of every version is
 //! there. Less of it, by rows and by columns, is a page again: that is how a part of it goes over the wire.
 
+mod cells;
 mod figures;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use csv::{ReaderBuilder, StringRecord, Writer};
 
+use cells::Cells;
 pub use figures::{Figures, RESPONSES, errors};
 
 /// What a row is about (`type`).
@@ -150,7 +152,10 @@ pub struct Statistics {
     /// The place of each column: HAProxy has some two hundred.
     columns: BTreeMap<Box<str>, usize>,
     places: [usize; 3],
-    rows: Vec<(RowKind, StringRecord)>,
+    /// What each row is about.
+    kinds: Vec<RowKind>,
+    /// For each row as many as the header has.
+    cells: Cells,
 }
 
 /// One row of a page.
@@ -158,7 +163,8 @@ pub struct Statistics {
 pub struct Row<'a> {
     page: &'a Statistics,
     kind: RowKind,
-    record: &'a StringRecord,
+    /// The place of its first value among the page's.
+    first: usize,
 }
 
 impl<'a> Row<'a> {
@@ -169,12 +175,12 @@ impl<'a> Row<'a> {
 
     /// The frontend's or backend's name (`pxname`).
     pub fn proxy(self) -> &'a str {
-        self.record.get(self.page.places[0]).unwrap_or_default()
+        self.at(self.page.places[0]).unwrap_or_default()
     }
 
     /// The server's or listener's name, or `FRONTEND` or `BACKEND` (`svname`).
     pub fn service(self) -> &'a str {
-        self.record.get(self.page.places[1]).unwrap_or_default()
+        self.at(self.page.places[1]).unwrap_or_default()
     }
 
     /// The value of a column; none where HAProxy leaves it empty, and where it has no such column.
@@ -184,7 +190,13 @@ impl<'a> Row<'a> {
 
     /// The value at the place of a column, as [`Statistics::column`] gives it; none where it is empty.
     pub fn at(self, place: usize) -> Option<&'a str> {
-        self.record.get(place).filter(|value| !value.is_empty())
+        let place = (place < self.page.header.len()).then(|| self.first + place)?;
+        self.page.cells.get(place).filter(|value| !value.is_empty())
+    }
+
+    /// The values of all columns, empty ones too.
+    fn values(self) -> impl Iterator<Item = &'a str> {
+        (0..self.page.header.len()).map(move |place| self.at(place).unwrap_or_default())
     }
 
     /// The value of a column that counts.
@@ -205,7 +217,7 @@ impl<'a> Row<'a> {
 
     /// All columns that are not empty, with their values.
     pub fn fields(self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let columns = self.page.header.iter().zip(self.record.iter());
+        let columns = self.page.header.iter().zip(self.values());
         columns.filter(|(name, value)| !name.is_empty() && *name != "-" && !value.is_empty())
     }
 }
@@ -219,6 +231,9 @@ impl Statistics {
         let table = page
             .strip_prefix("# ")
             .ok_or_else(|| StatisticsError::NoHeader(page.chars().take(40).collect()))?;
+        if table.len() > Cells::MAX_BYTES {
+            return Err(StatisticsError::Garbled("it has over 4 GiB".to_owned()));
+        }
         let garbled = |error: csv::Error| StatisticsError::Garbled(error.to_string());
         let mut reader = ReaderBuilder::new()
             .flexible(true)
@@ -229,10 +244,10 @@ impl Statistics {
             place.ok_or(StatisticsError::NoColumn(name))
         };
         let places = [place(KEYS[0])?, place(KEYS[1])?, place(KEYS[2])?];
-        let mut rows = Vec::new();
+        let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         let mut record = StringRecord::new();
         while reader.read_record(&mut record).map_err(garbled)? {
-            let row = rows.len() + 1;
+            let row = kinds.len() + 1;
             if record.len() < header.len() {
                 return Err(StatisticsError::CutOff {
                     row,
@@ -247,13 +262,15 @@ impl Statistics {
                 row,
                 found: found.chars().take(40).collect(),
             })?;
-            rows.push((kind, record.clone()));
+            kinds.push(kind);
+            cells.extend(&record);
         }
         Ok(Self {
             columns: columns(&header),
             header,
             places,
-            rows,
+            kinds,
+            cells,
         })
     }
 
@@ -269,20 +286,20 @@ impl Statistics {
 
     /// How many rows it has.
     pub fn len(&self) -> usize {
-        self.rows.len()
+        self.kinds.len()
     }
 
     /// Whether it has no row.
     pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.kinds.is_empty()
     }
 
     /// Its rows, in HAProxy's order.
     pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        self.rows.iter().map(|(kind, record)| Row {
+        self.kinds.iter().enumerate().map(|(row, kind)| Row {
             page: self,
             kind: *kind,
-            record,
+            first: row * self.header.len(),
         })
     }
 
@@ -310,10 +327,8 @@ impl Statistics {
         let kept: Vec<usize> = (0..self.header.len())
             .filter(|place| self.header.get(*place).is_some_and(is_wanted))
             .collect();
-        let keep = |record: &StringRecord| -> StringRecord {
-            kept.iter().filter_map(|place| record.get(*place)).collect()
-        };
-        let header = keep(&self.header);
+        let header = kept.iter().filter_map(|place| self.header.get(*place));
+        let header: StringRecord = header.collect();
         let place = |name: &str| header.iter().position(|column| column == name);
         let places = KEYS.map(|name| place(name).unwrap_or_default());
         let rows = self.rows().filter(|row| {
@@ -321,22 +336,29 @@ impl Statistics {
             selection.kinds.contains(&row.kind)
                 && proxies.is_none_or(|proxies| proxies.contains(row.proxy()))
         });
-        let rows = rows.map(|row| (row.kind, keep(row.record))).collect();
+        let (mut kinds, mut cells) = (Vec::new(), Cells::default());
+        for row in rows {
+            kinds.push(row.kind);
+            for place in &kept {
+                cells.push(row.at(*place).unwrap_or_default());
+            }
+        }
         Self {
             columns: columns(&header),
             header,
             places,
-            rows,
+            kinds,
+            cells,
         }
     }
 
     /// The page as text, as [`Self::parse`] reads it.
     pub fn to_csv(&self) -> String {
         let mut writer = Writer::from_writer(b"# ".to_vec());
-        let records = std::iter::once(&self.header).chain(self.rows.iter().map(|(_, row)| row));
-        for record in records {
-            // Writing to memory does not fail.
-            let _ = writer.write_record(record);
+        // Writing to memory does not fail.
+        let _ = writer.write_record(&self.header);
+        for row in self.rows() {
+            let _ = writer.write_record(row.values());
         }
         let bytes = writer.into_inner().unwrap_or_default();
         String::from_utf8(bytes).unwrap_or_default()
