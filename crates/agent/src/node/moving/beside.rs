@@ -128,7 +128,8 @@ struct Keepalived {
     /// The process, and the configuration that it has read last.
     running: Option<(Child, String)>,
     backoff: Backoff,
-    /// When it may be started; while it runs, when it was.
+    /// When it was started last, and when it may be again.
+    started: Instant,
     next_start: Instant,
     /// The addresses of the machine, with their times.
     held: BTreeMap<IpAddr, i64>,
@@ -141,6 +142,7 @@ impl Keepalived {
             files,
             running: None,
             backoff: Backoff::new(ROUND, Duration::from_secs(10)),
+            started: Instant::now(),
             next_start: Instant::now(),
         }
     }
@@ -153,7 +155,7 @@ impl Keepalived {
                     self.clear_up().await;
                     let child = self.command().spawn().map_err(VrrpError::Keepalived)?;
                     self.running = Some((child, wanted));
-                    self.next_start = Instant::now();
+                    self.started = Instant::now();
                 }
                 (Some((_, read)), Some(wanted)) if *read != wanted => {
                     read.clone_from(&wanted);
@@ -171,7 +173,7 @@ impl Keepalived {
                 // Addresses that it has left on the interface go when the next one starts.
                 tracing::error!(?status, "keepalived has ended, and is started again");
                 self.running = None;
-                if self.next_start.elapsed() < PROVED {
+                if self.started.elapsed() < PROVED {
                     self.next_start = Instant::now() + self.backoff.failed();
                 } else {
                     self.backoff.reset();
