@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use hafleet_kit::file;
 use hafleet_model::Digest;
 
-use crate::files::{self, FileError, Files};
-use crate::render::{BLOCKS, GIVEN_DIR, GivenFile, Rendered};
+use crate::files::{self, FileError, Files, Pending};
+use crate::render::{BLOCKS, CertificateList, GIVEN_DIR, GivenFile, Rendered};
 use crate::state;
 
 impl Files {
@@ -43,12 +43,16 @@ impl Files {
         &self,
         rendered: &Rendered,
         former: Option<&(PathBuf, Vec<GivenFile>)>,
-    ) -> Result<(), FileError> {
+    ) -> Result<Pending, FileError> {
         let dir = self.maps_dir(rendered);
-        write_maps(&dir, rendered)?;
-        self.lay_out_blocks(&dir)?;
+        files::make_dir(&dir)?;
+        let mut pending = Pending::default();
+        for (name, text) in rendered.files_beside() {
+            write_if_other(&mut pending, dir.join(name), &text)?;
+        }
+        self.lay_out_blocks(&dir, &mut pending)?;
         if rendered.given().is_empty() {
-            return Ok(());
+            return Ok(pending);
         }
         let dir = dir.join(GIVEN_DIR);
         files::make_dir(&dir)?;
@@ -65,7 +69,7 @@ impl Files {
                 files::write(&path, file.text())?;
             }
         }
-        Ok(())
+        Ok(pending)
     }
 
     /// Where those are who are blocked, for the directories of all configurations.
@@ -74,15 +78,14 @@ impl Files {
     }
 
     /// Puts the map of those who are blocked into `dir`, which a process may soon read.
-    fn lay_out_blocks(&self, dir: &Path) -> Result<(), FileError> {
+    fn lay_out_blocks(&self, dir: &Path, pending: &mut Pending) -> Result<(), FileError> {
         // Whoever is blocked meanwhile is written there too.
         let blocks = self.blocks.lock();
         let text = match &*blocks {
             Some(text) => text.clone(),
             None => files::read(&self.blocks())?.unwrap_or_default(),
         };
-        files::make_dir(dir)?;
-        write_if_other(&dir.join(BLOCKS), &text)
+        write_if_other(pending, dir.join(BLOCKS), &text)
     }
 
     /// Has each process that starts from now on read `text` as the map of those who are blocked.
@@ -91,7 +94,7 @@ impl Files {
         if blocks.as_deref() == Some(text) {
             return Ok(());
         }
-        write_if_other(&self.blocks(), text)?;
+        replace_if_other(&self.blocks(), text)?;
         let root = self.maps_root();
         let entries = fs::read_dir(&root).into_iter().flatten().flatten();
         let dirs = entries.map(|entry| entry.path()).chain([root]);
@@ -99,7 +102,7 @@ impl Files {
             .map(|dir| dir.join(BLOCKS))
             .filter(|path| path.exists())
         {
-            write_if_other(&path, text)?;
+            replace_if_other(&path, text)?;
         }
         *blocks = Some(text.to_owned());
         Ok(())
@@ -174,21 +177,16 @@ fn has_length(path: &Path, length: usize) -> bool {
     fs::metadata(path).is_ok_and(|found| usize::try_from(found.len()) == Ok(length))
 }
 
-/// Writes the maps of `rendered` into the directory `dir`.
-pub(crate) fn write_maps(dir: &Path, rendered: &Rendered) -> Result<(), FileError> {
-    let files = rendered.files_beside();
-    if files.is_empty() {
-        return Ok(());
+/// Writes `text` to `path` unless it is there, for a configuration that is yet to come.
+fn write_if_other(pending: &mut Pending, path: PathBuf, text: &str) -> Result<(), FileError> {
+    match files::read(&path)?.as_deref() == Some(text) {
+        true => Ok(()),
+        false => pending.write(path, text),
     }
-    files::make_dir(dir)?;
-    for (name, text) in files {
-        write_if_other(&dir.join(name), &text)?;
-    }
-    Ok(())
 }
 
-/// Writes `text` to `path` unless it is there.
-fn write_if_other(path: &Path, text: &str) -> Result<(), FileError> {
+/// The same of a file that a start may need at any moment.
+fn replace_if_other(path: &Path, text: &str) -> Result<(), FileError> {
     match files::read(path)?.as_deref() == Some(text) {
         true => Ok(()),
         false => files::write(path, text),
@@ -199,7 +197,7 @@ fn write_if_other(path: &Path, text: &str) -> Result<(), FileError> {
 pub(crate) fn rename_in_lists(dir: &Path, before: &str, now: &str) -> Result<(), FileError> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let lists = entries.map(|entry| entry.path());
-    for path in lists.filter(|path| path.extension().is_some_and(|end| end == "crt-list")) {
+    for path in lists.filter(|path| CertificateList::is_one(path)) {
         let text = files::read(&path)?.unwrap_or_default();
         let lines = text.lines().map(|line| match line == before {
             true => format!("{now}\n"),

@@ -207,23 +207,21 @@ impl Files {
         self.put_config(text)
     }
 
-    /// The same for a process that goes on, which is told meanwhile: the disk has `text` after [`Self::sync_config`]. Where the machine
-    /// crashes before, the agent finds a file that its notes do not speak of, and puts back what was there. What a service reads
+    /// The same for a process that goes on, which is told meanwhile: the disk has `text` when it has all that is `pending`. Where the
+    /// machine crashes before, the agent finds a file that its notes do not speak of, and puts back what was there. What a service reads
     /// without the agent is synced at once.
-    pub(crate) fn replace_config_soon(&self, text: &str) -> Result<Option<Unsynced>, FileError> {
+    pub(crate) fn replace_config_soon(
+        &self,
+        text: &str,
+        pending: &mut Pending,
+    ) -> Result<(), FileError> {
         if self.is_shared {
-            return self.replace_config(text).map(|()| None);
+            pending.sync()?;
+            return self.replace_config(text);
         }
         let path = self.config();
         keep(&path, &self.previous())?;
-        let written = file::write_unsynced(&path, text.as_bytes(), file::PRIVATE);
-        written.map(Some).map_err(FileError::io("writing", &path))
-    }
-
-    /// Has the disk keep the configuration.
-    pub(crate) fn sync_config(&self, unsynced: Unsynced) -> Result<(), FileError> {
-        let path = self.config();
-        unsynced.sync().map_err(FileError::io("writing", &path))
+        pending.write(path, text)
     }
 
     /// Puts `text` in the configuration's place and keeps nothing, for what stands there a moment.
@@ -287,6 +285,34 @@ impl Files {
                 }
             }
         }
+    }
+}
+
+/// Files that are in their places, and that the disk need not have yet.
+#[derive(Debug, Default)]
+#[must_use = "a crash of the machine can take them away"]
+pub(crate) struct Pending(Vec<(PathBuf, Unsynced)>);
+
+impl Pending {
+    /// Replaces `path` with `text`.
+    pub(crate) fn write(&mut self, path: PathBuf, text: &str) -> Result<(), FileError> {
+        let written = file::write_unsynced(&path, text.as_bytes(), file::PRIVATE);
+        let written = written.map_err(FileError::io("writing", &path))?;
+        self.0.push((path, written));
+        Ok(())
+    }
+
+    /// Has the disk keep all, in the order in which they were written.
+    pub(crate) fn sync(&mut self) -> Result<(), FileError> {
+        let mut files = self.0.drain(..);
+        files.try_for_each(|(path, file)| file.sync().map_err(FileError::io("writing", &path)))
+    }
+}
+
+impl Drop for Pending {
+    /// The next attempt finds them as they should be, and does not write them again.
+    fn drop(&mut self) {
+        let _ = self.sync();
     }
 }
 
@@ -365,9 +391,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path(), dir.path()).unwrap();
         files.replace_config("one\n").unwrap();
-        let unsynced = files.replace_config_soon("two\n").unwrap().unwrap();
+        let mut pending = Pending::default();
+        files.replace_config_soon("two\n", &mut pending).unwrap();
         assert_eq!(files.read_config().unwrap().as_deref(), Some("two\n"));
-        files.sync_config(unsynced).unwrap();
+        pending.sync().unwrap();
         files.restore_config().unwrap();
         assert_eq!(files.read_config().unwrap().as_deref(), Some("one\n"));
     }

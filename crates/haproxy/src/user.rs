@@ -121,7 +121,8 @@ impl Means {
 
     /// What an HAProxy with the configuration `body` becomes.
     pub(crate) fn becomes(&self, body: &str) -> Becomes<'_> {
-        if names_user(body) {
+        let global: Vec<_> = global_words(body).collect();
+        if global.iter().any(|word| USER.contains(word)) {
             return Becomes::AsItIs;
         }
         match self {
@@ -131,7 +132,7 @@ impl Means {
                 Some(why) => Becomes::Root(why),
                 None => Becomes::Account {
                     account,
-                    has_group: global_words(body).any(|word| ["group", "gid"].contains(&word)),
+                    has_group: global.iter().any(|word| ["group", "gid"].contains(word)),
                 },
             },
         }
@@ -155,9 +156,12 @@ impl Means {
     }
 }
 
+/// The words of `global` that name a user.
+const USER: [&str; 2] = ["user", "uid"];
+
 /// Whether the `global` section of `body` names a user.
 pub(crate) fn names_user(body: &str) -> bool {
-    global_words(body).any(|word| ["user", "uid"].contains(&word))
+    global_words(body).any(|word| USER.contains(&word))
 }
 
 /// What in `body` needs more later than an ordinary user may, if anything does.

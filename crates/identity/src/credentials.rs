@@ -279,7 +279,10 @@ impl Credentials {
     /// Marks of the authorities that we trust, by their keys: an authority whose certificate is issued anew keeps its mark.
     /// The one that stands behind our own certificate comes first.
     pub fn authority_marks(&self) -> Vec<String> {
-        let (material, own) = (self.shared.material(), self.authority_digest());
+        let material = self.shared.material();
+        // That takes a look at signatures, and mostly there is one.
+        let has_several = material.authorities.len() > 1;
+        let own = has_several.then(|| self.authority_digest()).flatten();
         let authorities = material.authorities.iter().zip(&material.roots.roots);
         let marks = authorities.map(|(certificate, root)| {
             let is_own = Some(Digest::of(certificate.as_ref())) == own;

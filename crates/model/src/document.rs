@@ -156,6 +156,18 @@ impl Document {
         })
     }
 
+    /// The one of `body` with the header that `header` makes of the body's digest.
+    pub fn of(body: Arc<str>, header: impl FnOnce(Digest) -> Header) -> Self {
+        let digest = Digest::of(body.as_bytes());
+        let mut header = header(digest);
+        header.stamp.digest = digest;
+        Self {
+            header,
+            body,
+            texts: Texts::default(),
+        }
+    }
+
     /// The same, with those of `texts` that it has beside its body.
     #[must_use]
     pub fn with(mut self, texts: &Texts) -> Self {

@@ -7,9 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hafleet_model::{
-    Digest, Document, DocumentKind, Header, NodeId, Origin, Revision, Stamp, Term, Texts,
-};
+use hafleet_model::{Document, DocumentKind, Header, NodeId, Origin, Revision, Stamp, Term, Texts};
 
 use super::{Expect, Holding, WriteError, WriteRequest, Written};
 use crate::absent::Absent;
@@ -233,23 +231,17 @@ impl Write {
             });
         }
         let sequence = found.map_or(0, |found| found.sequence).saturating_add(1);
-        let stamp = Stamp {
-            revision: Revision::new(self.term, sequence),
-            digest: Digest::of(request.body.as_bytes()),
-        };
-        let header = Header {
+        let revision = Revision::new(self.term, sequence);
+        let document = Document::of(Arc::clone(&request.body), |digest| Header {
             kind: request.kind,
-            stamp,
+            stamp: Stamp { revision, digest },
             parent: newest,
             author: request.author.clone(),
             comment: request.comment.clone(),
             written_at_ms: self.now_ms,
             origin,
             kept: request.texts.iter().map(|(digest, _)| digest).collect(),
-        };
-        // The digest was just taken of this body, so there is nothing that could differ.
-        let document = Document::new(header, Arc::clone(&request.body));
-        let document = document.map_err(|_| WriteError::Overtaken)?;
+        });
         Ok(document.with(&request.texts))
     }
 

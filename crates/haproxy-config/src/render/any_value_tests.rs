@@ -100,6 +100,25 @@ proptest! {
         let spec = with_servers(&other, intervals.1);
         prop_assert_eq!(render(&spec, Some(&last)), render(&spec, None));
     }
+
+    #[test]
+    fn a_server_that_comes_at_the_end_gets_its_place_among_the_others(
+        names in Just((0..12_u8).collect::<Vec<_>>()).prop_shuffle(),
+        backups in 0..4_u8,
+    ) {
+        let render = |spec: &Spec, last: Option<&_>| {
+            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, last).unwrap()
+        };
+        let mut spec = with_servers(&BTreeMap::new(), 1);
+        let mut last = render(&spec, None);
+        for name in names {
+            let mut one = with_servers(&[(name, (1, 1))].into(), 1).backends.remove(0);
+            server(&mut one, 0).backup = name % 4 < backups;
+            spec.backends[0].servers.append(&mut one.servers);
+            last = render(&spec, Some(&last));
+            prop_assert_eq!(&last, &render(&spec, None));
+        }
+    }
 }
 
 proptest! {

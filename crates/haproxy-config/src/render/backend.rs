@@ -181,14 +181,25 @@ pub(super) fn backend(
     }
 }
 
-/// The places of the servers of `backend` in the spec, by their names. The sort begins with the order of the `last` rendering, where
-/// it has little to do when servers came at the end.
+/// The places of the servers of `backend` in the spec, by their names. It begins with the order of the `last` rendering, which stays where
+/// servers came at the end.
 fn by_name(backend: &Backend, last: Option<&RenderedBackend>) -> Vec<usize> {
-    let count = backend.servers.len();
-    let last = last.map_or(&[][..], |last| &last.order);
-    let last = if last.len() <= count { last } else { &[] };
-    let mut order: Vec<_> = last.iter().copied().chain(last.len()..count).collect();
-    order.sort_by_key(|index| (backend.servers.get(*index).map(|one| &one.name), *index));
+    let servers = &backend.servers;
+    let key = |index: &usize| (servers.get(*index).map(|one| &one.name), *index);
+    let last = last.filter(|last| last.order.len() <= servers.len());
+    let mut order = last.map(|last| last.order.clone()).unwrap_or_default();
+    let new = order.len()..servers.len();
+    let stays = |(known, index): (&Arc<RenderedServer>, &usize)| {
+        let now = servers.get(*index);
+        now.is_some_and(|now| Arc::ptr_eq(now, &known.source))
+    };
+    if new.len() == 1 && last.is_some_and(|last| last.servers.iter().zip(&order).all(stays)) {
+        let place = order.partition_point(|index| key(index) < key(&new.start));
+        order.insert(place, new.start);
+        return order;
+    }
+    order.extend(new);
+    order.sort_by_key(key);
     order
 }
 
@@ -217,45 +228,41 @@ fn servers(
     let is_numbered = is_numbered && ids.is_empty();
     let place: Arc<str> = path.into();
     let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
-    let (mut written, mut backups) = (Vec::with_capacity(order.len()), Vec::new());
+    let origin = |index: usize| Origin::Server(Arc::clone(&place), index);
+    let mut backups = Vec::new();
     for (index, item) in sorted {
         let is_before = |known: &&Arc<RenderedServer>| {
             !Arc::ptr_eq(&known.source, item) && *known.name < *item.name
         };
         while last.next_if(is_before).is_some() {}
-        let origin = Origin::Server(Arc::clone(&place), index);
         let one = match last.next_if(|known| known.source == *item) {
             Some(known) => Arc::clone(known),
             None => {
                 let neighbour = rendered.last().map(Arc::as_ref);
-                let path = origin.to_string();
+                let path = origin(index).to_string();
                 let id = ids.get(index).copied();
                 let one = server(lines, &path, (item, id), traits, context.node, neighbour);
                 Arc::new(one)
             }
         };
         lines.server_shape(&one.line);
-        let as_written = (index, origin, Arc::clone(&one));
-        // A backup leaves its place to whichever is next.
-        written.push(match item.backup {
-            true => {
-                backups.push(as_written);
-                None
-            }
-            false => Some(as_written),
-        });
+        if item.backup {
+            backups.push((index, Arc::clone(&one)));
+        }
         rendered.push(one);
     }
-    backups.sort_by_key(|(index, ..)| *index);
-    let names = backups.iter().map(|(.., one)| Arc::clone(&one.name));
-    let names = names.collect();
-    let mut backups = backups.into_iter();
-    let written = written
-        .into_iter()
-        .filter_map(|one| one.or_else(|| backups.next()));
-    for ((_, origin, one), id) in written.zip(1..) {
-        lines.server(origin, &one.line, is_numbered.then_some(id));
+    backups.sort_by_key(|(index, _)| *index);
+    let mut next_backups = backups.iter().map(|(index, one)| (index, one));
+    for (own, id) in order.iter().zip(&rendered).zip(1..) {
+        // A backup leaves its place to whichever is next.
+        let (index, one) = match !backups.is_empty() && own.1.source.backup {
+            true => next_backups.next().unwrap_or(own),
+            false => own,
+        };
+        lines.server(origin(*index), &one.line, is_numbered.then_some(id));
     }
+    let names = backups.iter().map(|(_, one)| Arc::clone(&one.name));
+    let names = names.collect();
     (rendered, names)
 }
 

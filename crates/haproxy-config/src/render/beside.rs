@@ -38,6 +38,12 @@ pub struct CertificateList {
 }
 
 impl CertificateList {
+    /// Whether the file `path` beside a configuration is such a list.
+    pub fn is_one(path: &Path) -> bool {
+        let file = path.file_name().and_then(OsStr::to_str);
+        file.is_some_and(|file| file.ends_with(LIST_ENDING))
+    }
+
     /// Whether the file `path` is this list, with whatever certificates.
     pub fn is_in(&self, path: &Path) -> bool {
         let file = path.file_name().and_then(OsStr::to_str);

@@ -172,7 +172,9 @@ impl Lines {
         match line.id_at.zip(id) {
             Some((at, id)) => {
                 let (before, after) = line.text.split_at(at);
-                let _ = writeln!(self.text, "{before} id {id}{after}");
+                self.text.push_str(before);
+                let _ = write!(self.text, " id {id}");
+                push_line(&mut self.text, after);
             }
             None => push_line(&mut self.text, &line.text),
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use hafleet_model::{Digest, Revision};
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,7 @@ pub(crate) struct AppliedState {
     /// The spec's revision.
     pub(crate) revision: Revision,
     /// The configuration that the process was brought to.
-    pub(crate) known: Known,
+    pub(crate) known: Arc<Known>,
     /// The digest of the whole file, with its prelude.
     pub(crate) file_digest: Digest,
     /// Counted up at each start of a process.

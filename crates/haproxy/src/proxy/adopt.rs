@@ -52,7 +52,7 @@ impl Current {
                 true => moved,
                 false => state.socket.clone(),
             },
-            known: Some(Arc::new(state.known.clone())),
+            known: Some(Arc::clone(&state.known)),
             revision: Some(state.revision),
             sockets: match &state.sockets {
                 Some(sockets) => sockets.as_slice().into(),

@@ -19,6 +19,7 @@ use super::adopt::Current;
 use super::changed_files::ChangedFiles;
 use super::pending_removals::PendingRemovals;
 use super::{ApplyError, Proxy, adopt, running};
+use crate::files::Pending;
 use crate::plan::{self, Known, Plan};
 use crate::process::{AppliedState, ProcessId, find_ours, take_remains_of_daemons, write_applied};
 use crate::render::Rendered;
@@ -204,12 +205,16 @@ impl Proxy {
         }
     }
 
-    /// The file that `rendered` becomes for the process whose runtime socket is `socket`; what it names beside it is
-    /// written.
-    pub(super) fn lay_out(&self, rendered: &Rendered, socket: &Path) -> Result<String, ApplyError> {
+    /// The file that `rendered` becomes for the process whose runtime socket is `socket`.
+    pub(super) fn file_of(&self, rendered: &Rendered, socket: &Path) -> Result<String, ApplyError> {
         let prelude = self.inspector.prelude(rendered, socket).map_err(|error| {
             ApplyError::Invalid(Findings::from(Finding::new("", error.to_string())))
         })?;
+        Ok(rendered.file(&prelude))
+    }
+
+    /// Writes what that file names beside it.
+    pub(super) fn lay_out(&self, rendered: &Rendered) -> Result<Pending, ApplyError> {
         let files = self.inspector.files();
         let former = match rendered.given().is_empty() {
             true => None,
@@ -219,8 +224,7 @@ impl Proxy {
                 before.map(|before| (files.maps_dir(before), before.given().to_vec()))
             }
         };
-        files.write_maps(rendered, former.as_ref())?;
-        Ok(rendered.file(&prelude))
+        Ok(files.write_maps(rendered, former.as_ref())?)
     }
 
     /// Removes sockets and pid files of processes that ended.
@@ -281,7 +285,7 @@ impl Proxy {
         let state = AppliedState {
             version: AppliedState::VERSION,
             revision,
-            known: Known::clone(&known),
+            known,
             file_digest: Digest::of(text.as_bytes()),
             generation: current.generation,
             socket: current.socket.clone(),

@@ -83,7 +83,8 @@ impl Proxy {
         self.stopwatch.begin("prepare the handover");
         self.generation += 1;
         let socket = self.inspector.files().socket(self.generation);
-        let text = self.lay_out(rendered, &socket)?;
+        let text = self.file_of(rendered, &socket)?;
+        self.lay_out(rendered)?.sync()?;
         self.hand_over(Next {
             rendered,
             known: Arc::new(Known::of(rendered).having_read(self.inspector.files_read(rendered))),

@@ -337,7 +337,7 @@ impl Proxy {
         let next = Next {
             rendered: &rendered,
             known: Arc::new(
-                (noted.known.clone()).having_read(self.inspector.files_read(&rendered)),
+                Known::clone(&noted.known).having_read(self.inspector.files_read(&rendered)),
             ),
             revision: noted.revision,
             generation,
@@ -363,7 +363,7 @@ impl Proxy {
             process: started.process,
             generation: last.generation,
             socket: socket_in(text).unwrap_or_else(usual),
-            known: noted.map(|noted| Arc::new(noted.known.clone().having_read(files))),
+            known: noted.map(|noted| Arc::new(Known::clone(&noted.known).having_read(files))),
             revision: noted.map(|noted| noted.revision),
             sockets: verify::sockets(started.process, &listeners),
             listeners: listeners.into(),

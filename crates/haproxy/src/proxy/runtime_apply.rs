@@ -37,19 +37,23 @@ impl Proxy {
             return Ok(Plan::whole(Change::Start, "HAProxy does not run"));
         };
         self.stopwatch.begin("write the configuration");
-        let text = self.lay_out(rendered, &current.socket)?;
+        let text = self.file_of(rendered, &current.socket)?;
         let is_on_disk = self.inspector.files().read_config()?.as_ref() == Some(&text);
-        let mut unsynced = None;
+        if !is_on_disk && !is_sure_to_pass(&current, rendered) {
+            self.stopwatch.begin("check with HAProxy");
+            self.inspector.check_once(rendered).await?;
+            self.stopwatch.begin("write the configuration");
+        }
+        let mut pending = self.lay_out(rendered)?;
         if !is_on_disk {
-            if !is_sure_to_pass(&current, rendered) {
-                self.stopwatch.begin("check with HAProxy");
-                self.inspector.check_once(rendered).await?;
-                self.stopwatch.begin("write the configuration");
-            }
-            unsynced = self.inspector.files().replace_config_soon(&text)?;
+            let files = self.inspector.files();
+            files.replace_config_soon(&text, &mut pending)?;
         }
         self.stopwatch.begin("tell the running process");
-        if let Err(error) = self.run_steps(&current, rendered, &plan.steps).await {
+        let told = self.run_steps(&current, rendered, &plan.steps).await;
+        self.stopwatch.begin("note what runs");
+        pending.sync()?;
+        if let Err(error) = told {
             if !is_on_disk {
                 self.restore_file();
             }
@@ -58,10 +62,6 @@ impl Proxy {
                 drift: plan.drift,
                 ..Plan::whole(Change::Reload, reason)
             });
-        }
-        self.stopwatch.begin("note what runs");
-        if let Some(unsynced) = unsynced {
-            self.inspector.files().sync_config(unsynced)?;
         }
         let mut known = brought_to(&current, rendered);
         for step in &plan.steps {

@@ -10,7 +10,7 @@ use super::Inspector;
 use super::adopt::Current;
 use crate::partial::Obstacles;
 use crate::process::{ProcessId, find_ours, strangers};
-use crate::render::{Listener, MAPS, Prelude, Rendered};
+use crate::render::{CertificateList, Listener, MAPS, Prelude, Rendered};
 
 impl Inspector {
     /// The processes that we or the service have started. The one that serves may be from another directory.
@@ -113,7 +113,7 @@ impl Inspector {
 fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
     let is_missing = |path: &&Path| path.is_absolute() && !path.exists();
     let list = path.strip_prefix(format!("${{{MAPS}}}")).ok();
-    let list = list.filter(|list| list.extension().is_some_and(|end| end == "crt-list"));
+    let list = list.filter(|list| CertificateList::is_one(list));
     let Some((maps, list)) = maps.zip(list) else {
         return Some(path).filter(is_missing).map(Path::to_owned);
     };

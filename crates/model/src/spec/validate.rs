@@ -31,7 +31,7 @@ use super::{
 pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
     let mut check = Check {
         spec,
-        backends: backend_names(spec),
+        backends: backend_modes(spec),
         findings: Vec::new(),
     };
     check.whole();
@@ -59,7 +59,7 @@ pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
 pub fn collisions(spec: &Spec) -> Vec<Finding> {
     let mut check = Check {
         spec,
-        backends: BTreeSet::new(),
+        backends: BTreeMap::new(),
         findings: Vec::new(),
     };
     check.names();
@@ -71,7 +71,7 @@ pub fn collisions(spec: &Spec) -> Vec<Finding> {
 pub(super) fn are_valid(servers: &[Arc<Server>], place: Range<usize>) -> bool {
     let mut check = Check {
         spec: &Spec::default(),
-        backends: BTreeSet::new(),
+        backends: BTreeMap::new(),
         findings: Vec::new(),
     };
     let changed = servers.get(place).unwrap_or_default();
@@ -95,20 +95,19 @@ fn is_in_dns(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// Backends that routes may name: the spec's own, and those that raw sections define.
-fn backend_names(spec: &Spec) -> BTreeSet<&str> {
+/// Backends that routes may name: the spec's own with their modes, and those that raw sections define. Of two with one name, the first.
+fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
     let sections = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = sections.filter(|section| ["backend", "listen"].contains(&section.kind()));
-    spec.backends
-        .iter()
-        .map(|backend| backend.name.as_str())
-        .chain(raw.filter_map(|section| section.name()))
+    let raw = raw.filter_map(|section| Some((section.name()?, None)));
+    let own = spec.backends.iter().rev();
+    raw.chain(own.map(|backend| (backend.name.as_str(), Some(backend.mode))))
         .collect()
 }
 
 struct Check<'a> {
     spec: &'a Spec,
-    backends: BTreeSet<&'a str>,
+    backends: BTreeMap<&'a str, Option<Mode>>,
     findings: Vec<Finding>,
 }
 

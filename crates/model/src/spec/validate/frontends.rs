@@ -218,24 +218,19 @@ impl Check<'_> {
     }
 
     fn reference(&mut self, path: &str, mode: Mode, name: &str) {
-        if !self.backends.contains(name) {
-            let known = nearest(name, self.backends.iter().copied()).map_or_else(
+        let Some(its) = self.backends.get(name).copied() else {
+            let known = nearest(name, self.backends.keys().copied()).map_or_else(
                 || "define it under `backends`".to_owned(),
                 |near| format!("did you mean {near:?}?"),
             );
             self.fault(path, format!("there is no backend {name:?}; {known}"));
             return;
-        }
-        let backend = self
-            .spec
-            .backends
-            .iter()
-            .find(|backend| backend.name == name);
-        if let Some(backend) = backend.filter(|backend| backend.mode != mode) {
+        };
+        if let Some(its) = its.filter(|its| *its != mode) {
             let message = format!(
                 "the frontend has mode {} and backend {name:?} has mode {}: give both the same",
                 mode.as_str(),
-                backend.mode.as_str()
+                its.as_str()
             );
             self.fault(path, message);
         }

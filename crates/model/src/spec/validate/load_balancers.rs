@@ -1,6 +1,6 @@
 //! Rules of load balancers. Whether several can be had together is known to their gateway.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Check;
 use crate::spec::load_balancer::{
@@ -15,7 +15,7 @@ const MAX_KEPT: usize = 1024;
 pub fn faults_of_load_balancer(balancer: &LoadBalancer) -> Vec<Finding> {
     let mut check = Check {
         spec: &Spec::default(),
-        backends: BTreeSet::new(),
+        backends: BTreeMap::new(),
         findings: Vec::new(),
     };
     check.load_balancer("", balancer);
