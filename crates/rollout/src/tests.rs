@@ -322,6 +322,31 @@ fn a_second_look_tells_the_text_from_a_client_that_fails_anyway() {
 }
 
 #[test]
+fn errors_that_outlast_the_text_by_a_moment_do_not_acquit_it() {
+    for errors in [20, 100] {
+        let fails = only_lb3(|web, _| web.counts[Count::Errors] += errors);
+        let mut fleet = Fleet::new();
+        let mut judge = Judge::new([id("lb3")].into(), Rules::default());
+        judge.see(Duration::ZERO, fleet.heard());
+        fleet.reload(Group::New);
+        let first = (0..10).find_map(|_| {
+            let (now, heard) = fleet.run(&fails);
+            judge.see(now, heard)
+        });
+        assert!(matches!(first, Some(Advice::Pause(_))), "{first:?}");
+        fleet.reload(Group::Old);
+        let last = (1..20).find_map(|second| {
+            let (now, heard) = match second {
+                1 | 2 => fleet.run(&fails),
+                _ => fleet.run(|_, _, _| {}),
+            };
+            judge.see(now, heard)
+        });
+        assert!(matches!(last, Some(Advice::TakeBack(_))), "{last:?}");
+    }
+}
+
+#[test]
 fn a_node_that_was_as_bad_before_is_not_blamed() {
     let fails = only_lb3(|web, _| web.counts[Count::Errors] += 5);
     let mut fleet = Fleet::new();

@@ -22,6 +22,8 @@ pub(crate) const CAUTION: f64 = 1_000.0;
 const ENOUGH: u64 = 1_000;
 /// A node that had too few clients to get so many while it may be watched has none that are worth a wait.
 const WORTH_A_WAIT: f64 = 100.0;
+/// A node that is so many times better without a text only gets over it: servers that are back wait for their first checks.
+const AFTERMATH: f64 = 4.0;
 /// A process that runs for so long has the old text.
 const OLD: Duration = Duration::from_secs(60);
 
@@ -232,10 +234,12 @@ impl Tried {
         let lines = others.lines(place);
         let sides = judged.sides((now, since), (place, line), others, &lines);
         match cause {
-            Cause::Worse { figure, .. } => judged.is_worse(*figure),
-            Cause::Fails { .. } => {
-                let there = failures(&judged.there);
-                is_worse(failures(&judged.here.total), there, TOLERATED)
+            Cause::Worse { figure, here, .. } => {
+                judged.is_worse(*figure) && !here.is_worse(AFTERMATH, figure.of(&judged.here.total))
+            }
+            Cause::Fails { here, .. } => {
+                let (now, there) = (failures(&judged.here.total), failures(&judged.there));
+                is_worse(now, there, TOLERATED) && !here.is_worse(AFTERMATH, now)
             }
             Cause::Hangs { .. } => sides.hangs().is_some(),
             Cause::Full { .. } => sides.full().is_some(),
