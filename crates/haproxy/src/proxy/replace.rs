@@ -310,7 +310,7 @@ impl Proxy {
     /// Waits until the process serves; one that does not is ended.
     async fn verify(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), VerifyError> {
         let deadline = self.inspector.settings().verify_timeout;
-        let verified = verify::comes_to_serve(process, &next.socket, deadline).await;
+        let verified = verify::comes_to_serve(process, &next.socket, deadline, || ()).await;
         if verified.is_err() {
             self.give_up(process, next.generation).await;
         }

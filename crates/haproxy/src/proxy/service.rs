@@ -180,7 +180,9 @@ impl Proxy {
     /// Verifies and notes the process that took the new configuration.
     async fn accept(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), ApplyError> {
         let deadline = self.inspector.settings().verify_timeout;
-        verify::comes_to_serve(process, &next.socket, deadline).await?;
+        // While a container's master starts itself anew, the link can come to lead through an old process, which then ends.
+        let link = || self.inspector.link(&next.socket);
+        verify::comes_to_serve(process, &next.socket, deadline, link).await?;
         let current = next.current(process);
         self.note_whole(next, &current)?;
         self.current.send_replace(Some(current));

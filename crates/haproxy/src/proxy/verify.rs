@@ -79,11 +79,13 @@ pub(super) async fn serves(
     }
 }
 
-/// Looks until `process` serves, or `deadline` has passed; then the last obstacle is the error.
+/// Looks until `process` serves, or `deadline` has passed; then the last obstacle is the error. `find_socket` comes before
+/// each further look.
 pub(super) async fn comes_to_serve(
     process: ProcessId,
     socket: &Path,
     deadline: Duration,
+    find_socket: impl Fn(),
 ) -> Result<(), VerifyError> {
     let end = tokio::time::Instant::now() + deadline;
     loop {
@@ -93,5 +95,6 @@ pub(super) async fn comes_to_serve(
             Err(error) if tokio::time::Instant::now() >= end => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
+        find_socket();
     }
 }
