@@ -115,11 +115,7 @@ impl Files {
 
     /// Has servers begin afresh, as they do unless a process is replaced.
     pub(crate) fn clear_state(&self) -> Result<(), FileError> {
-        let path = self.state();
-        if files::read(&path)?.as_deref() == Some(state::EMPTY) {
-            return Ok(());
-        }
-        files::write(&path, state::EMPTY)
+        replace_if_other(&self.state(), state::EMPTY)
     }
 
     /// Removes maps that neither the configuration, which is `rendered`, nor the one before it names.
@@ -177,9 +173,13 @@ fn has_length(path: &Path, length: usize) -> bool {
     fs::metadata(path).is_ok_and(|found| usize::try_from(found.len()) == Ok(length))
 }
 
+fn holds(path: &Path, text: &str) -> Result<bool, FileError> {
+    Ok(files::read(path)?.as_deref() == Some(text))
+}
+
 /// Writes `text` to `path` unless it is there, for a configuration that is yet to come.
 fn write_if_other(pending: &mut Pending, path: PathBuf, text: &str) -> Result<(), FileError> {
-    match files::read(&path)?.as_deref() == Some(text) {
+    match holds(&path, text)? {
         true => Ok(()),
         false => pending.write(path, text),
     }
@@ -187,7 +187,7 @@ fn write_if_other(pending: &mut Pending, path: PathBuf, text: &str) -> Result<()
 
 /// The same of a file that a start may need at any moment.
 fn replace_if_other(path: &Path, text: &str) -> Result<(), FileError> {
-    match files::read(path)?.as_deref() == Some(text) {
+    match holds(path, text)? {
         true => Ok(()),
         false => files::write(path, text),
     }
