@@ -106,19 +106,21 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// An HAProxy of another version than the machine's own, which `make haproxy-versions` puts there; none where there is none.
-pub fn other_haproxy() -> Option<PathBuf> {
-    let version = |program: &Path| {
+/// An HAProxy that has what came with the version `since` if the machine's own has not, or the other way round. `make haproxy-versions`
+/// puts them there; none where there is none.
+pub fn other_haproxy(since: [u32; 2]) -> Option<PathBuf> {
+    let has_it = |program: &Path| {
         let told = Command::new(program).arg("-v").output().ok()?;
         let told = String::from_utf8_lossy(&told.stdout).into_owned();
-        told.split(' ').nth(2).map(str::to_owned)
+        let mut numbers = told.split(' ').nth(2)?.split('.').map(str::parse::<u32>);
+        Some([numbers.next()?.ok()?, numbers.next()?.ok()?] >= since)
     };
-    let own = version(Path::new("haproxy"));
+    let own = has_it(Path::new("haproxy"));
     let folder = repository().join(".tools/haproxy").read_dir().ok();
     let programs = folder.into_iter().flatten().flatten();
     let programs = programs.map(|version| version.path().join("bin/haproxy"));
     let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
-    let other = programs.find(|program| version(program).is_some_and(|found| Some(found) != own));
+    let other = programs.find(|program| has_it(program).is_some_and(|found| Some(found) != own));
     if other.is_none() {
         eprintln!("left out: `make haproxy-versions` has put no other HAProxy here");
     }

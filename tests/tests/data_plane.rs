@@ -230,7 +230,8 @@ fn a_port_that_another_program_of_a_node_has_is_refused_at_the_call() {
 #[test]
 #[ignore = "needs root"]
 fn what_one_version_of_haproxy_refuses_does_not_get_into_a_fleet_that_has_it() {
-    let Some(other) = other_haproxy() else {
+    // The action `pause` came with it.
+    let Some(other) = other_haproxy([3, 1]) else {
         return;
     };
     let fleet = Fleet::builder().settings(move |settings| {
@@ -244,7 +245,6 @@ fn what_one_version_of_haproxy_refuses_does_not_get_into_a_fleet_that_has_it() {
         let lines = format!("    raw:\n      - {line}\n");
         fleet.spec("second").replacen("    raw:\n", &lines, 1)
     };
-    // Since HAProxy 3.1.
     let file = fleet
         .scratch()
         .file("new.yaml", &with("http-request pause 1ms"));
