@@ -66,6 +66,27 @@ async fn a_node_that_says_goodbye_is_gone_at_once_and_its_reports_are_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_stops_writes_no_more_though_its_successor_is_late() {
+    let fleet = Fleet::of(3).await;
+    let (leader, others) = fleet.leader_and_others().await;
+    let leader = fleet.node(&leader);
+    leader.write("one").await;
+    let mut still = Vec::new();
+    for other in &others {
+        still.push(fleet.node(other).stand_still().await);
+    }
+    let mut stops = std::pin::pin!(leader.cluster.shutdown());
+    // From its first step on it holds writes back.
+    assert!(futures_util::poll!(&mut stops).is_pending());
+    let ((), refusal) = tokio::join!(stops, leader.refusal());
+    assert!(
+        matches!(refusal, WriteError::NotLeader { .. }),
+        "{refusal:?}"
+    );
+    assert_eq!(leader.newest(DocumentKind::Spec).unwrap().body(), "one");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_becomes_unfit_hands_over() {
     let fleet = Fleet::of(3).await;
     let leader = fleet.agreed_leader().await;

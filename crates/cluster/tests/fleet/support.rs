@@ -73,6 +73,19 @@ impl Node {
         );
     }
 
+    /// Has it do nothing, with its connections open, until what is returned is dropped.
+    pub(crate) async fn stand_still(&self) -> std::sync::mpsc::Sender<()> {
+        let (goes_on, waits) = std::sync::mpsc::channel();
+        let (stands, seen) = tokio::sync::oneshot::channel();
+        // Its runtime has one thread.
+        self.runtime.as_ref().unwrap().spawn(async move {
+            stands.send(()).unwrap();
+            waits.recv()
+        });
+        seen.await.unwrap();
+        goes_on
+    }
+
     /// Writes a spec, whatever was there before.
     pub(crate) async fn write(&self, body: &str) -> Written {
         let written = self.cluster.write(write_spec(body, Expect::Any)).await;
