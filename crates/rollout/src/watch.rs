@@ -70,6 +70,8 @@ impl Traffic {
 pub struct Comparison {
     /// For how long nodes have run the text.
     pub lasted: Duration,
+    /// For how long the last one to get it has; zero while one lacks it.
+    pub lasted_on_all: Duration,
     /// Whether they have done as well as the others for so long that differences are looked for no more.
     pub is_settled: bool,
     /// What all nodes that try the text have shown at least.
@@ -138,10 +140,12 @@ impl Watch {
     /// How the nodes do since they run the text.
     pub(crate) fn compared(&self, now: Duration) -> Comparison {
         let mut compared = Comparison::default();
-        let since = self.tried.values().filter_map(|tried| tried.since).min();
-        compared.lasted = since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-        let mut running = self.tried.values().filter(|tried| tried.since.is_some());
-        compared.is_settled = since.is_some() && running.all(|tried| tried.is_settled(now));
+        let lasted = |tried: &Tried| now.saturating_sub(tried.since.unwrap_or(now));
+        compared.lasted = self.tried.values().map(lasted).max().unwrap_or_default();
+        compared.lasted_on_all = self.tried.values().map(lasted).min().unwrap_or_default();
+        let running = self.tried.values().filter(|tried| tried.since.is_some());
+        let settled = running.map(|tried| tried.is_settled(now));
+        compared.is_settled = settled.min().unwrap_or_default();
         let shown = self.tried.values().map(|tried| tried.shown(now));
         compared.shown = shown.min().unwrap_or_default();
         for tried in self.tried.values() {

@@ -30,6 +30,8 @@ pub(super) struct Groups {
     wanted: Wanted,
     /// How long to wait between two readings.
     pub(super) pause: Duration,
+    /// Whether all of `tried` ran what is tried at the last reading.
+    all_ran: bool,
 }
 
 impl Groups {
@@ -71,7 +73,18 @@ impl Groups {
                 ..Wanted::default()
             },
             pause: OFTEN,
+            all_ran: false,
         }
+    }
+
+    /// Whether the last of those who are to run `tried` has begun to since the last reading.
+    pub(super) fn has_come(&self, view: &View, tried: &Rollout) -> bool {
+        !self.all_ran && self.all_run(view, tried)
+    }
+
+    fn all_run(&self, view: &View, tried: &Rollout) -> bool {
+        let mut members = self.tried.iter().map(|node| view.member(node));
+        members.all(|member| group(member, tried) == Group::New)
     }
 
     /// What all of them say. `tried` is what some of them run.
@@ -99,6 +112,7 @@ impl Groups {
             (node.clone(), heard)
         });
         let heard = heard.collect();
+        self.all_ran = self.all_run(&view, tried);
         if rows > MANY_ROWS {
             self.pause = SELDOM;
         }

@@ -125,7 +125,7 @@ impl TrialLoop {
         let advice = trial.judge.see(trial.began.elapsed(), heard);
         trial.advice = advice.or(trial.advice);
         let (rollout, advice) = (Arc::clone(&trial.rollout), trial.advice.clone());
-        self.due = Some(Instant::now() + trial.groups.pause);
+        self.due = Some(Instant::now() + trial.pause());
         self.trial = Some(trial);
         match advice {
             None => return self.lead_on(&rollout).await,
@@ -290,17 +290,22 @@ impl Reconcile for TrialLoop {
     const NAME: &'static str = "trial";
 
     async fn changed(&mut self) {
-        let (view, leads) = (&mut self.view, self.leads);
-        let leads_otherwise = async {
+        let (view, leads, trial) = (&mut self.view, self.leads, self.trial.as_ref());
+        let is_news = |view: &Arc<View>| {
+            // What is tried counts from its first reading, which therefore does not wait for its turn.
+            let has_come = |trial: &Trial| trial.groups.has_come(view, &trial.rollout);
+            term_led(view).is_some() != leads || trial.is_some_and(has_come)
+        };
+        let news = async {
             while view.changed().await.is_ok() {
-                if term_led(&view.borrow_and_update()).is_some() != leads {
+                if is_news(&view.borrow_and_update()) {
                     return;
                 }
             }
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = leads_otherwise => {}
+            () = news => {}
             () = wait_until(self.due) => {}
             Ok(()) = self.overrides.changed() => {}
             else => std::future::pending().await,

@@ -123,14 +123,25 @@ impl TrialLoop {
 }
 
 impl Trial {
-    /// When the next wave follows at the earliest.
-    pub(super) fn next_ms(&self) -> Option<i64> {
+    /// In how much time the next wave follows at the earliest, where that is known.
+    fn left(&self) -> Option<Duration> {
         let plan = self.rollout.plan.as_ref();
+        let plan = plan.filter(|_| self.judge.suspicion().is_none());
         let settle = plan.filter(|plan| plan.paused.is_none())?.rules.settle;
-        let lasted = self.judge.compared().lasted;
-        let left = settle.duration().saturating_sub(lasted);
-        let left = i64::try_from(left.as_millis()).ok();
-        left.filter(|_| lasted > Duration::ZERO)
-            .map(|left| now_ms().saturating_add(left))
+        let lasted = self.judge.compared().lasted_on_all;
+        (!lasted.is_zero()).then(|| settle.duration().saturating_sub(lasted))
+    }
+
+    /// When that is, in milliseconds since 1970.
+    pub(super) fn next_ms(&self) -> Option<i64> {
+        let left = i64::try_from(self.left()?.as_millis()).ok()?;
+        Some(now_ms().saturating_add(left))
+    }
+
+    /// How long to wait for the next reading. One is taken when the wave has lasted for long enough.
+    pub(super) fn pause(&self) -> Duration {
+        let usual = self.groups.pause;
+        let left = self.left().filter(|left| !left.is_zero());
+        left.map_or(usual, |left| left.min(usual))
     }
 }
