@@ -28,6 +28,8 @@ pub(crate) struct SecondLook {
     watch: Watch,
     alarm: Alarm,
     began: Duration,
+    /// Whether it was seen to be as bad for a while. A scanner may leave before the look is over.
+    was_as_bad: bool,
 }
 
 impl SecondLook {
@@ -37,6 +39,7 @@ impl SecondLook {
             watch: watch.again(Group::Old),
             alarm,
             began: now,
+            was_as_bad: false,
         }
     }
 
@@ -47,13 +50,14 @@ impl SecondLook {
         heard: BTreeMap<NodeId, Heard>,
     ) -> Option<(Seen, Alarm)> {
         self.watch.take(now, heard);
+        self.was_as_bad |= self.watch.is_still_refusing(&self.alarm);
         let seen = match self.watch.since(&self.alarm.node) {
-            Some(since) if now.saturating_sub(since) >= LOOK => {
-                Some(match self.watch.shows(&self.alarm, now) {
+            Some(since) if now.saturating_sub(since) >= LOOK => Some(
+                match self.was_as_bad || self.watch.shows(&self.alarm, now) {
                     true => Seen::Same,
                     false => Seen::Better,
-                })
-            }
+                },
+            ),
             _ if now.saturating_sub(self.began) >= RETURN => Some(Seen::Better),
             _ => None,
         };

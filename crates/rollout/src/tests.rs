@@ -321,29 +321,43 @@ fn a_second_look_tells_the_text_from_a_client_that_fails_anyway() {
     }
 }
 
+/// What a second look advises, where lb3 has `bad` requests a second of the kind `count`, also for `seconds` without the text.
+fn after_a_look(count: Count, bad: u64, seconds: u64) -> Advice {
+    let fails = only_lb3(|web, _| web.counts[count] += bad);
+    let mut fleet = Fleet::new();
+    let mut judge = Judge::new([id("lb3")].into(), Rules::default());
+    judge.see(Duration::ZERO, fleet.heard());
+    fleet.reload(Group::New);
+    let first = (0..10).find_map(|_| {
+        let (now, heard) = fleet.run(&fails);
+        judge.see(now, heard)
+    });
+    assert!(matches!(first, Some(Advice::Pause(_))), "{first:?}");
+    fleet.reload(Group::Old);
+    let last = (1..20).find_map(|second| {
+        let (now, heard) = match second <= seconds {
+            true => fleet.run(&fails),
+            false => fleet.run(|_, _, _| {}),
+        };
+        judge.see(now, heard)
+    });
+    last.expect("a look ends")
+}
+
 #[test]
 fn errors_that_outlast_the_text_by_a_moment_do_not_acquit_it() {
     for errors in [20, 100] {
-        let fails = only_lb3(|web, _| web.counts[Count::Errors] += errors);
-        let mut fleet = Fleet::new();
-        let mut judge = Judge::new([id("lb3")].into(), Rules::default());
-        judge.see(Duration::ZERO, fleet.heard());
-        fleet.reload(Group::New);
-        let first = (0..10).find_map(|_| {
-            let (now, heard) = fleet.run(&fails);
-            judge.see(now, heard)
-        });
-        assert!(matches!(first, Some(Advice::Pause(_))), "{first:?}");
-        fleet.reload(Group::Old);
-        let last = (1..20).find_map(|second| {
-            let (now, heard) = match second {
-                1 | 2 => fleet.run(&fails),
-                _ => fleet.run(|_, _, _| {}),
-            };
-            judge.see(now, heard)
-        });
-        assert!(matches!(last, Some(Advice::TakeBack(_))), "{last:?}");
+        let advice = after_a_look(Count::Errors, errors, 2);
+        assert!(matches!(advice, Advice::TakeBack(_)), "{advice:?}");
     }
+}
+
+#[test]
+fn a_scanner_that_leaves_during_the_second_look_acquits_the_text() {
+    let advice = after_a_look(Count::Refused, 20, 1);
+    assert!(matches!(advice, Advice::Resume(_)), "{advice:?}");
+    let advice = after_a_look(Count::Refused, 20, 0);
+    assert!(matches!(advice, Advice::TakeBack(_)), "{advice:?}");
 }
 
 #[test]

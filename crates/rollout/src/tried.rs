@@ -24,6 +24,8 @@ const ENOUGH: u64 = 1_000;
 const WORTH_A_WAIT: f64 = 100.0;
 /// A node that is so many times better without a text only gets over it: servers that are back wait for their first checks.
 const AFTERMATH: f64 = 4.0;
+/// 4xx go on without a text where there are so many, and the node is not so many times better.
+const GOING_ON: (u64, f64) = (10, 2.0);
 /// A process that runs for so long has the old text.
 const OLD: Duration = Duration::from_secs(60);
 
@@ -246,6 +248,23 @@ impl Tried {
             Cause::Quiet { .. } => sides.quiet().is_some(),
             Cause::Refused(_) | Cause::Down(_) | Cause::Silent(_) | Cause::Servers { .. } => false,
         }
+    }
+
+    /// Whether `cause` is about 4xx, and these have gone on until now. Unlike 5xx they end with the text that makes them.
+    pub(crate) fn is_still_refusing(&self, cause: &Cause) -> bool {
+        let Cause::Worse {
+            figure: figure @ Figure::Refused,
+            place,
+            here,
+            ..
+        } = cause
+        else {
+            return false;
+        };
+        self.places.get(place).is_some_and(|judged| {
+            let (now, (enough, times)) = (figure.of(&judged.here.total), GOING_ON);
+            now.bad >= enough && judged.is_worse(*figure) && !here.is_worse(times, now)
+        })
     }
 
     /// What is wrong at once, and what is suspicious, with the weight of the evidence. `looked_at` counts the figures.

@@ -256,6 +256,12 @@ impl Watch {
         let tried = self.tried.get(&alarm.node);
         tried.is_some_and(|tried| tried.shows(&alarm.cause, now, &self.others))
     }
+
+    /// Whether `alarm` is about 4xx, and its node has gone on with these until now.
+    pub(crate) fn is_still_refusing(&self, alarm: &Alarm) -> bool {
+        let tried = self.tried.get(&alarm.node);
+        tried.is_some_and(|tried| tried.is_still_refusing(&alarm.cause))
+    }
 }
 
 /// The worst suspicion that enough nodes share, at a frontend if there is one.
