@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use super::look::{Runs, runs};
 use crate::node::documents::Documents;
@@ -30,6 +31,8 @@ pub(crate) const PACE: Pace = Pace {
 /// HAProxy takes another certificate some moments after the fleet has it: so many looks follow a change, so long after each other.
 const LOOKS: u32 = 3;
 const SOON_AFTER: Duration = Duration::from_secs(3);
+/// The least time between two looks. HAProxy is asked for each certificate, and changes may come by the hundred in a second.
+const REST: Duration = Duration::from_millis(250);
 /// The most of each kind that are reported.
 const REPORTED: usize = 6;
 /// The longest name that is reported, in characters.
@@ -201,6 +204,8 @@ pub(crate) struct ServedLoop {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     runs: Runs,
     looks: u32,
+    /// When the last look is long enough ago.
+    rested: Instant,
     seen: watch::Sender<Arc<[Served]>>,
 }
 
@@ -213,6 +218,7 @@ impl ServedLoop {
             cluster,
             runs: Runs::default(),
             looks: LOOKS,
+            rested: Instant::now(),
             seen: watch::Sender::new(Arc::default()),
         }
     }
@@ -242,6 +248,7 @@ impl Reconcile for ServedLoop {
             Ok(()) = self.secrets.changed() => {}
         }
         self.looks = LOOKS;
+        sleep_until(self.rested).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
@@ -255,6 +262,7 @@ impl Reconcile for ServedLoop {
             // That HAProxy is silent others say. What it served it serves still, as far as anybody knows.
             Err(error) => tracing::debug!(error, "HAProxy does not tell its certificates"),
         }
+        self.rested = Instant::now() + REST;
         if self.looks > 0 {
             self.looks -= 1;
             return Outcome::later(SOON_AFTER, "HAProxy may be about to take others");
