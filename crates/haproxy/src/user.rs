@@ -166,11 +166,11 @@ pub(crate) fn names_user(body: &str) -> bool {
 
 /// What in `body` needs more later than an ordinary user may, if anything does.
 fn needs_root(body: &str) -> Option<String> {
-    let lines = body
-        .lines()
-        .map(|line| line.split('#').next().unwrap_or(""));
-    lines.into_iter().find_map(|line| {
-        let words: Vec<_> = line.split_whitespace().collect();
+    let mut words = Vec::new();
+    body.lines().find_map(|line| {
+        let line = line.split('#').next().unwrap_or("");
+        words.clear();
+        words.extend(line.split_whitespace());
         let why = match words.as_slice() {
             ["lua-load" | "lua-load-per-thread", ..] => "Lua may read and write files",
             ["external-check" | "insecure-fork-wanted", ..] | ["option", "external-check", ..] => {

@@ -117,7 +117,7 @@ pub async fn take_over(
 fn rendered(inspector: &Inspector, text: &str) -> Result<(String, Rendered), TakeOverError> {
     let spec = spec::of_haproxy_cfg(text, &Spec::default());
     let loaded = spec::load(&spec).map_err(TakeOverError::Invalid)?;
-    let rendered = inspector.render(&loaded.spec)?;
+    let rendered = inspector.render(loaded.spec)?;
     Ok((spec, rendered))
 }
 

@@ -62,7 +62,7 @@ impl Documents {
         overrides.weigh(&mut spec);
         self.sharing.divide(&mut spec);
         self.lists.bring(&mut spec);
-        let mut rendered = self.inspector.render(&spec).map_err(|error| {
+        let mut rendered = self.inspector.render(spec).map_err(|error| {
             let findings = error.0.0.into_iter().map(|finding| loaded.locate(finding));
             Findings(findings.collect())
         })?;

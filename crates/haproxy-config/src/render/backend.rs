@@ -163,10 +163,14 @@ pub(super) fn backend(
     let kind = may_come.then(|| kinds.of(lines, begun)).flatten();
     let order = by_name(backend, context.last);
     let (servers, backups) = servers(lines, path, (backend, &order), &traits, context);
+    let check = match context.last {
+        Some(last) if last.traits.health_check == backend.health_check => last.check,
+        _ => backend.health_check.as_ref().map(digest),
+    };
     RenderedBackend {
         name: backend.name.clone(),
         is_dynamic: traits.is_dynamic,
-        check: backend.health_check.as_ref().map(digest),
+        check,
         is_check_apart: traits.is_check_apart,
         servers,
         backups: match backend.sources.is_empty() {
@@ -190,8 +194,8 @@ fn by_name(backend: &Backend, last: Option<&RenderedBackend>) -> Vec<usize> {
     let mut order = last.map(|last| last.order.clone()).unwrap_or_default();
     let new = order.len()..servers.len();
     let stays = |(known, index): (&Arc<RenderedServer>, &usize)| {
-        let now = servers.get(*index);
-        now.is_some_and(|now| Arc::ptr_eq(now, &known.source))
+        // The one before a new server was read anew with it.
+        servers.get(*index) == Some(&known.source)
     };
     if new.len() == 1 && last.is_some_and(|last| last.servers.iter().zip(&order).all(stays)) {
         let place = order.partition_point(|index| key(index) < key(&new.start));

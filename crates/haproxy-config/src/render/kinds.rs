@@ -4,7 +4,7 @@
 //! for each kind of backend that it has: what the defaults say, and then what the backends of this kind say besides their servers.
 //! Nothing else reads these sections, and all other lines are as they would be without them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use hafleet_model::Digest;
@@ -46,6 +46,8 @@ pub(super) struct Kinds {
     /// What the defaults say; none where no backend can come.
     inherited: Option<Excerpt>,
     all: BTreeMap<Arc<str>, Excerpt>,
+    /// Their names by what they say. A thousand backends are of a few kinds.
+    names: HashMap<String, Arc<str>>,
 }
 
 impl Kinds {
@@ -54,7 +56,7 @@ impl Kinds {
         let mut raw = raw.iter().flat_map(|text| text.lines());
         Self {
             inherited: raw.all(is_harmless).then(|| lines.since(defaults)),
-            all: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -62,10 +64,14 @@ impl Kinds {
     pub(super) fn of(&mut self, lines: &Lines, section: Mark) -> Option<Arc<str>> {
         let inherited = self.inherited.as_ref()?;
         let own = lines.since(section);
+        if let Some(name) = self.names.get(own.text()) {
+            return Some(Arc::clone(name));
+        }
         let text = [inherited.text(), own.text()].concat();
         let digest = Digest::of(text.as_bytes()).to_string();
         let name: Arc<str> = format!("hafleet-{}", &digest[..16]).into();
-        self.all.entry(Arc::clone(&name)).or_insert(own);
+        self.names.insert(own.text().to_owned(), Arc::clone(&name));
+        self.all.insert(Arc::clone(&name), own);
         Some(name)
     }
 

@@ -258,7 +258,7 @@ impl Rendered {
 
     /// Makes comments of lines, with `why` before each, so that all lines keep their numbers. Each has one of `words` in it.
     fn leave_out(&mut self, words: &[&str], is_it: impl Fn(&[&str]) -> bool, why: &str) {
-        let may_be_there = |text: &&str| text.split(' ').all(|word| self.body.contains(word));
+        let may_be_there = |text: &&str| text.split(' ').all(|word| self.frame.contains(word));
         if !words.iter().any(may_be_there) {
             return;
         }

@@ -48,7 +48,7 @@ impl RenderedMap {
     pub fn text(&self) -> String {
         let lines = self.entries.iter();
         lines
-            .map(|(key, value)| format!("{key} {value}\n"))
+            .flat_map(|(key, value)| [key, " ", value, "\n"])
             .collect()
     }
 }

@@ -3,7 +3,6 @@
 mod counts;
 mod words;
 
-use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::net::{Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -184,17 +183,16 @@ impl Inspector {
     ///
     /// # Errors
     /// What cannot be rendered, and where in the spec it is.
-    pub fn render(&self, spec: &Spec) -> Result<Rendered, RenderError> {
+    pub fn render(&self, mut spec: Spec) -> Result<Rendered, RenderError> {
         let certificates = &self.shared.certificates;
         let held = certificates.held_for(&spec.certificates, &self.node().certificate_dir);
-        let spec = match &self.shared.binary {
-            Some(binary) => fit(spec, binary.version),
-            None => Cow::Borrowed(spec),
-        };
+        if let Some(binary) = &self.shared.binary {
+            fit(&mut spec, binary.version);
+        }
         let machine = self.machine();
         let last = self.shared.last.lock().clone();
         let same = last.as_ref().filter(|last| {
-            last.machine == machine && last.held.is_rendered_as(&held) && last.spec == *spec
+            last.machine == machine && last.held.is_rendered_as(&held) && last.spec == spec
         });
         let rendered = match same {
             Some(last) if Arc::ptr_eq(&last.held, &held) => Ok(last.rendered.clone()),
@@ -210,7 +208,7 @@ impl Inspector {
         };
         if let (None, Ok(rendered)) = (same, &rendered) {
             let last = Last {
-                spec: spec.into_owned(),
+                spec,
                 machine,
                 held,
                 rendered: rendered.clone(),
@@ -439,7 +437,7 @@ impl Inspector {
             ..Spec::default()
         };
         let rendered = self
-            .render(&spec)
+            .render(spec)
             .map_err(|error| CheckError::Invalid(error.0))?;
         let checked = self.check(&rendered).await.map(|_| ());
         checked.map_err(|error| match error {
@@ -550,16 +548,13 @@ fn families() -> Families {
 /// The first version with `close-spread-time` (Configuration Manual 2.6, section 3.1).
 const CLOSE_SPREAD_TIME: Version = Version::new(2, 6, 0);
 
-/// `spec` without what `version` does not know and can do without. A fleet has one spec, and while it is upgraded nodes of two
+/// Takes out of `spec` what `version` does not know and can do without. A fleet has one spec, and while it is upgraded nodes of two
 /// versions; all that does more than make things smoother is HAProxy's to refuse. This stands before rendering, which says what the spec
 /// says and asks no machine.
-fn fit(spec: &Spec, version: Version) -> Cow<'_, Spec> {
-    if spec.global.close_spread_time.is_none() || version >= CLOSE_SPREAD_TIME {
-        return Cow::Borrowed(spec);
+fn fit(spec: &mut Spec, version: Version) {
+    if version < CLOSE_SPREAD_TIME {
+        spec.global.close_spread_time = None;
     }
-    let mut spec = spec.clone();
-    spec.global.close_spread_time = None;
-    Cow::Owned(spec)
 }
 
 #[cfg(test)]
@@ -573,8 +568,9 @@ mod tests {
         let spec = load("version: 1\nglobal: {close_spread_time: 10s}\n");
         let spec = spec.unwrap().spec;
         let given = |version: &str| {
-            let version = version.parse().unwrap();
-            fit(&spec, version).global.close_spread_time.is_some()
+            let mut spec = spec.clone();
+            fit(&mut spec, version.parse().unwrap());
+            spec.global.close_spread_time.is_some()
         };
         assert!(!given("2.4.22") && !given("2.5.14"));
         assert!(given("2.6.0") && given("3.0.1"));

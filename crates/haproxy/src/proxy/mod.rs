@@ -207,7 +207,7 @@ impl Proxy {
     /// # Errors
     /// As there.
     pub fn render(&self, spec: &Spec) -> Result<Rendered, RenderError> {
-        self.inspector.render(spec)
+        self.inspector.render(spec.clone())
     }
 
     /// As [`Inspector::check`].

@@ -76,7 +76,7 @@ fn templates_and_whole_configurations_can_answer_too() {
             assert_eq!(asked("www.example.com"), proof, "{text}");
         }
         let silent = load(&with("haproxy_cfg", "")).unwrap().spec;
-        let refused = proxy.inspector().render(&silent).unwrap_err().to_string();
+        let refused = proxy.render(&silent).unwrap_err().to_string();
         assert!(refused.contains(ANSWER_TO_ISSUERS[0]), "{refused}");
     });
 }

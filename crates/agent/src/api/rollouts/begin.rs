@@ -221,7 +221,8 @@ impl AdminApi {
             }
             return Ok(None);
         };
-        if rollout.change_of(Digest::of(spec.as_bytes())).is_some() {
+        let digest = Digest::of(spec.as_bytes());
+        if rollout.change_of(digest).is_some() {
             let rewrite = |stored: &Overrides| -> Result<Option<Rewrite>, Failure> {
                 let mut overrides = stored.clone();
                 overrides.take_back(format!("{author} wrote another spec"), now_ms());
@@ -240,7 +241,7 @@ impl AdminApi {
         let holding = self.documents.overrides.holding();
         Ok(current.and_then(|current| {
             let rollout = holding.rollout_beside(current)?;
-            let is_promoted = rollout.change_of(current)?.makes == Digest::of(spec.as_bytes());
+            let is_promoted = rollout.change_of(current)?.makes == digest;
             (!is_promoted).then(|| Finding::new("", ended(rollout)))
         }))
     }

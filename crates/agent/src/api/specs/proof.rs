@@ -131,22 +131,22 @@ impl AdminApi {
     /// Refuses a spec that goes out in waves, has tests, says how to hash, speaks HTTP/3, or has limits that the fleet shares, as long as
     /// a node is counted whose agent would not understand it, dead ones too. Agents know all of these since the same version.
     fn expect_newer_known(&self, spec: &Spec) -> Result<(), Failure> {
+        let view = Arc::clone(&self.cluster.view().borrow());
+        let counted = view.members.iter().filter(|member| member.is_counted);
+        let old = counted.filter(|member| !member.report.knows_rollouts);
+        let old: Vec<_> = old.map(|member| member.report.id.to_string()).collect();
+        if old.is_empty() {
+            return Ok(());
+        }
         let mut binds = spec.frontends.iter().flat_map(|one| &one.binds);
         let has_newer = spec.rollout.is_some()
             || !spec.tests.is_empty()
             || spec.backends.iter().any(|one| one.hash_type.is_some())
             || binds.any(|bind| bind.http3)
             || spec.counts_over_fleet();
-        if !has_newer {
-            return Ok(());
-        }
-        let view = Arc::clone(&self.cluster.view().borrow());
-        let counted = view.members.iter().filter(|member| member.is_counted);
-        let old = counted.filter(|member| !member.report.knows_rollouts);
-        let old: Vec<_> = old.map(|member| member.report.id.to_string()).collect();
-        match old.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::Outdated(old.join(", "))),
+        match has_newer {
+            false => Ok(()),
+            true => Err(Failure::Outdated(old.join(", "))),
         }
     }
 
