@@ -509,6 +509,15 @@ impl Reconcile for DataPlaneLoop {
     }
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
+        // That HAProxy is gone is said before it is started again, which may take long, or fail.
+        let has_ended = std::mem::take(&mut self.has_ended);
+        if activation == Activation::Timer || has_ended {
+            let is_up = self.observe().await.health == DataPlaneHealth::Up;
+            if is_up && is_recent(self.compared, COMPARISON) {
+                // No change is marked as seen yet: one that has come at the same moment begins the next round.
+                return Outcome::Done;
+            }
+        }
         self.secrets.mark_unchanged();
         self.endpoints.mark_unchanged();
         self.overrides.mark_unchanged();
@@ -524,14 +533,6 @@ impl Reconcile for DataPlaneLoop {
             self.restore().await;
             return Outcome::Inert("the fleet has no spec yet");
         };
-        // That HAProxy is gone is said before it is started again, which may take long, or fail.
-        let has_ended = std::mem::take(&mut self.has_ended);
-        if activation == Activation::Timer || has_ended {
-            let is_up = self.observe().await.health == DataPlaneHealth::Up;
-            if is_up && is_recent(self.compared, COMPARISON) {
-                return Outcome::Done;
-            }
-        }
         let is_change = activation == Activation::Change && !has_ended;
         let known = is_change && is_recent(self.compared, COMPARISON);
         let outcome = self.bring(&document, known).await;
@@ -574,3 +575,7 @@ fn was_reload(outcome: &Result<Applied, ApplyError>) -> bool {
         ),
     }
 }
+
+#[cfg(test)]
+#[path = "data_plane_tests.rs"]
+mod tests;

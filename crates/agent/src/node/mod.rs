@@ -23,6 +23,8 @@ pub(crate) mod data_plane;
 pub(crate) mod documents;
 pub(crate) mod ec2;
 pub(crate) mod endpoints;
+#[cfg(test)]
+mod fixture;
 mod interfaces;
 pub(crate) mod lists;
 pub(crate) mod local_config;
