@@ -1,9 +1,10 @@
 //! Clients of the shop: a steady rate to each load balancer, with a few that ask for what is not there.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -51,10 +52,19 @@ impl Default for Mix {
     }
 }
 
+/// What has gone wrong for clients.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    /// How many requests were not answered as they had to be, by the node's number and what came instead.
+    pub(super) requests: BTreeMap<(usize, String), u64>,
+    /// The longest time for which this machine has kept the clients themselves waiting.
+    pub(super) stall: Duration,
+}
+
 /// They ask until they are dropped.
 pub(super) struct Clients {
     mix: Arc<Mutex<Mix>>,
-    lost: Arc<[AtomicU64]>,
+    lost: Arc<Mutex<Losses>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -64,7 +74,7 @@ impl Clients {
     pub(super) fn start(fleet: &Fleet, ca: &Path) -> Self {
         let numbers = fleet.numbers().into_iter();
         let nodes: Vec<_> = numbers.map(|number| fleet.node(number).address()).collect();
-        let lost: Arc<[AtomicU64]> = nodes.iter().map(|_| AtomicU64::new(0)).collect();
+        let lost = Arc::default();
         let (mix, stop) = (Arc::new(Mutex::new(Mix::default())), Arc::default());
         let trust = WebTrust::load(Some(ca)).expect("an authority of ours");
         let run = run(
@@ -85,16 +95,17 @@ impl Clients {
 
     /// From now on they ask for something else.
     pub(super) fn ask_for(&self, mix: Mix) {
-        *self.mix.lock().unwrap_or_else(PoisonError::into_inner) = mix;
+        *locked(&self.mix) = mix;
     }
 
-    /// How many requests to each load balancer were not answered as they had to be.
-    pub(super) fn lost(&self) -> Vec<u64> {
-        self.lost
-            .iter()
-            .map(|lost| lost.load(Ordering::Relaxed))
-            .collect()
+    /// What has gone wrong since this was last asked.
+    pub(super) fn take_losses(&self) -> Losses {
+        std::mem::take(&mut locked(&self.lost))
     }
+}
+
+fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Clients {
@@ -110,7 +121,7 @@ async fn run(
     nodes: Vec<std::net::Ipv4Addr>,
     trust: WebTrust,
     mix: Arc<Mutex<Mix>>,
-    lost: Arc<[AtomicU64]>,
+    lost: Arc<Mutex<Losses>>,
     stop: Arc<AtomicBool>,
 ) {
     let mut chance = StdRng::seed_from_u64(1);
@@ -122,12 +133,15 @@ async fn run(
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        if begun.elapsed() > due + LATE {
+        let late = begun.elapsed().saturating_sub(due);
+        if late > LATE {
+            let mut lost = locked(&lost);
+            lost.stall = lost.stall.max(late);
             // This machine has other work. All at once would be another load than the steady one.
             continue;
         }
         let node = number as usize % nodes.len();
-        let mix = *mix.lock().unwrap_or_else(PoisonError::into_inner);
+        let mix = *locked(&mix);
         let service = match chance.random_bool(mix.share) {
             true => mix.service,
             false => (mix.service + chance.random_range(1..SERVICES)) % SERVICES,
@@ -150,9 +164,13 @@ async fn run(
             format!("GET {path} HTTP/1.1\r\nHost: s{service}.test\r\nConnection: close\r\n\r\n");
         tokio::spawn(async move {
             let answer = timeout(LIMIT, ask(address, trust, &request)).await;
-            if !matches!(answer, Ok(Some(answer)) if answer.contains(expected)) {
-                lost[node].fetch_add(1, Ordering::Relaxed);
-            }
+            let came = match answer {
+                Ok(Some(answer)) if answer.contains(expected) => return,
+                Ok(Some(answer)) => answer,
+                Ok(None) => "no answer".to_owned(),
+                Err(_) => "too late".to_owned(),
+            };
+            *locked(&lost).requests.entry((node + 1, came)).or_default() += 1;
         });
     }
 }

@@ -15,7 +15,7 @@ use crate::change::runtime;
 /// Time between two looks at a load balancer.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Looks at all load balancers, until it is stopped.
+/// Looks at load balancers, until it is stopped.
 pub(super) struct Marks {
     begun: Instant,
     stop: Arc<AtomicBool>,
@@ -23,7 +23,8 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    pub(super) fn start(fleet: &Fleet) -> Self {
+    /// Begins with the nodes `numbers`.
+    pub(super) fn start(fleet: &Fleet, numbers: &[usize]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let watch = |number: usize| {
             let address = (fleet.node(number).address(), PORTS[2]).into();
@@ -46,7 +47,7 @@ impl Marks {
         };
         Self {
             begun: Instant::now(),
-            threads: fleet.numbers().into_iter().map(watch).collect(),
+            threads: numbers.iter().copied().map(watch).collect(),
             stop,
         }
     }

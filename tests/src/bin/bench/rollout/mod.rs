@@ -18,14 +18,14 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::figure::{Figure, percentile_ms, progress, told};
 use crate::reloads::{count, pass};
-use clients::{Clients, Mix, NAME};
+use clients::{Clients, Losses, Mix, NAME};
 use marks::Marks;
 use replay::Recorder;
 use shop::{Application, BAD, Change, GOOD};
 
 const NODES: u8 = 10;
-/// How long clients have asked for something before it is changed.
-const BEFORE: Duration = Duration::from_secs(1);
+/// How long clients have asked for something before it is changed. Connections to its servers are opened meanwhile.
+const BEFORE: Duration = Duration::from_secs(3);
 /// A bad change that runs for so long was not found.
 const LIMIT: &str = "90s";
 /// How long a good change is tried.
@@ -92,20 +92,33 @@ impl Trials {
         others[run as usize % others.len()]
     }
 
+    /// How many requests all but the node `canary` have lost since this was last asked. Says which, and how the machine was.
+    fn lost_beside(&self, canary: Option<usize>, when: &str) -> u64 {
+        let Losses {
+            mut requests,
+            stall,
+        } = self.clients.take_losses();
+        requests.retain(|(node, _), _| Some(*node) != canary);
+        if !requests.is_empty() {
+            eprintln!("lost {when}, by node: {requests:?}; clients stood still for {stall:.1?}");
+        }
+        requests.values().sum()
+    }
+
     fn bad(&self, runs: u32) -> Vec<Figure> {
         let (mut times, mut all_fail, mut missed, mut lost) = (vec![], vec![], vec![], 0);
         for run in 0..runs {
             let change = &BAD[run as usize % BAD.len()];
             let round = run / 12;
-            // From 30 % of the requests to all.
-            let share = 0.3 + 0.7 * f64::from(round % 5) / 4.0;
+            // From all requests to 30 %.
+            let share = 1.0 - 0.7 * f64::from(round % 5) / 4.0;
             let ended = self.one(change, run, share);
             let words = format!("{}, {:.0} % of the requests", change.name, share * 100.0);
             let seconds = ended.lasted.as_secs_f64();
             eprintln!("bad change {} of {runs}, {words}: {seconds:.1} s", run + 1);
             lost += ended.lost;
             times.push(ended.lasted);
-            if share >= 1.0 {
+            if share >= 1.0 && !change.leaves_a_server() {
                 all_fail.push(ended.lasted);
             }
             if !ended.was_found {
@@ -138,7 +151,7 @@ impl Trials {
         if !all_fail.is_empty() {
             let p95 = percentile_ms(&all_fail, 95);
             figures.push(Figure::under(
-                "the same where it concerns all requests, p95",
+                "the same where all requests fail, p95",
                 p95,
                 "ms",
                 5_000.0,
@@ -156,9 +169,10 @@ impl Trials {
             by_tls: change.is_of_tls().then_some(canary - 1),
         });
         pass(BEFORE);
+        self.lost_beside(None, "before the change");
         let marker = format!("bad{run}");
         let spec = change.make(&shop::spec(fleet, &marker), service);
-        let (marks, before) = (Marks::start(fleet), self.clients.lost());
+        let marks = Marks::start(fleet, &[canary]);
         let id = fleet.node(canary).id();
         let words = ["--nodes", id, "--for", LIMIT, "-m", &marker];
         fleet.client().apply(&spec, &words).expect_code(0);
@@ -170,10 +184,8 @@ impl Trials {
             last.ok_or_else(|| format!("{:?}", shown.comparison))
         });
         pass(Duration::from_millis(500));
-        let lost = before.into_iter().zip(self.clients.lost()).enumerate();
-        let elsewhere = lost.filter(|(index, _)| index + 1 != canary);
-        let lost = elsewhere.map(|(_, (before, after))| after - before).sum();
-        let ran = marks.stop(&marker).swap_remove(canary - 1);
+        let lost = self.lost_beside(Some(canary), "beside a bad change");
+        let ran = marks.stop(&marker).swap_remove(0);
         Ended {
             lasted: ran.map_or(Duration::ZERO, |(first, last)| last - first),
             was_found: ended.harmful,
@@ -192,13 +204,17 @@ impl Trials {
             let words = ["--nodes", canary, "--wait", GOOD_FOR];
             let tried = self.fleet.client().apply(&spec, &words);
             progress("good changes", run + 1, runs, change.name);
+            // After a promotion all ten would reload at once, on this one machine, which no replay of one alone stands for.
             match tried.code {
-                Some(0) => {
-                    let words = ["rollout", "promote", "--wait", "30s"];
-                    self.fleet.client().run(&words).expect_code(0);
-                }
+                Some(0) => drop(
+                    self.fleet
+                        .client()
+                        .run(&["rollout", "abort"])
+                        .expect_code(0),
+                ),
                 _ => ended.push(format!("{}: {}", change.name, tried.stderr.trim())),
             }
+            self.lost_beside(None, "during a good change");
         }
         pass(RECORDED.saturating_sub(begun.elapsed()));
         let recording = recorder.stop();

@@ -74,16 +74,14 @@ impl Recording {
     /// Has one node try a good change again, by the seed, beside others at other times. Why it is ended, which is wrong.
     pub(super) fn replay(&self, seed: u64) -> Option<Alarm> {
         let mut chance = StdRng::seed_from_u64(seed);
-        let canary = chance.random_range(0..self.0.len());
-        let series = &self.0[canary];
-        let last = series.len().saturating_sub(Self::WATCHED);
-        let is_change = |at: &usize| series[*at].0 != series[at - 1].0;
-        let changes: Vec<_> = (1..last).filter(is_change).collect();
-        assert!(
-            !changes.is_empty(),
-            "a node was recorded for too short a time"
-        );
-        let change = changes[chance.random_range(0..changes.len())];
+        let changes = self.0.iter().enumerate().flat_map(|(node, series)| {
+            let last = series.len().saturating_sub(Self::WATCHED);
+            let changes = (1..last).filter(|at| series[*at].0 != series[at - 1].0);
+            changes.map(move |at| (node, at))
+        });
+        let changes: Vec<_> = changes.collect();
+        assert!(!changes.is_empty(), "too short a time was recorded");
+        let (canary, change) = changes[chance.random_range(0..changes.len())];
         let from: Vec<_> = (self.0.iter())
             .map(|series| chance.random_range(0..series.len() - Self::WATCHED))
             .collect();

@@ -41,7 +41,7 @@ impl Application {
         );
         let think = fleet.scratch().file("think.lua", &think);
         let mut text = format!(
-            "global\n  maxconn 5000\n  lua-load {}\ndefaults\n  mode http\n  timeout connect 5s\n  \
+            "global\n  nbthread 1\n  maxconn 5000\n  lua-load {}\ndefaults\n  mode http\n  timeout connect 5s\n  \
              timeout client 10s\n  timeout server 10s\n",
             think.display()
         );
@@ -79,12 +79,14 @@ fn port(service: u16, server: u16) -> u16 {
     8100 + service * 10 + server
 }
 
-/// The spec that serves all of it, whose load balancers say `marker`.
+/// The spec that serves all of it, whose load balancers say `marker`. Each has one thread: where cores are few, threads spin for each
+/// other's locks.
 pub(super) fn spec(fleet: &Fleet, marker: &str) -> String {
     let address = fleet.outside_address();
     let [plain, tls, marked] = PORTS;
     let mut text = format!(
         "version: 1
+global: {{threads: 1}}
 frontends:
   - name: web
     binds:
@@ -153,12 +155,18 @@ impl Change {
         }
     }
 
+    /// Whether a server stays, which answers as many as it can.
+    pub(super) fn leaves_a_server(&self) -> bool {
+        self.name == WITH_ONE_SERVER
+    }
+
     /// Whether clients see it over TLS alone.
     pub(super) fn is_of_tls(&self) -> bool {
         self.name == OF_CLIENTS_WITH_TLS
     }
 }
 
+const WITH_ONE_SERVER: &str = "a server list with one left";
 const OF_SERVERS_WITH_TLS: &str = "TLS to servers off";
 const OF_CLIENTS_WITH_TLS: &str = "a certificate for another name";
 
@@ -229,7 +237,7 @@ pub(super) const BAD: [Change; 12] = [
         edit: |spec, _| in_frontend(spec, "maxconn: 1"),
     },
     Change {
-        name: "a server list with one left",
+        name: WITH_ONE_SERVER,
         edit: |spec, service| without_servers(spec, service, 1),
     },
 ];

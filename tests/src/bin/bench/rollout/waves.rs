@@ -22,7 +22,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
         .apply(&text("before"), &["--now", "--wait", "30s"]);
     now.expect_code(0);
     eprintln!("a good change in {WAVES} waves of {SETTLE} s");
-    let (marks, written) = (Marks::start(fleet), writes(fleet));
+    let (marks, written) = (Marks::start(fleet, &fleet.numbers()), writes(fleet));
     let applied = fleet.client().apply(&text("after"), &["--wait", "5m"]);
     applied.expect_code(0);
     let written = writes(fleet) - written;
@@ -34,7 +34,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
         .client()
         .apply(&spec(fleet, "end"), &["--now", "--wait", "30s"]);
     now.expect_code(0);
-    let (limit, most) = (f64::from(2 * SETTLE + 5), f64::from(WAVES + 1));
+    let limit = f64::from(2 * SETTLE + 5);
     vec![
         Figure::under(
             "a good change in waves, on all load balancers",
@@ -42,7 +42,13 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
             "s",
             limit,
         ),
-        Figure::under("writes for it, beside the spec's", count(written), "", most),
+        Figure::exactly(
+            "writes for it, beside the spec's",
+            count(written),
+            "",
+            f64::from(WAVES + 1),
+        )
+        .beside("one for each wave, and one when the last is watched no more".to_owned()),
     ]
 }
 
