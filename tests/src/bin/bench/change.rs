@@ -18,7 +18,7 @@ use hafleet_tests::Fleet;
 use hafleet_tests::load::{Load, Plan};
 use hafleet_tests::request::Kept;
 use tokio::runtime::Runtime;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep_until;
 
 use crate::figure::{Figure, percentile_ms, progress};
 use crate::reloads::{count, pass};
@@ -194,15 +194,14 @@ pub(crate) fn one_by_one(fleet: &Fleet, name: &str, rounds: u32, limit: f64) -> 
 }
 
 /// How long `change` took, which adds `server`, and how long it took until the HAProxies of the agents with the directories `homes`
-/// had it.
+/// were seen to have it. They are asked from the answer on: each question has HAProxy search all its servers.
 fn timed(homes: &[PathBuf], server: &str, change: impl FnOnce()) -> (Duration, Duration) {
     let sockets: Vec<_> = homes.iter().map(|run| newest(run)).collect();
-    let wanted = format!("big/{server}");
+    let (wanted, runtime) = (format!("big/{server}"), runtime());
     let begun = Instant::now();
-    let seen = std::thread::spawn(move || runtime().block_on(listed(sockets, &wanted, begun)));
     change();
     let answered = begun.elapsed();
-    (answered, seen.join().expect("all nodes get the server"))
+    (answered, runtime.block_on(listed(sockets, &wanted, begun)))
 }
 
 /// The same by the program of another version, which takes whole specs.
@@ -241,10 +240,19 @@ async fn listed(sockets: Vec<PathBuf>, server: &str, begun: Instant) -> Duration
         let socket = RuntimeSocket::new(socket);
         while !matches!(socket.ask(&asked).await, Ok(answer) if answer.contains("initial")) {
             assert!(begun.elapsed() < LIMIT, "{server} never came");
-            sleep(Duration::from_micros(500)).await;
+            pause();
         }
     }
     begun.elapsed()
+}
+
+/// The time between two looks for what takes milliseconds, in a thread that has nothing else to do.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "tokio's timers count whole milliseconds"
+)]
+pub(crate) fn pause() {
+    std::thread::sleep(Duration::from_micros(300));
 }
 
 /// How many changes a second one caller makes, one after the other.

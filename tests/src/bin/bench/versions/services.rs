@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use hafleet_tests::Fleet;
 use hafleet_tests::request::Kept;
-use tokio::time::sleep;
 
 use super::LIMIT;
-use crate::change::{self, Caller, runtime};
+use crate::change::{self, Caller};
 use crate::figure::{Figure, percentile_ms, progress};
 use crate::reloads::{Reloads, count, pass};
 
@@ -94,7 +93,6 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
 fn first_answer(fleet: &Fleet, caller: &mut Caller, backends: u32, new: Range<u32>) -> Duration {
     let path = format!("/new{}/", new.end - 1);
     let text = spec(fleet, backends, new);
-    let pace = runtime();
     let begun = Instant::now();
     caller.apply(text);
     let is_there = || {
@@ -104,7 +102,7 @@ fn first_answer(fleet: &Fleet, caller: &mut Caller, backends: u32, new: Range<u3
     };
     while is_there().is_none() {
         assert!(begun.elapsed() < LIMIT, "{path} is not answered");
-        pace.block_on(async { sleep(Duration::from_micros(500)).await });
+        change::pause();
     }
     begun.elapsed()
 }
