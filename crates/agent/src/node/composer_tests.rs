@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use hafleet_model::DocumentKind;
 use hafleet_model::spec::{Standing, examine, load};
 
