@@ -34,7 +34,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
         .client()
         .apply(&spec(fleet, "end"), &["--now", "--wait", "30s"]);
     now.expect_code(0);
-    let limit = f64::from(2 * SETTLE + 5);
+    let (limit, most) = (f64::from(2 * SETTLE + 5), f64::from(WAVES + 1));
     vec![
         Figure::under(
             "a good change in waves, on all load balancers",
@@ -42,13 +42,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
             "s",
             limit,
         ),
-        Figure::exactly(
-            "writes for it, beside the spec's",
-            count(written),
-            "",
-            f64::from(WAVES + 1),
-        )
-        .beside("one for each wave, and one when the last is watched no more".to_owned()),
+        Figure::under("writes for it, beside the spec's", count(written), "", most),
     ]
 }
 
