@@ -198,6 +198,10 @@ impl Leadership {
         if seen.others.iter().any(names_me) {
             return Some(seen.highest_term.next());
         }
+        // Another node became leader during the election. It will claim a term above the promised one.
+        if heard_leader(&seen.others).is_some() {
+            return None;
+        }
         elected
             .filter(|term| *term == seen.highest_term && holder.is_none_or(|(held, _)| held < term))
     }

@@ -530,6 +530,18 @@ fn a_promise_is_worth_nothing_when_somebody_has_gone_above_it() {
 }
 
 #[test]
+fn election_winner_follows_a_leader_that_appeared_meanwhile() {
+    let mut world = unheard(Presence::Gone);
+    world.look();
+    assert!(world.leadership.is_to_ask(world.now, &world.seen));
+    world.set(other("c", Presence::Live, Some(4)));
+    world.leadership.succession_ended(world.now, Some(Term(5)));
+    world.seen.highest_term = Term(5);
+    assert_eq!(world.look(), Decision::Stay);
+    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(4)));
+}
+
+#[test]
 fn the_others_are_asked_again_after_longer_and_longer_pauses() {
     let mut world = unheard(Presence::Live);
     let mut asked = 0;

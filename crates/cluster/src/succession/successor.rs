@@ -61,12 +61,18 @@ impl Successor {
 
     async fn ask_promises(&self, succession: Succession, peers: Vec<NodeId>) -> Outcome {
         let documents = Arc::clone(&self.documents);
+        let membership = Arc::clone(&self.membership);
         let promise = move || {
+            // A leader may have appeared while the peers were queried. A new term would only interrupt its writes.
+            let leader = membership.lock().leader_heard().ok()?;
+            if leader.is_some() {
+                return None;
+            }
             let mut succession = succession;
-            let term = succession.promise(&documents);
-            term.map(|term| (succession, term))
+            let term = succession.promise(&documents).ok()?;
+            Some((succession, term))
         };
-        let Some(Ok((mut succession, term))) = offload(promise).await else {
+        let Some((mut succession, term)) = offload(promise).await.flatten() else {
             return Outcome::Missed;
         };
         let asked = peers.into_iter().map(|id| async {

@@ -48,7 +48,43 @@ impl Writer {
             DocumentKind::Blocks => blocks,
         };
         let mut ready = ready.lock().await;
-        let (write, mut step) = Write::begin(&self.me, request, &self.view(), *ready, now_ms())?;
+        let deadline = tokio::time::Instant::now() + self.push_deadline;
+        loop {
+            let view = self.view();
+            match self.write_once(request.clone(), &view, &mut ready).await {
+                Err(WriteError::Overtaken)
+                    if self.is_reelected(view.leadership.term, deadline).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Waits for the outcome of a superseded `term`, and returns whether this node leads in a later one.
+    ///
+    /// A candidate that loses an election leaves promises behind, and the leader may only discover them at its next write. That write has
+    /// stored nothing, so it can be repeated once the leader has claimed a higher term.
+    async fn is_reelected(&self, term: Term, deadline: tokio::time::Instant) -> bool {
+        let is_superseded = self
+            .documents
+            .highest_term()
+            .is_ok_and(|highest| highest > term);
+        if !is_superseded || tokio::time::Instant::now() >= deadline {
+            return false;
+        }
+        let mut view = self.view.clone();
+        let changed = view.wait_for(|view| view.leadership.role != Role::Leader(term));
+        let changed = tokio::time::timeout_at(deadline, changed).await;
+        matches!(changed, Ok(Ok(view)) if view.leadership.is_leader())
+    }
+
+    /// Attempts the write in the term of `view`.
+    async fn write_once(
+        &self,
+        request: WriteRequest,
+        view: &Arc<View>,
+        ready: &mut Option<Term>,
+    ) -> Result<Written, WriteError> {
+        let (write, mut step) = Write::begin(&self.me, request, view, *ready, now_ms())?;
         loop {
             step = match step {
                 Step::AskHeads { peers } => self.hear(&write, &peers).await,

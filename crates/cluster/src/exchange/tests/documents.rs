@@ -9,7 +9,7 @@ use tonic::Code;
 use super::{Scene, as_leader_of, credentials, node, write};
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
-use crate::{WriteError, WriteRequest, proto};
+use crate::{WriteRequest, proto};
 
 fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     let stamp = |sequence| proto::Stamp {
@@ -200,12 +200,9 @@ async fn a_leader_learns_of_a_term_that_only_a_follower_knows() {
         .await
         .unwrap();
 
-    let error = leader.cluster.write(write("x")).await.unwrap_err();
-    assert!(matches!(error, WriteError::Overtaken), "{error}");
-    leader
-        .until(|view| view.leadership.is_leader() && view.leadership.term.0 > 50)
-        .await;
+    // No other node leads, so the write waits for the leader to claim a higher term.
     let written = leader.cluster.write(write("x")).await.unwrap();
+    assert!(written.header.stamp.revision.term.0 > 50, "{written:?}");
     assert_eq!(written.stored_by.len(), 2);
 }
 
