@@ -7,8 +7,10 @@ CARGO ?= cargo
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 TOOLS := .tools
 PROFILE ?= dev
-PROFILE_DIR := $(if $(filter release,$(PROFILE)),release,debug)
+PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 HAFLEET := $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/hafleet
+# The binary without the `ec2` feature. It is a hard link, because Cargo writes both variants to $(HAFLEET).
+HAFLEET_WITHOUT_EC2 := $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/without-ec2/hafleet
 
 # Programs and files that the build, the demo and the tests need, and the Debian and Ubuntu packages that have them.
 # etcd's client compiles its protocol when it is built.
@@ -18,22 +20,35 @@ RUN_PROGRAMS := $(BUILD_PROGRAMS) haproxy:haproxy iptables:iptables nft:nftables
 FAKETIME := /usr/lib/$(shell uname -m)-linux-gnu/faketime/libfaketimeMT.so.1:libfaketime
 TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl curl:curl python3:python3 knotd:knot keepalived:keepalived prometheus:prometheus chromedriver:chromium-driver
 
-# GiB that a machine needs for AWS's client of EC2: 8 for one compiler process, and some for those beside it.
+# GiB of memory needed to build the EC2 SDK: 8 for its compiler process, and 2 for the others.
 BUILD_MEMORY := 10
+EC2_NOTICE := the first build of the EC2 SDK takes several minutes and $(BUILD_MEMORY) GiB of memory
 
 .PHONY: help
 help: ## list these commands
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 22
 
 .PHONY: demo
-demo: deps build ## start a fleet of three on this machine; FOR=30s ends it by itself, NODES=5, DIR=somewhere
-	@$(HAFLEET) demo $(if $(NODES),--nodes $(NODES)) $(if $(DIR),--dir $(DIR)) $(if $(FOR),--for $(FOR))
+demo: deps build-without-ec2 ## run three load balancers on this machine; options: FOR=30s, NODES=5, DIR=somewhere
+	@$(HAFLEET_WITHOUT_EC2) demo $(if $(NODES),--nodes $(NODES)) $(if $(DIR),--dir $(DIR)) $(if $(FOR),--for $(FOR))
+
+.PHONY: demo-aws
+demo-aws: deps build $(TOOLS)/venv/.complete ## run the demo with EC2 discovery and Route 53, against a local emulator
+	@scripts/install-missing curl:curl
+	@$(TOOLS)/venv/bin/python -I scripts/demo-aws $(HAFLEET)
+
+.PHONY: check
+check: format lint-workspace build-tests ## formatting, clippy, and the tests that need no root
+	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests --unprivileged
 
 .PHONY: test
-test: test-deps ## run all tests; as root also whole fleets in network namespaces
-	@echo "building hafleet and its tests; the first build compiles all dependencies: AWS's client of EC2 alone takes minutes, and needs $(BUILD_MEMORY) GiB of memory"
-	$(CARGO) build --workspace --all-targets
+test: build-tests ## run all tests; as root also whole fleets in network namespaces
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests
+
+.PHONY: build-tests
+build-tests: test-deps build-without-ec2 ## build the tests, and the binaries that they run
+	@echo "building hafleet and its tests; $(EC2_NOTICE)"
+	$(CARGO) build --workspace --all-targets
 
 .PHONY: test-more
 test-more: explore fuzz simulate simulate-mutations test-long ## what takes longer than the tests, one after the other (an hour or two)
@@ -41,21 +56,25 @@ test-more: explore fuzz simulate simulate-mutations test-long ## what takes long
 .PHONY: test-long
 test-long: test-deps build ## faults, attacks and health for as long as they would really last, and a fleet's years (30 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
-	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test publication_faults --test publication_addresses \
-	  --test publication_leaders --test certificates_ordered --test attack --test years --test alerts --test generations
+	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e \
+	  -E 'test(/^(publication_(faults|addresses|leaders)|certificates_ordered|attack|years|alerts|generations)::/)'
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts
 test-rollouts: test-deps build ## load balancers try specs while agents die, 20 times; FROM=… has an agent of that revision among them
 	$(if $(FROM),HAFLEET_PREVIOUS=$$(scripts/build-revision $(FROM))) HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) \
-	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test rollout_faults
+	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e -E 'test(/^rollout_faults::/)'
 
 .PHONY: lint
-lint: format lint-workspace lint-apart ## formatting and lints of all code
+lint: format lint-workspace lint-build-reuse lint-apart ## formatting and lints of all code
 
 .PHONY: lint-workspace
 lint-workspace: build-deps # lints of what is shipped, and of its tests
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
+
+.PHONY: lint-build-reuse
+lint-build-reuse: # whether crates/workspace-hack is up to date
+	scripts/check-build-reuse
 
 .PHONY: lint-apart
 lint-apart: build-deps # lints of the packages that are built apart from the workspace
@@ -73,10 +92,14 @@ format: ## whether the code is formatted
 	$(CARGO) fmt --manifest-path fuzz/Cargo.toml --check
 
 .PHONY: bench
-bench: test-deps ## measure; ONLY=fleet, node, change, metrics, elb, discovery, dns, cluster, questions, dashboard, rollout, acme, reach, addresses or versions for one group; writes bench-results.json
-	$(CARGO) build --release --workspace --bin hafleet
+bench: test-deps ## measure; ONLY=fleet, node, change, metrics, elb, discovery, dns, cluster, questions, dashboard, rollout, acme, reach, addresses or versions for one group; writes bench-results.json. ONLY=build measures build times instead
+ifeq ($(ONLY),build)
+	@scripts/bench-build
+else
+	$(CARGO) build --profile dist --workspace --bin hafleet
 	$(CARGO) build --profile fast --workspace --bin bench
-	HAFLEET_BIN=$(abspath $(TARGET_DIR))/release/hafleet $(abspath $(TARGET_DIR))/fast/bench $(if $(ONLY),--only $(ONLY))
+	HAFLEET_BIN=$(abspath $(TARGET_DIR))/dist/hafleet $(abspath $(TARGET_DIR))/fast/bench $(if $(ONLY),--only $(ONLY))
+endif
 
 .PHONY: simulate
 simulate: build-deps ## whole fleets under faults, by seed: SEEDS=100000 of them, FROM=0; ends with a line that counts them
@@ -129,23 +152,34 @@ keep-release: test-deps build ## keep what this tree offers and stores as RELEAS
 
 .PHONY: apply-test
 apply-test: test-deps build ## apply one spec after the other, COUNT=1000 in a row, under load
-	HAFLEET_BIN=$(HAFLEET) HAFLEET_APPLIES=$(or $(COUNT),1000) $(CARGO) test -p hafleet-tests --test trials -- --exact --nocapture --include-ignored applies_in_a_row
+	HAFLEET_BIN=$(HAFLEET) HAFLEET_APPLIES=$(or $(COUNT),1000) $(CARGO) test -p hafleet-tests --test e2e -- --exact --nocapture --include-ignored trials::applies_in_a_row
 
 .PHONY: fuzz
 fuzz: ## give the parsers random input, each for SECONDS=60; needs a nightly toolchain
 	@scripts/run-fuzz $(or $(SECONDS),60)
 
 .PHONY: build
-build: build-deps ## build the command; PROFILE=release for the fast one
-	@echo "building hafleet ($(PROFILE)); the first build compiles all dependencies: AWS's client of EC2 alone takes minutes, and needs $(BUILD_MEMORY) GiB of memory"
-	$(CARGO) build --profile $(PROFILE) --workspace --bin hafleet
+build: memory build-deps ## build the full binary; PROFILE=release optimises it, PROFILE=dist adds fat LTO
+	@echo "building hafleet ($(PROFILE)); $(EC2_NOTICE)"
+	$(CARGO) build --profile $(PROFILE) --package hafleet-cli
+
+.PHONY: build-without-ec2
+build-without-ec2: build-deps # the binary that the demo runs
+	$(CARGO) build --profile $(PROFILE) --package hafleet-cli --no-default-features
+	@mkdir -p $(dir $(HAFLEET_WITHOUT_EC2)) && ln -f $(HAFLEET) $(HAFLEET_WITHOUT_EC2)
+
+.PHONY: workspace-hack
+workspace-hack: ## regenerate crates/workspace-hack after a change to dependencies (installs cargo-hakari)
+	@$(CARGO) hakari --version >/dev/null 2>&1 || $(CARGO) install --debug --locked cargo-hakari
+	$(CARGO) hakari generate
+	$(CARGO) hakari manage-deps --yes
 
 .PHONY: packages
-packages: build-deps ## build the Debian packages and a tarball for other distributions, with checksums and an SBOM, into PACKAGES=$(TARGET_DIR)/packages
+packages: memory build-deps ## build the Debian packages and a tarball for other distributions, with checksums and an SBOM, into PACKAGES=$(TARGET_DIR)/packages
 	@scripts/install-missing strip:binutils dpkg-shlibdeps:dpkg-dev xz:xz-utils lintian:lintian
 	@cargo cyclonedx --version >/dev/null 2>&1 || $(CARGO) install --quiet --locked cargo-cyclonedx@0.5.10
 	scripts/build-shipped
-	@scripts/build-packages $(abspath $(TARGET_DIR))/release/hafleet $(or $(PACKAGES),$(TARGET_DIR)/packages)
+	@scripts/build-packages $(abspath $(TARGET_DIR))/dist/hafleet $(or $(PACKAGES),$(TARGET_DIR)/packages)
 	lintian --fail-on error,warning $(or $(PACKAGES),$(TARGET_DIR)/packages)/*.deb
 
 .PHONY: test-packages
@@ -153,7 +187,7 @@ test-packages: ## try the package on clean machines of Debian 12 and 13, and the
 	@scripts/install-missing debootstrap:debootstrap buildah:buildah openssl:openssl etcd:etcd-server etcdctl:etcd-client bc:bc
 	for suite in bookworm trixie; do scripts/test-packages $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(TOOLS)/roots $$suite; done
 	$(if $(FROM),scripts/test-packages $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(TOOLS)/roots bookworm "$$(scripts/build-revision $(FROM))")
-	scripts/test-ansible $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(abspath $(TARGET_DIR))/release/hafleet $(TOOLS)/roots
+	scripts/test-ansible $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(abspath $(TARGET_DIR))/dist/hafleet $(TOOLS)/roots
 	scripts/test-image $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(TOOLS)/roots/bookworm
 
 .PHONY: test-install
@@ -161,7 +195,7 @@ test-install: test-deps ## install with cargo from a git URL, and run the demo w
 	@scripts/test-install
 
 .PHONY: release
-release: test-deps ## make and tag a release of this tree, VERSION=0.3.0; says what is left for a person
+release: test-deps ## make and tag a release of this tree, VERSION=0.4.0; says what is left for a person
 	@scripts/release $(VERSION)
 
 .PHONY: manual
@@ -177,7 +211,7 @@ screenshots: test-deps build ## take the book's pictures of the dashboard anew, 
 
 .PHONY: reference
 reference: build-deps ## write the pages on the command line and on columns anew, which are made from the code
-	HAFLEET_WRITE_REFERENCE=1 $(CARGO) test --workspace --bin hafleet -- book_tests::reference
+	HAFLEET_WRITE_REFERENCE=1 $(CARGO) test --package hafleet-cli --lib -- book_tests::reference
 
 .PHONY: docs
 docs: ## build the book into docs/book (installs mdbook with cargo if it is missing)
@@ -187,10 +221,10 @@ docs: ## build the book into docs/book (installs mdbook with cargo if it is miss
 .PHONY: memory
 memory: # says when a build is likely to be ended for want of memory
 	@awk '/^(MemTotal|SwapTotal):/ { kib += $$2 } END { if (kib < $(BUILD_MEMORY) * 1048576) \
-	  printf "this machine has %.1f GiB of memory and swap, and a first build takes $(BUILD_MEMORY): add swap if the compiler is killed\n", kib / 1048576 }' /proc/meminfo
+	  printf "this machine has %.1f GiB of memory and swap, and the first build of the EC2 SDK needs $(BUILD_MEMORY): add swap if the compiler is killed\n", kib / 1048576 }' /proc/meminfo
 
 .PHONY: build-deps
-build-deps: memory ## install what the build needs and this machine lacks
+build-deps: ## install what the build needs and this machine lacks
 	@scripts/install-missing $(BUILD_PROGRAMS)
 
 .PHONY: deps

@@ -61,6 +61,17 @@ pub fn hafleet() -> PathBuf {
     })
 }
 
+/// Returns the binary without the `ec2` feature, which `make demo` runs.
+///
+/// # Panics
+/// Panics if it has not been built.
+pub fn hafleet_without_ec2() -> PathBuf {
+    let path = hafleet().with_file_name("without-ec2/hafleet");
+    let place = path.display();
+    assert!(path.is_file(), "{place} is missing; run `make build-tests`");
+    path
+}
+
 /// The `hafleet` program of an earlier version: `HAFLEET_PREVIOUS`, which `make upgrade-test FROM=REVISION` builds. None
 /// where there is none, and then this version has to do for its own predecessor.
 ///

@@ -25,6 +25,7 @@ mod audit;
 mod clocks;
 pub mod config;
 mod daemon;
+mod features;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod health;
@@ -46,5 +47,6 @@ pub use daemon::take_over::{
     TakeOverError, TakenOver, check_taking_over, forget_taking_over, take_over,
 };
 pub use daemon::tasks::Fall;
+pub use features::Features;
 pub use node::moving::{VrrpError, run as run_vrrp};
 pub use trust::own_certificate::load as own_credentials;

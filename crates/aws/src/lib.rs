@@ -10,6 +10,7 @@
 mod ask;
 pub mod cause;
 pub mod connect;
+mod disabled;
 mod elastic;
 mod error;
 mod instance;
@@ -19,6 +20,7 @@ mod settings;
 mod watch;
 
 pub use ask::{AskEc2, ConnectEc2};
+pub use disabled::{DisabledEc2, EC2_DISABLED};
 pub use elastic::{Association, ElasticIp, MoveElasticIps, PrivateAddress};
 pub use error::SourceError;
 pub use instance::{Instance, Lifecycle, SecurityGroup};

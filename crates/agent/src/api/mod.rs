@@ -56,6 +56,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use crate::audit::AuditLog;
+use crate::features::Features;
 use crate::health::changes::Changes;
 use crate::health::served::Served;
 use crate::http::dashboard::Logins;
@@ -93,6 +94,7 @@ pub(crate) struct AdminApi {
     pub(crate) node: NodeId,
     /// It runs no HAProxy.
     pub(crate) is_witness: bool,
+    pub(crate) features: Features,
     pub(crate) cluster: Cluster,
     pub(crate) documents: Documents,
     /// Who is blocked, and what HAProxy makes of it.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use hafleet_aws::ConnectEc2;
 use hafleet_haproxy::Proxy;
 use rustix::process::{DumpableBehavior, Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -15,6 +14,7 @@ use crate::daemon::standalone::Standalone;
 use crate::daemon::start::{DATA_PLANE, start};
 use crate::daemon::tasks::Panics;
 use crate::daemon::{log, notify};
+use crate::features::Features;
 
 /// How long an agent may take to end; a reload is well within.
 const END: Duration = Duration::from_secs(90);
@@ -22,11 +22,11 @@ const END: Duration = Duration::from_secs(90);
 const HAPROXY_GRACE: Duration = Duration::from_secs(30);
 
 /// Runs an agent until it is told to stop (SIGTERM or SIGINT) or its node has left the fleet. HAProxy goes on serving after
-/// it, unless it was asked to stop with the node. `ec2` makes the clients that ask EC2. For a process of its own: every panic in it ends the agent.
+/// it, unless it was asked to stop with the node. For a process of its own: every panic in it ends the agent.
 ///
 /// # Errors
 /// Why it did not start, or which part of it died.
-pub async fn run(config: Config, ec2: ConnectEc2) -> Result<(), AgentError> {
+pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let _log = log::begin(&config.log).map_err(AgentError::Log)?;
     keep_memory_private();
     let mut panics = Panics::watch();
@@ -54,7 +54,8 @@ pub async fn run(config: Config, ec2: ConnectEc2) -> Result<(), AgentError> {
         tracing::info!("agent stops; HAProxy goes on serving");
         return Ok(());
     };
-    let (cluster, leaving, mut tasks) = start(&config, ec2, standalone, parts, hangups, &stop)?;
+    let (cluster, leaving, mut tasks) =
+        start(&config, features, standalone, parts, hangups, &stop)?;
     let told = notify::follow(cluster.view(), config.fleet.to_string());
     tasks.spawn("service manager", told);
 

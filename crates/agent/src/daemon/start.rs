@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use hafleet_api::query::QueryService;
 use hafleet_api::{Gate, Relay};
-use hafleet_aws::ConnectEc2;
 use hafleet_cluster::{Cluster, PeerServer};
 use hafleet_gateways::elb::AccessLogs;
 use hafleet_haproxy::{Blocker, Proxy};
@@ -32,6 +31,7 @@ use crate::daemon::parts::Parts;
 use crate::daemon::ports::Ports;
 use crate::daemon::standalone::Standalone;
 use crate::daemon::tasks::Tasks;
+use crate::features::Features;
 use crate::health::changes::Changes;
 use crate::health::look::{self, HealthLoop};
 use crate::health::served::{self, ServedLoop};
@@ -78,7 +78,7 @@ pub(super) const DATA_PLANE: &str = "HAProxy";
 /// Starts every part of an agent, until `stop`.
 pub(super) fn start(
     config: &Config,
-    ec2: ConnectEc2,
+    features: Features,
     standalone: Standalone,
     parts: Parts,
     hangups: Signal,
@@ -124,6 +124,7 @@ pub(super) fn start(
         fleet: config.fleet.clone(),
         node: config.node_id.clone(),
         is_witness: config.witness,
+        features,
         cluster: cluster.clone(),
         certificates: CertificateWriter {
             cluster: cluster.clone(),
@@ -173,7 +174,7 @@ pub(super) fn start(
     tasks.spawn_fallible("issuer", joins);
     // Loops that work while this node leads.
     let work = LeadersWork {
-        ec2,
+        features,
         config,
         certificates: &api.certificates,
         discovery: &api.discovery,
@@ -203,7 +204,7 @@ pub(super) fn start(
     let elb = elb::serve(
         parts.elb,
         questions.clone(),
-        ec2,
+        features.connect_ec2(),
         gate.clone(),
         elb_limits,
         stop.clone(),

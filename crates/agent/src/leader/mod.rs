@@ -27,7 +27,6 @@ pub(crate) mod written;
 
 use std::sync::Arc;
 
-use hafleet_aws::ConnectEc2;
 use hafleet_cluster::{Role, View};
 use hafleet_dns::route53::{Route53, Route53Settings};
 use hafleet_dns::zones::Providers;
@@ -39,20 +38,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::daemon::tasks::Tasks;
+use crate::features::Features;
 use crate::reconcile;
 use acme::{AcmeHandle, AcmeLoop};
 use certificates::CertificateWriter;
 use discovery::{ContainersLoop, DiscoveryHandle, DiscoveryLoop, Launcher};
 use dns::{DnsHandle, PublicationLoop};
 use elastic::ElasticLoop;
-use fitness::{Fitness, FitnessLoop, Machine};
+use fitness::{FeatureCheck, Fitness, FitnessLoop, Machine};
 use members::MembersLoop;
 use overrides::expiry::{self, ExpiryLoop};
 
 /// What the loops need that every node has ready for when it leads.
 pub(crate) struct LeadersWork<'a> {
     pub(crate) config: &'a Config,
-    pub(crate) ec2: ConnectEc2,
+    pub(crate) features: Features,
     pub(crate) certificates: &'a CertificateWriter,
     pub(crate) discovery: &'a DiscoveryHandle,
     pub(crate) dns: &'a DnsHandle,
@@ -66,6 +66,7 @@ impl LeadersWork<'_> {
         let node = || self.config.node_id.clone();
         let cluster = &self.certificates.cluster;
         let overrides = &self.certificates.documents.overrides;
+        let ec2 = self.features.connect_ec2();
         let fitness = Fitness::default();
         tasks.spawn("discovery", self.discover(&fitness, stop.clone()));
         let budget = Budget::new(Publication::default().requests_per_second);
@@ -73,7 +74,7 @@ impl LeadersWork<'_> {
         let zones: Arc<dyn Zones> = Arc::new(Providers::new(route53, self.config.dns_keys.clone()));
         let publication = self.publication(&fitness, (Arc::clone(&zones), budget));
         tasks.reconcile(publication, dns::PACE);
-        let addresses = ElasticLoop::new(self.certificates.clone(), fitness.clone(), self.ec2);
+        let addresses = ElasticLoop::new(self.certificates.clone(), fitness.clone(), ec2);
         tasks.reconcile(addresses, elastic::PACE);
         let orders = AcmeLoop::new(
             self.config.fleet.clone(),
@@ -86,14 +87,15 @@ impl LeadersWork<'_> {
         let expiry = ExpiryLoop::new(node(), cluster, overrides.clone());
         tasks.reconcile(expiry, expiry::PACE);
         let retention = self.config.member_retention();
-        let members = MembersLoop::new(node(), cluster, overrides.clone(), retention, self.ec2);
+        let members = MembersLoop::new(node(), cluster, overrides.clone(), retention, ec2);
         tasks.reconcile(members, members::PACE);
         let machine = Machine {
             looking: None,
             data: self.config.data_dir.clone(),
             credentials: Arc::clone(self.credentials),
         };
-        let fitness = FitnessLoop::new(cluster.clone(), &fitness, machine);
+        let features = FeatureCheck::new(self.features, self.certificates.documents.clone());
+        let fitness = FitnessLoop::new(cluster.clone(), &fitness, machine, features);
         tasks.reconcile(fitness, fitness::PACE);
     }
 
@@ -105,7 +107,8 @@ impl LeadersWork<'_> {
     ) -> impl Future<Output = ()> + use<> {
         let config = self.config;
         let certificates = &self.certificates.documents.certificates;
-        let launcher = Launcher::new(self.ec2, config.etcd.clone(), certificates.clone());
+        let ec2 = self.features.connect_ec2();
+        let launcher = Launcher::new(ec2, config.etcd.clone(), certificates.clone());
         let leading = DiscoveryLoop::new(
             (config.fleet.clone(), config.node_id.clone()),
             self.certificates.clone(),

@@ -9,6 +9,7 @@ use hafleet_haproxy::{CheckError, Inspector, Plan, Rendered};
 use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, RouteTest, Standing};
 use hafleet_model::{Endpoints, Spec, with_causes};
 
+use crate::features::Features;
 use crate::node::documents::Documents;
 use crate::node::moving;
 use crate::node::overrides::ServerOverrides;
@@ -140,6 +141,11 @@ impl Candidate {
     /// The configuration.
     pub(crate) fn rendered(&self) -> &Rendered {
         &self.rendered
+    }
+
+    /// Rejects the spec if it needs an integration that this binary lacks.
+    pub(crate) fn check_features(&self, features: Features) -> Result<(), Failure> {
+        features.check(&self.loaded).map_err(Failure::InvalidSpec)
     }
 
     /// Asks HAProxy itself, which has the last word; returns what is to be known of it.

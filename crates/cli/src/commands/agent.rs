@@ -78,7 +78,7 @@ fn start(args: &AgentArgs) -> Result<(), Failure> {
             config.node_id
         ));
     }
-    let ended = runtime.block_on(hafleet_agent::run(config, hafleet_ec2::connect));
+    let ended = runtime.block_on(hafleet_agent::run(config, crate::FEATURES));
     runtime.shutdown_timeout(LAST_WORDS);
     ended.map_err(|error| Failure::new(Exit::Failed, error))
 }

@@ -65,6 +65,7 @@ pub(crate) async fn check(
     // What the fleet has already may stay, and that is not known here.
     let checked = if target.endpoint.is_empty() {
         spec::examine(&loaded, Standing::MayApply, None)
+            .and_then(|()| crate::FEATURES.check(&loaded))
             .map_err(|findings| file.failure(&findings))?;
         file.fill(&mut loaded)?;
         match check_here(file, &loaded).await? {

@@ -7,6 +7,14 @@
     reason = "tests have directories of their own"
 )]
 
+#[allow(
+    dead_code,
+    unreachable_pub,
+    unused_imports,
+    reason = "made for all tests; these need a part of it"
+)]
+#[path = "../../../../tests/src/aws/mod.rs"]
+mod aws;
 mod backend;
 mod faults;
 mod suite;

@@ -50,6 +50,7 @@ pub(super) async fn check(
     let said = match this_node_only {
         true => api.ask_haproxy(&candidate, &whole.text).await?,
         false => {
+            candidate.check_features(api.features)?;
             let asked = (whole.text.as_str(), origin);
             api.ask_all_versions(&candidate, asked, turn).await?
         }
@@ -104,6 +105,9 @@ pub(super) async fn plan(
     let mut candidate = api.documents.read(spec, origin)?;
     // Who asks for one node's plan asks others too, and one of them has the tests run.
     candidate.is_tested = !this_node_only;
+    if !this_node_only {
+        candidate.check_features(api.features)?;
+    }
     let mut warnings = api.ask_haproxy(&candidate, spec).await?.warnings;
     warnings.extend(api.caveats(&candidate.spec, &BTreeSet::new()));
     let base = api.documents.specs.document();

@@ -91,6 +91,7 @@ impl AdminApi {
         let mut candidate = self.documents.read(spec, origin)?;
         let newest = self.documents.specs.newest();
         candidate.is_tested = candidate.needs_tests(newest.as_ref().map(|newest| &newest.spec));
+        candidate.check_features(self.features)?;
         self.expect_files_known(&candidate.spec)?;
         self.expect_newer_known(&candidate.spec)?;
         stopwatch.begin("check with HAProxy");

@@ -3,8 +3,9 @@
 //!
 //! A node without credentials for AWS, or without a way there, leads as well as any other until there is something to ask.
 //! Then it yields, by saying that it is unfit, to one that may be able to. It does so only while there is such a one: a leader
-//! that cannot publish is better than none.
+//! that cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs: it never leads.
 
+mod features;
 mod rule;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use tokio::task::JoinHandle;
 
 use crate::node::machine::ROOM_BYTES;
 use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
+pub(crate) use features::FeatureCheck;
 use rule::Rule;
 pub(crate) use rule::{Inability, Job};
 
@@ -65,17 +67,24 @@ pub(crate) struct FitnessLoop {
     inabilities: watch::Receiver<BTreeMap<Job, Inability>>,
     fitness: Fitness,
     machine: Machine,
+    features: FeatureCheck,
     rule: Rule,
     published: Option<String>,
 }
 
 impl FitnessLoop {
-    pub(crate) fn new(cluster: Cluster, fitness: &Fitness, machine: Machine) -> Self {
+    pub(crate) fn new(
+        cluster: Cluster,
+        fitness: &Fitness,
+        machine: Machine,
+        features: FeatureCheck,
+    ) -> Self {
         Self {
             view: cluster.view(),
             inabilities: fitness.inabilities.subscribe(),
             fitness: fitness.clone(),
             machine,
+            features,
             cluster,
             rule: Rule::default(),
             published: None,
@@ -200,6 +209,7 @@ impl Reconcile for FitnessLoop {
         let inabilities = self.inabilities.borrow_and_update().clone();
         let now = tokio::time::Instant::now();
         let unfit = self.rule.decide(now, standing, &inabilities);
+        let unfit = self.features.missing().or(unfit);
         if unfit != self.published {
             match &unfit {
                 Some(reason) => tracing::warn!(reason, "this node is unfit to lead"),

@@ -5,7 +5,7 @@ mod args;
 use std::path::Path;
 use std::time::Duration;
 
-use hafleet_aws::{Ec2Settings, StaticKey};
+use hafleet_aws::{EC2_DISABLED, Ec2Settings, StaticKey};
 use hafleet_gateways::update::{Kind, Outcome, Process, Settings, Template, Update, UpdateError};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -32,6 +32,9 @@ pub(crate) async fn run(
              of agents moves Elastic IPs to those that are well (docs: Elastic IPs)",
         ));
     }
+    let connect_ec2 = crate::FEATURES
+        .ec2
+        .ok_or_else(|| Failure::invalid(format!("`update` needs EC2, but {EC2_DISABLED}")))?;
     let update = Update::new(Settings {
         security_groups: args.security_group.clone(),
         regions: args.region.clone(),
@@ -41,7 +44,7 @@ pub(crate) async fn run(
         service: args.servicename.clone(),
         allow_empty: args.allow_empty,
         delay: Duration::from_secs(args.delay.into()),
-        ec2: hafleet_ec2::connect(Ec2Settings {
+        ec2: connect_ec2(Ec2Settings {
             key: key(args),
             lifecycle: args.leave_out_standby,
             ..Ec2Settings::default()

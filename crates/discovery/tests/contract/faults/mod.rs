@@ -3,6 +3,7 @@
 mod dns;
 mod dns_answers;
 mod docker;
+mod ec2;
 mod file;
 
 use std::time::Duration;

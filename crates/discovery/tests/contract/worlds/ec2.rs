@@ -9,17 +9,8 @@ use hafleet_aws::{AskEc2, Ec2Settings, InstanceQuery, StaticKey};
 use hafleet_discovery::ec2::Ec2Source;
 use hafleet_discovery::{Found, Source, SourceSettings};
 
-use self::aws::{Cloud, Fault, KEY, REGION};
+use crate::aws::{Cloud, Fault, KEY, REGION};
 use crate::world::{World, numbered};
-
-#[allow(
-    dead_code,
-    unreachable_pub,
-    unused_imports,
-    reason = "made for all tests; these need a part of it"
-)]
-#[path = "../../../../../tests/src/aws/mod.rs"]
-mod aws;
 
 /// The cloud that all worlds are parts of: it takes seconds to start.
 static CLOUD: LazyLock<Cloud> = LazyLock::new(Cloud::start);

@@ -1,0 +1,93 @@
+//! The EC2 client of a binary that was built without the `ec2` feature.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use crate::{
+    AskEc2, Association, Ec2Settings, ElasticIp, Instance, InstanceQuery, MoveElasticIps,
+    PrivateAddress, SourceError,
+};
+
+/// The cause and the remedy, for every error about the missing feature.
+pub const EC2_DISABLED: &str = "this hafleet binary was built without the `ec2` feature; \
+    get the full binary with `make build`, `cargo install` or a package";
+
+/// A client that fails every call with [`EC2_DISABLED`].
+#[derive(Debug)]
+pub struct DisabledEc2;
+
+impl DisabledEc2 {
+    /// Returns the client. The signature is that of [`ConnectEc2`](crate::ConnectEc2).
+    pub fn connect(_: Ec2Settings) -> Arc<dyn AskEc2> {
+        Arc::new(Self)
+    }
+}
+
+fn disabled<T>() -> Result<T, SourceError> {
+    Err(SourceError::unconfigured("EC2", EC2_DISABLED))
+}
+
+#[async_trait]
+impl AskEc2 for DisabledEc2 {
+    async fn instances(&self, _: &InstanceQuery) -> Result<Vec<Instance>, SourceError> {
+        disabled()
+    }
+
+    async fn instances_lately(
+        &self,
+        _: &InstanceQuery,
+        _: Duration,
+    ) -> Result<Vec<Instance>, SourceError> {
+        disabled()
+    }
+
+    async fn states(
+        &self,
+        _: Option<&str>,
+        _: &BTreeSet<String>,
+    ) -> Result<BTreeMap<String, String>, SourceError> {
+        disabled()
+    }
+
+    async fn regions(&self, _: &str) -> Result<Option<BTreeSet<String>>, SourceError> {
+        disabled()
+    }
+}
+
+#[async_trait]
+impl MoveElasticIps for DisabledEc2 {
+    async fn elastic_ips(
+        &self,
+        _: Option<&str>,
+        _: &BTreeSet<String>,
+    ) -> Result<Vec<ElasticIp>, SourceError> {
+        disabled()
+    }
+
+    async fn private_addresses(
+        &self,
+        _: Option<&str>,
+        _: &BTreeSet<String>,
+    ) -> Result<Vec<PrivateAddress>, SourceError> {
+        disabled()
+    }
+
+    async fn may_move(&self, _: &ElasticIp, _: &PrivateAddress) -> Result<(), SourceError> {
+        disabled()
+    }
+
+    async fn release(&self, _: &ElasticIp) -> Result<(), SourceError> {
+        disabled()
+    }
+
+    async fn associate(
+        &self,
+        _: &ElasticIp,
+        _: &PrivateAddress,
+    ) -> Result<Option<Association>, SourceError> {
+        disabled()
+    }
+}

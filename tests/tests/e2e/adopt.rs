@@ -1,0 +1,364 @@
+//! Whoever already runs HAProxy moves in: the one that serves is taken over under load, and given back, on machines as
+//! distributions and containers have them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use hafleet_tests::certificate::Certificate;
+use hafleet_tests::existing::{AgentsUnit, Existing, Site, Way};
+use hafleet_tests::scratch::Scratch;
+use hafleet_tests::{machine, wait_for, wait_until};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
+
+/// The first section of Debian's own file.
+const DEBIAN: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
+                      stats socket /run/haproxy/admin.sock mode 660 level admin\n\tstats timeout 30s\n\tuser haproxy\n\t\
+                      group haproxy\n\tdaemon\n\n";
+const SOCKET: &str = "/run/haproxy/admin.sock";
+
+fn begin_fleet(machine: &Existing) {
+    let begun = machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+    begun.expect(&[
+        "lb1 of fleet shop",
+        "haproxy.service serves here",
+        "hafleet adopt",
+    ]);
+    assert_eq!(
+        machine.systemd.property("hafleet.service", "ActiveState"),
+        "inactive"
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn debians_haproxy_is_taken_over_and_given_back_under_load() {
+    let site = Site::new();
+    // Names may stand in quotes, as some roles write them.
+    let serving = Site::serving()
+        .replace("frontend web", "frontend \"web\"")
+        .replace("backend site", "backend \"site\"");
+    let text = DEBIAN.to_owned() + &serving;
+    let Some(machine) = site.machine(1, Way::Debian, &[("haproxy/haproxy.cfg", &text)]) else {
+        return;
+    };
+    let refused = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
+    refused.expect(&["no node of a fleet yet", "hafleet init --join"]);
+    let issue = "cd /root && hafleet pki issue --person eve --out eve";
+    let missing = machine.run("sh", &["-c", issue]).expect_code(2);
+    missing.expect(&["./pki", "/etc/hafleet/authority", "--authority"]);
+    // A service would run as root what lies where everybody can write.
+    let elsewhere = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
+    let refused = machine.run("sh", &["-c", elsewhere]).expect_code(2);
+    refused.expect(&["others than root can write /tmp", "/usr/local/bin/hafleet"]);
+    begin_fleet(&machine);
+    machine.run("sh", &["-c", issue]).expect_code(0);
+
+    // A file that HAProxy has not read would come into force.
+    machine
+        .systemd
+        .write(CONFIG, &text.replace("50000", "40000"));
+    let refused = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
+    refused.expect(&[
+        "Nothing was changed",
+        "saved after HAProxy last read it",
+        "systemctl reload haproxy.service",
+    ]);
+    machine.systemd.write(CONFIG, &text);
+    let before = machine.serving_process(SOCKET);
+    machine.systemd.order(&["reload", "haproxy.service"]);
+    wait_until("the file is in force", PATIENCE, || {
+        machine.serving_process(SOCKET) != before
+    });
+
+    assert_eq!(
+        machine
+            .tell(SOCKET, "set server site/site2 state maint")
+            .trim(),
+        ""
+    );
+    // Anybody's program can have this name.
+    let named =
+        "cp /bin/sleep /tmp/haproxy && { setsid /tmp/haproxy 600 >/dev/null 2>&1 & echo $!; }";
+    let named = machine.run("sh", &["-c", named]).expect_code(0);
+    let refused = machine.hafleet(&["adopt", "--dry-run", "--pid", named.text.trim()]);
+    refused
+        .expect_code(3)
+        .expect(&["was not run", "others than root can write /tmp"]);
+    let looked = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
+    looked.expect(&[
+        "was not run: its program is /tmp/haproxy",
+        "haproxy.service serves on port 80: HAProxy 2.",
+        "stats socket /var/lib/haproxy/haproxy-1.sock",
+        "option idle-close-on-response",
+        "Server site/site2 is in maintenance, and stays so.",
+        "Nothing was changed",
+    ]);
+    assert_eq!(machine.read(CONFIG), text);
+
+    let load = site.load(&[&machine], 300);
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    eprintln!("{}took {:?}", adopted.text, adopted.took);
+    adopted.expect(&[
+        "HAProxy serves as before on port 80; 2 of 2 servers are as they were.",
+        "hafleet adopt --undo",
+    ]);
+    load.stop_whole();
+    assert_eq!(machine.server_state(SOCKET, "site2"), "MAINT");
+    assert_eq!(machine.read(&format!("{CONFIG}.before-hafleet")), text);
+    assert!(machine.read(CONFIG).contains("haproxy-1.sock"));
+
+    // The agent finds it as it would leave it, and a server that was out of service stays so.
+    let serving = machine.serving_process(SOCKET);
+    wait_for("the fleet knows it", PATIENCE, || {
+        let status = machine.hafleet(&["status"]);
+        match status.code == Some(0) && status.text.contains("up 2.") {
+            true => Ok(()),
+            false => Err(status.text),
+        }
+    });
+    assert_eq!(machine.serving_process(SOCKET), serving);
+    // A service or a cron job may have no `HOME`.
+    let bare = "env -i PATH=$PATH hafleet certificate list";
+    machine.run("sh", &["-c", bare]).expect_code(0);
+    machine
+        .hafleet(&["adopt"])
+        .expect_code(3)
+        .expect(&["was taken over on", "--undo"]);
+
+    // It becomes the fleet's spec, and is changed as any other.
+    let merged = machine
+        .hafleet(&["adopt", "--merge", "--yes"])
+        .expect_code(0);
+    merged.expect(&["their spec now", "None was reloaded"]);
+    assert_eq!(machine.serving_process(SOCKET), serving);
+    let found = machine.hafleet(&["server", "ready", "site/site1"]);
+    found.expect_code(0).expect(&["is back in service already"]);
+
+    let load = site.load(&[&machine], 300);
+    let undone = machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0);
+    undone.expect(&[
+        "comes back",
+        "with your own file",
+        "hafleet node remove lb1",
+    ]);
+    load.stop_whole();
+    assert_eq!(machine.read(CONFIG), text);
+    assert_eq!(
+        machine.read(&format!("{CONFIG}.before-hafleet")),
+        text,
+        "it stays"
+    );
+    assert_eq!(machine.server_state(SOCKET, "site2"), "MAINT");
+    assert_eq!(
+        machine.systemd.property("hafleet.service", "ActiveState"),
+        "inactive"
+    );
+    machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn red_hats_two_sources_become_one_under_load() {
+    let site = Site::new();
+    let global = "global\n    log 127.0.0.1 local2\n    chroot /var/lib/haproxy\n    pidfile /run/haproxy.pid\n    user haproxy\n    \
+                  group haproxy\n    daemon\n    stats socket /var/lib/haproxy/stats\n\n";
+    let serving = Site::serving();
+    let (defaults, sections) = serving.split_at(serving.find("frontend").expect("a frontend"));
+    let sections = sections.replace(":8001", ":\"$SITE_PORT\"");
+    let tls = "\tbind :80\n\tbind :443 ssl crt /etc/haproxy/shop.pem\n";
+    let sections = sections.replace("\tbind :80\n", tls);
+    let main = format!("{global}{defaults}");
+    let scratch = Scratch::new();
+    let certificate = Certificate::make(scratch.directory("tls"), "shop.example", "ec:prime256v1");
+    let files = [
+        ("haproxy/haproxy.cfg", main.as_str()),
+        ("haproxy/conf.d/shop.cfg", &sections),
+        ("haproxy/shop.pem", &certificate.pem()),
+        ("sysconfig/haproxy", "SITE_PORT=8001\n"),
+    ];
+    let Some(machine) = site.packaged_machine(1, Way::RedHat, &files) else {
+        return;
+    };
+    // Not all is root's: the agent needs the rights to leave that so, and to read it.
+    let others = "chown root:haproxy /etc/haproxy/haproxy.cfg && chmod 640 /etc/haproxy/haproxy.cfg && \
+                  chown daemon /etc/haproxy/shop.pem && chmod 600 /etc/haproxy/shop.pem";
+    machine.run("sh", &["-c", others]).expect_code(0);
+    begin_fleet(&machine);
+    let load = site.load(&[&machine], 300);
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    eprintln!("{}took {:?}", adopted.text, adopted.took);
+    adopted.expect(&[
+        "haproxy.cfg and /etc/haproxy/conf.d/shop.cfg",
+        "2 of 2 servers are as they were.",
+    ]);
+    load.stop_whole();
+    assert!(machine.read(CONFIG).contains("backend site"));
+    let shop = "/etc/haproxy/conf.d/shop.cfg";
+    assert!(!machine.systemd.file(shop).exists());
+    assert_eq!(machine.read(&format!("{shop}.before-hafleet")), sections);
+
+    // A change of the fleet's reaches it, with the service's variable in it.
+    machine
+        .hafleet(&["adopt", "--merge", "--yes"])
+        .expect_code(0);
+    let spec = machine.hafleet(&["spec", "get"]).expect_code(0).text;
+    machine
+        .systemd
+        .write("/root/spec.yaml", &spec.replace("50000", "40000"));
+    let load = site.load(&[&machine], 300);
+    let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
+    applied.expect_code(0).expect(&["runs on"]);
+    load.stop_whole();
+    let owner = machine.run("stat", &["-c", "%U:%G %a", CONFIG]);
+    assert_eq!(owner.text.trim(), "root:haproxy 640");
+    upgrade(&machine, &spec);
+
+    machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0)
+        .expect(&["timeout client 30000"]);
+    assert_eq!((machine.read(CONFIG), machine.read(shop)), (main, sections));
+    site.wait_served(&machine);
+}
+
+/// An upgrade of the package gives the agent the rights that the first version of `adopt` did not.
+fn upgrade(machine: &Existing, spec: &str) {
+    const RIGHTS: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
+    let old = "[Service]\nUser=root\nGroup=root\n\
+               CapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_CHOWN CAP_FOWNER CAP_KILL\n\
+               ReadWritePaths=/etc/haproxy /var/lib/haproxy\n\
+               UnsetEnvironment=HAFLEET_AGENT_HAPROXY__RUNTIME_DIR HAFLEET_AGENT_HAPROXY__SECRETS_DIR\n";
+    let restart = || {
+        machine.systemd.order(&["daemon-reload"]);
+        machine.systemd.order(&["restart", "hafleet.service"]);
+        wait_for("the agent is back", PATIENCE, || {
+            let status = machine.hafleet(&["status"]);
+            match status.code == Some(0) && status.text.contains(" up 2.") {
+                true => Ok(()),
+                false => Err(status.text),
+            }
+        });
+    };
+    machine
+        .systemd
+        .write("/root/spec.yaml", &spec.replace("50000", "30000"));
+    let apply = || machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
+    machine.systemd.write(RIGHTS, old);
+    restart();
+    assert_ne!(
+        apply().code,
+        Some(0),
+        "it has the rights without the upgrade"
+    );
+
+    let packaging = machine::repository().join("deploy/debian");
+    for (file, to) in [
+        ("postinst", "/root/postinst"),
+        ("hafleet.sysusers", "/etc/sysusers.d/hafleet.conf"),
+    ] {
+        let text = fs::read_to_string(packaging.join(file)).expect("a part of the package");
+        machine.systemd.write(to, &text);
+    }
+    for _ in 0..2 {
+        let words = ["/root/postinst", "configure", "0.2.0"];
+        machine.run("sh", &words).expect_code(0);
+    }
+    assert_eq!(machine.read(RIGHTS).matches("CAP_SETUID").count(), 1);
+    restart();
+    apply().expect_code(0).expect(&["runs on"]);
+}
+
+/// What the official image does, as far as its HAProxy can tell: it is process 1, an ordinary user from the start, with a root of
+/// its own, its configuration mounted to be read only, and no runtime socket.
+const CONTAINER: &str = "exec unshare --mount --pid --fork --kill-child --mount-proc sh -c '\
+    mount -t tmpfs tmpfs /usr/local/etc && mkdir /usr/local/etc/haproxy && \
+    mount --bind /etc/proxy /usr/local/etc/haproxy && mount -o remount,bind,ro /usr/local/etc/haproxy && \
+    mount -t tmpfs -o uid=99,gid=99,mode=755 tmpfs /var/lib/haproxy && \
+    exec setpriv --reuid 99 --regid 99 --clear-groups haproxy -W -db -f /usr/local/etc/haproxy/haproxy.cfg'\n";
+
+#[test]
+#[ignore = "needs root"]
+fn a_containers_haproxy_is_taken_over_under_load() {
+    let site = Site::new();
+    let text = format!("global\n    maxconn 4000\n\n{}", Site::serving());
+    let unit = "[Service]\nExecStart=/bin/sh /etc/proxy.sh\nRestart=always\n";
+    let files = [
+        ("proxy/haproxy.cfg", text.as_str()),
+        ("proxy.sh", CONTAINER),
+    ];
+    let agents = AgentsUnit::new(&BTreeMap::new());
+    let own = agents.files();
+    let services = [
+        ("proxy.service", unit, files.as_slice()),
+        agents.service(&own),
+    ];
+    let Some(machine) = site.bare_machine(1, &services) else {
+        return;
+    };
+    let ports = "net.ipv4.ip_unprivileged_port_start=0";
+    machine.run("sysctl", &["-w", ports]).expect_code(0);
+    machine.systemd.order(&["start", "proxy.service"]);
+    site.wait_served(&machine);
+    machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+
+    let load = site.load(&[&machine], 300);
+    let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
+    eprintln!("{}took {:?}", adopted.text, adopted.took);
+    adopted.expect(&[
+        "A container serves on port 80",
+        "/etc/proxy/haproxy.cfg",
+        "serves as before on port 80",
+    ]);
+    machine
+        .hafleet(&["adopt", "--merge", "--yes"])
+        .expect_code(0);
+    let import = "hafleet spec import /etc/proxy/haproxy.cfg.before-hafleet > /root/spec.yaml";
+    machine.run("sh", &["-c", import]).expect_code(0);
+    let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
+    applied.expect_code(0).expect(&["runs on"]);
+    load.stop_whole();
+
+    // Whoever runs containers starts it anew, and it is found again.
+    machine.systemd.order(&["restart", "proxy.service"]);
+    site.wait_served(&machine);
+    wait_for("the agent finds it", PATIENCE, || {
+        let servers = machine.hafleet(&["servers"]);
+        match servers.code == Some(0) && servers.text.contains("site1") {
+            true => Ok(()),
+            false => Err(servers.text),
+        }
+    });
+    machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0);
+    assert_eq!(machine.read("/etc/proxy/haproxy.cfg"), text);
+    site.wait_served(&machine);
+}
+
+/// Two load balancers have no majority when one is gone. A small machine without HAProxy gives them one.
+#[test]
+#[ignore = "needs root"]
+fn a_witness_joins_by_one_command() {
+    let site = Site::new();
+    let machines = [1, 2].map(|number| site.bare_machine(number, &[]));
+    let [Some(first), Some(witness)] = &machines else {
+        return;
+    };
+    first.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+    let token = first.hafleet(&["node", "token"]).expect_code(0).text;
+    let join = format!(
+        "HAFLEET_JOIN_TOKEN={} hafleet init --join lb1 --witness",
+        token.trim()
+    );
+    let joined = witness.run("sh", &["-c", &join]).expect_code(0);
+    joined.expect(&["lb2, a witness, of fleet shop", "hafleet nodes"]);
+    let nodes = first.hafleet(&["nodes"]).expect_code(0);
+    nodes.expect(&["live, witness"]);
+    let runs = witness.run("pgrep", &["-x", "haproxy"]);
+    assert_eq!(runs.code, Some(1), "{}", runs.text);
+}

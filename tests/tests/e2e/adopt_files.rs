@@ -1,0 +1,120 @@
+//! Three load balancers whose haproxy.cfg names maps, lists, Lua and pages, one of which differs, become a fleet: no node gets another's
+//! file without a word, and a new one has what most have.
+
+use std::time::Duration;
+
+use hafleet_tests::existing::{Existing, Site, Way};
+use hafleet_tests::wait_for;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
+const GLOBAL: &str =
+    "global\n\tlua-load /etc/haproxy/hello.lua\n\tuser haproxy\n\tgroup haproxy\n\n";
+const RULES: &str = "\tbind :80\n\terrorfile 503 /etc/haproxy/503.http\n\
+    \thttp-request deny if { src -f /etc/haproxy/blocked.lst } or { src -f /etc/haproxy/secret.lst }\n\
+    \thttp-request return status 200 content-type text/plain lf-string \"%[path,map(/etc/haproxy/who.map,nobody)] %[lua.hello]\" if { path_beg /who }\n";
+const HELLO: &str = "core.register_fetches(\"hello\", function(txn) return \"hello\" end)\n";
+
+/// What `machine` answers to `/who`.
+fn who(machine: &Existing) -> String {
+    machine.run("curl", &["-s", "localhost/who"]).text
+}
+
+/// Waits until it is `expected`.
+fn wait_who(machine: &Existing, expected: &str) {
+    wait_for("it answers as it should", PATIENCE, || {
+        let answer = who(machine);
+        match answer == expected {
+            true => Ok(()),
+            false => Err(answer),
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn files_come_with_the_configurations_that_name_them() {
+    let site = Site::new();
+    let text = GLOBAL.to_owned() + &Site::serving().replace("\tbind :80\n", RULES);
+    let page = "HTTP/1.0 503 Sorry\r\nContent-Length: 0\r\n\r\n";
+    let mut machines = Vec::new();
+    for (number, map) in [(1, "/who most\n"), (2, "/who most\n"), (3, "/who other\n")] {
+        let files = [
+            ("haproxy/haproxy.cfg", text.as_str()),
+            ("haproxy/hello.lua", HELLO),
+            ("haproxy/503.http", page),
+            ("haproxy/blocked.lst", "192.0.2.66\n"),
+            ("haproxy/secret.lst", "192.0.2.67\n"),
+            ("haproxy/who.map", map),
+        ];
+        let Some(machine) = site.packaged_machine(number, Way::Debian, &files) else {
+            return;
+        };
+        machine.run("chmod", &["600", "/etc/haproxy/secret.lst"]);
+        machines.push(machine);
+    }
+    let [lb1, lb2, lb3] = machines.as_slice() else {
+        return;
+    };
+    assert_eq!((&*who(lb1), &*who(lb3)), ("most hello", "other hello"));
+
+    lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+    lb1.hafleet(&["adopt", "--yes"]).expect_code(0);
+    for other in [lb2, lb3] {
+        let token = lb1.hafleet(&["node", "token"]).expect_code(0).text;
+        let join = format!(
+            "echo '{}' | hafleet init --join lb1 --token-file -",
+            token.trim()
+        );
+        other.run("sh", &["-c", &join]).expect_code(0);
+        other.hafleet(&["adopt", "--yes"]).expect_code(0);
+    }
+
+    let load = site.load(&[lb1, lb2, lb3], 200);
+    let merged = lb1.hafleet(&["adopt", "--merge", "--yes"]).expect_code(0);
+    merged.expect(&[
+        "503.http, blocked.lst, hello.lua, who-lb3.map and who.map come with the spec",
+        "/etc/haproxy/who.map is not the same on all nodes, and each keeps what it has",
+        "    - /who most\n    + /who other",
+        "/etc/haproxy/secret.lst stays a file of each node: on lb1, not everybody may read it",
+        "but for 1 place",
+    ]);
+    for (machine, expected) in [
+        (lb1, "most hello"),
+        (lb2, "most hello"),
+        (lb3, "other hello"),
+    ] {
+        wait_who(machine, expected);
+        // HAProxy reads the fleet's.
+        machine
+            .systemd
+            .write("/etc/haproxy/who.map", "/who nobody\n");
+    }
+    let spec = lb1.hafleet(&["spec", "get"]).expect_code(0);
+    spec.expect(&[
+        "files:",
+        "core.register_fetches",
+        "-f /etc/haproxy/secret.lst",
+    ]);
+
+    // Whoever settles the difference gives the file of one to all.
+    lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
+    for machine in &machines {
+        wait_who(machine, "other hello");
+    }
+    load.stop_whole();
+    let spec = lb1.hafleet(&["spec", "get"]).expect_code(0).text;
+    assert!(!spec.contains("/who most"), "{spec}");
+
+    lb3.hafleet(&["adopt", "--undo", "--yes"]).expect_code(0);
+    assert_eq!(lb3.read(CONFIG), text);
+    wait_who(lb3, "nobody hello");
+
+    // The same of one file, in a spec with fields.
+    let import =
+        "cd /root && hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml";
+    lb1.run("sh", &["-c", import]).expect_code(0);
+    let applied = lb1.hafleet(&["apply", "/root/shop.yaml", "--wait", "30s"]);
+    applied.expect_code(0).expect(&["runs on"]);
+    wait_who(lb2, "nobody hello");
+}

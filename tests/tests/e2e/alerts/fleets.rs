@@ -1,0 +1,136 @@
+//! Problems of a fleet that falls apart, and of its names.
+
+use std::time::Duration;
+
+use hafleet_api::v1::node_status::Liveness;
+use hafleet_tests::Fleet;
+use hafleet_tests::agent::Settings;
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::knot::{Knot, SECRET};
+use hafleet_tests::wait_for;
+
+use super::machines::go_to;
+use super::scene::{Entry, Scene, Undo, entry};
+
+/// In a fleet of two.
+pub(crate) const HALVES: &[Entry] = &[
+    entry("no-majority", |scene| {
+        scene.fleet.kill_agent(2);
+        scene.away.set(Some(2));
+        Box::new(|| {
+            scene.fleet.node(2).start_agent();
+            scene.away.set(None);
+        })
+    }),
+    entry("conflict", part),
+];
+
+/// Both halves take a spec, since somebody has them forget each other.
+fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
+    let fleet = scene.fleet;
+    fleet.cut_all();
+    for (number, other) in [(1, "n2"), (2, "n1")] {
+        wait_for("the other one is dead", PATIENCE, || {
+            let status = fleet.status_of(number)?;
+            let mut nodes = status.nodes.iter();
+            let is_dead = nodes.any(|node| node.id == other && node.liveness() == Liveness::Dead);
+            is_dead.then_some(()).ok_or_else(|| format!("{status:#?}"))
+        });
+        fleet.leader_among(&[number]);
+        let forget = ["node", "forget", other, "--force-without-majority"];
+        fleet.client_of(number).run(&forget).expect_code(0);
+        let marker = format!("half-{number}");
+        wait_for("it takes a spec alone", PATIENCE, || {
+            let spec = scene.spec.replace("first", &marker);
+            let applied = fleet.client_of(number).apply(&spec, &[]);
+            (applied.code == Some(0))
+                .then_some(())
+                .ok_or(applied.to_string())
+        });
+    }
+    fleet.heal_all();
+    fleet.wait_formed();
+    Box::new(|| {
+        wait_for("somebody lets it be", PATIENCE, || {
+            let status = scene.client().status()?;
+            let Some(lost) = status.conflicts.first() else {
+                return Ok(());
+            };
+            let dismissed = scene
+                .client()
+                .run(&["spec", "conflicts", "dismiss", &lost.revision]);
+            Err(dismissed.to_string())
+        });
+    })
+}
+
+/// In a fleet that does not reload.
+pub(crate) const BEHIND: &[Entry] = &[entry("node-behind", |scene| {
+    scene.apply(&scene.spec.replace("first", "second"));
+    // It is one after a minute.
+    let undo = go_to(scene, 100);
+    Box::new(|| {
+        undo();
+        // For what runs already nobody has to reload.
+        scene.apply(&scene.spec);
+    })
+})];
+
+/// The part of an agent's file with keys for a name server: one that it takes, and one that it does not know.
+pub(crate) fn keys(settings: &Settings) -> String {
+    let key = |name: &str, secret: &str| {
+        let file = settings.home.join(format!("{name}.key"));
+        std::fs::write(&file, secret).expect("a key");
+        format!("[dns_keys.{name}]\nsecret_file = {file:?}\n")
+    };
+    key("fleet", SECRET) + &key("stranger", &SECRET.replace('m', "n"))
+}
+
+/// A name server beside the servers of `fleet`, and a spec with the name `www.example.com`.
+pub(crate) fn named(fleet: &Fleet) -> (Knot, String) {
+    let at = fleet.outside_address();
+    let knot = fleet.outside().run(|| Knot::start_at(at, [].into()));
+    let record = record(&knot, "www.example.com", "fleet");
+    let spec = format!("{}dns:\n  records:\n{record}", fleet.spec("first"));
+    (knot, spec)
+}
+
+fn record(knot: &Knot, name: &str, key: &str) -> String {
+    let server = knot.address();
+    format!(
+        "  - {{zone: example.com, name: {name}, ttl: 5s, provider: {{rfc2136: {{server: \"{server}\", key: {key}}}}}}}\n"
+    )
+}
+
+fn with_knot<T>(scene: &Scene<'_>, work: impl FnOnce(&mut Knot) -> T) -> T {
+    work(scene.knot.borrow_mut().as_mut().expect("a name server"))
+}
+
+/// Whether clients do not find `name`.
+fn is_nowhere(scene: &Scene<'_>, name: &str) -> bool {
+    with_knot(scene, |knot| knot.addresses(name)).is_empty()
+}
+
+/// What the leader finds wrong with names is told after 10 s.
+const OF_NAMES: Duration = Duration::from_secs(25);
+
+pub(crate) const NAMES: &[Entry] = &[
+    entry("dns-unpublished", |scene| {
+        let more = with_knot(scene, |knot| record(knot, "api.example.com", "stranger"));
+        scene.apply(&format!("{}{more}", scene.spec));
+        Box::new(|| drop(scene.apply(&scene.spec)))
+    })
+    .within(OF_NAMES)
+    .clients(|scene| is_nowhere(scene, "api.example.com.")),
+    entry("dns-not-as-wanted", |scene| {
+        with_knot(scene, Knot::stop);
+        // Otherwise it is noticed when the name's lease is renewed.
+        scene.apply(&scene.spec.replace("ttl: 5s", "ttl: 6s"));
+        Box::new(|| {
+            let mut knot = scene.knot.take().expect("a name server");
+            scene.fleet.outside().run(|| knot.start_again());
+            scene.knot.replace(Some(knot));
+        })
+    })
+    .within(OF_NAMES),
+];

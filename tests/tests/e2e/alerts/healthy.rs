@@ -1,0 +1,160 @@
+//! Fleets of which nothing is to be said, or of which nobody is left to say it.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::load::{Load, Plan};
+use hafleet_tests::prometheus::{Pace, Prometheus, TOKEN};
+use hafleet_tests::{lasting, wait_for};
+
+use super::watched;
+
+/// Between two changes.
+const CHANGED: Duration = Duration::from_secs(5);
+
+/// Also when another machine takes the name of one that is gone.
+#[test]
+#[ignore = "needs root"]
+fn nothing_is_reported_of_a_healthy_fleet() {
+    let fleet = watched().start();
+    let prometheus = Prometheus::start(&fleet, Pace::Delivered);
+    let mut revision = fleet.apply(1, &fleet.spec("first"));
+    fleet.wait_converged(&revision);
+    prometheus.wait("all agents are scraped", "up == 1", 3);
+    prometheus.wait("nothing is wrong to begin with", "hafleet:problem", 0);
+    let plan = Plan {
+        targets: fleet
+            .numbers()
+            .iter()
+            .map(|number| fleet.node(*number).traffic())
+            .collect(),
+        rate: 100,
+    };
+    let load = Load::start(fleet.outside(), plan);
+    let (begun, mut round) = (Instant::now(), 0);
+    // Each agent is started again once, at least.
+    while begun.elapsed() < lasting(CHANGED * 5, Duration::from_secs(600)) {
+        let number = round % 3 + 1;
+        revision = fleet.apply(number, &fleet.spec(&format!("round-{round}")));
+        fleet.wait_converged(&revision);
+        if round % 2 == 0 {
+            fleet.node(number).terminate_agent();
+            fleet.node(number).start_agent();
+            fleet.wait_formed();
+        }
+        round += 1;
+        let next = begun + CHANGED * u32::try_from(round).expect("a small number");
+        hafleet_tests::while_it_lasts(
+            Instant::now(),
+            next.saturating_duration_since(Instant::now()),
+            || {},
+        );
+    }
+    load.stop_whole();
+
+    let replaced = fleet.node(fleet.follower());
+    replaced.terminate_agent();
+    for haproxy in replaced.haproxies() {
+        haproxy.kill();
+    }
+    for directory in ["data", "run"] {
+        fs::remove_dir_all(replaced.settings().home.join(directory)).expect("the disk of a node");
+    }
+    replaced.start_agent();
+    fleet.wait_formed();
+    fleet.wait_converged(&revision);
+    // An agent that is being restarted does not answer meanwhile, and where it led, nobody does for a moment.
+    for expression in [
+        "count_over_time(ALERTS{alertstate=\"firing\"}[15m])",
+        "count_over_time(hafleet:problem{id!~\"node-silent|no-leader\"}[15m])",
+    ] {
+        let found = prometheus.series(expression);
+        assert!(found.is_empty(), "{found:#?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn prometheus_finds_all_agents_though_one_is_down_and_no_removed_ones() {
+    let fleet = watched().start();
+    fleet.node(1).terminate_agent();
+    let prometheus = Prometheus::start(&fleet, Pace::Hurried);
+    prometheus.wait("two answer", "up == 1", 2);
+    prometheus.wait("one does not", "up == 0", 1);
+    let client = fleet.client_as("ada", &[2, 3]);
+    client.run(&["node", "remove", "n1"]).expect_code(0);
+    prometheus.wait("it is nobody's target any more", "up", 2);
+
+    // When nobody is left, that is an alert.
+    prometheus.wait(
+        "somebody answers",
+        "ALERTS{alertname=\"HafleetNoAgent\"}",
+        0,
+    );
+    fleet.kill_agent(2);
+    fleet.kill_agent(3);
+    prometheus.wait(
+        "nobody answers",
+        "ALERTS{alertname=\"HafleetNoAgent\",alertstate=\"firing\"}",
+        1,
+    );
+}
+
+/// What a scrape of a large fleet takes.
+#[test]
+#[ignore = "needs root"]
+fn two_thousand_servers_are_no_burden() {
+    let fleet = watched().nodes(1).start();
+    let mut spec = "version: 1\nfrontends: [{name: web, binds: [{address: node, port: 8080}], default_backend: b0}]\nbackends:\n"
+        .to_owned();
+    for backend in 0..300 {
+        writeln!(spec, "- name: b{backend}\n  servers:").expect("text takes text");
+        for server in 0..7 {
+            let address = format!("10.8.{}.{}", backend / 30, backend % 30 * 7 + server + 1);
+            writeln!(
+                spec,
+                "  - {{name: b{backend}-{server}, address: {address}, port: 80}}"
+            )
+            .expect("text takes text");
+        }
+    }
+    fleet.apply_everywhere(1, &spec);
+    let prometheus = Prometheus::start(&fleet, Pace::Delivered);
+    prometheus.wait("it is scraped", "up == 1", 1);
+    wait_for("all backends are there", PATIENCE, || {
+        let there = prometheus.series("count(haproxy_backend_active_servers) == 300");
+        (there.len() == 1).then_some(()).ok_or("they are not")
+    });
+    prometheus.wait("a scrape is small", "scrape_samples_scraped < 20000", 1);
+
+    let size = |query: &str, more: &[&str]| {
+        let mut curl = Command::new("curl");
+        let token = format!("Authorization: Bearer {TOKEN}");
+        curl.args([
+            "-sk",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{size_download}",
+            "-H",
+            &token,
+        ])
+        .args(more);
+        curl.arg(format!(
+            "https://{}:7443/metrics{query}",
+            fleet.node(1).address()
+        ));
+        let size = fleet.client().finish(curl).expect_code(0).stdout;
+        size.parse::<u64>().expect("a number")
+    };
+    let (all, backends) = (size("", &[]), size("?scope=backend", &[]));
+    assert!(
+        backends < 3_000_000 && backends * 4 < all,
+        "{backends} of {all} bytes"
+    );
+    let short = size("", &["--compressed"]);
+    assert!(short * 10 < all, "{short} of {all} bytes");
+}

@@ -1,0 +1,121 @@
+//! Problems of machines, clocks and what people do by hand.
+
+use hafleet_tests::{clock, disk, is_long};
+use rustix::process::Signal;
+
+use super::scene::{Entry, Scene, Undo, entry};
+
+const HOUR: i64 = 3_600;
+
+pub(crate) const BROKEN: &[Entry] = &[
+    entry("haproxy-down", |scene| {
+        let haproxy = scene.fleet.node(2).haproxy();
+        haproxy.signal(Signal::STOP);
+        Box::new(move || haproxy.signal(Signal::CONT))
+    })
+    .clients(|scene| scene.fail(&[2], 8080)),
+    entry("clock-apart", |scene| {
+        set_clock(scene, 60, " 9");
+        Box::new(|| set_clock(scene, 0, ""))
+    })
+    .clients(|scene| scene.fail(&[3], 8080)),
+];
+
+/// The clock of node 3 is so many seconds ahead. Agents compare theirs twice a minute, and when a weight changes.
+fn set_clock(scene: &Scene<'_>, seconds: i64, weight: &str) {
+    clock::set(scene.fleet.node(3).settings(), seconds);
+    if !is_long() {
+        scene.run(&format!("server weight app/s0{weight}"));
+    }
+}
+
+/// One after the other: two full disks are another problem than one.
+pub(crate) const FULL: &[Entry] = &[
+    entry("disk-fails", |scene| fill(scene, &[scene.fleet.follower()])),
+    entry("cannot-lead", |scene| {
+        let both = [scene.fleet.leader(), scene.fleet.follower()];
+        let undo = fill(scene, &both);
+        Box::new(move || {
+            undo();
+            // Otherwise they try again after ten minutes.
+            both.iter().for_each(|number| scene.fleet.restart(*number));
+        })
+    }),
+];
+
+pub(crate) const ADDRESS: &[Entry] = &[
+    // Names in DNS lead past it.
+    entry("address-lost", |scene| {
+        let address = scene.fleet.node(3).address();
+        scene.on(3, &format!("ip address del {address}/24 dev eth0"));
+        scene.on(3, "ip address add 10.77.0.222/24 dev eth0");
+        Box::new(move || {
+            scene.on(3, "ip address del 10.77.0.222/24 dev eth0");
+            scene.on(3, &format!("ip address add {address}/24 dev eth0"));
+        })
+    })
+    .clients(|scene| scene.fail(&[1, 2], 8080)),
+];
+
+/// What people do by hand, and what becomes of it in a day.
+pub(crate) const DRAINED: &[Entry] = &[
+    entry("server-forgotten", |scene| {
+        let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
+        let servers = [server("one"), server("two")].join(", ");
+        let undo = scene.add(
+            "spare",
+            &format!("  - {{name: spare, servers: [{servers}]}}\n"),
+        );
+        scene.run("server maint spare/one");
+        Box::new(|| {
+            scene.run("server ready spare/one");
+            undo();
+        })
+    }),
+    entry("rollout", |scene| {
+        let spec = scene.fleet.scratch().file("tried.yaml", &scene.spec);
+        scene.run(&format!("apply {} --nodes n1 --for 60h", spec.display()));
+        Box::new(|| scene.run("rollout abort"))
+    }),
+    entry("drained", |scene| {
+        scene.run("node drain n3 --for 30h");
+        Box::new(|| scene.run("node undrain n3"))
+    }),
+    entry("drain-ends", |scene| {
+        scene.run("node drain n2 --for 1510m");
+        Box::new(|| scene.run("node undrain n2"))
+    }),
+    entry("drain-forgotten", |scene| {
+        scene.run("node drain n1");
+        let undo = go_to(scene, 25 * HOUR);
+        Box::new(|| {
+            scene.run("node undrain n1");
+            undo();
+        })
+    }),
+    // All of them are drained by now.
+    entry("none-in-service", |_| Box::new(|| {})),
+];
+
+pub(crate) const MONTHS: &[Entry] = &[entry("no-issuer", |scene| go_to(scene, 280 * 24 * HOUR))];
+
+/// All clocks are so many seconds ahead.
+pub(crate) fn go_to<'s>(scene: &'s Scene<'_>, seconds: i64) -> Undo<'s> {
+    let set = |seconds| {
+        for number in scene.fleet.numbers() {
+            clock::set(scene.fleet.node(number).settings(), seconds);
+        }
+    };
+    set(seconds);
+    Box::new(move || set(0))
+}
+
+/// The disks of the nodes `numbers` are full, and nobody has tried to write since.
+fn fill<'s>(scene: &'s Scene<'_>, numbers: &[usize]) -> Undo<'s> {
+    let data = |number: &usize| scene.fleet.node(*number).settings().data();
+    let disks: Vec<_> = numbers.iter().map(data).collect();
+    for disk in &disks {
+        disk::fill(disk);
+    }
+    Box::new(move || disks.iter().for_each(|disk| disk::empty(disk)))
+}

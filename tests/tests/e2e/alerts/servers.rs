@@ -1,0 +1,196 @@
+//! Problems of servers, and of specs that name them.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+
+use hafleet_tests::Fleet;
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::listed::List;
+use hafleet_tests::wait_for;
+
+use super::scene::{Entry, Scene, Undo, entry};
+use super::shown::certificate;
+
+/// Each backend of [`spec`] with the ports of its servers. Its frontend has the port 8080 and so many more as its place says.
+const BACKENDS: [(&str, &[u16]); 5] = [
+    ("app", &[8101]),
+    ("gone", &[8102]),
+    ("apart", &[8103]),
+    ("pair", &[8104, 8105]),
+    ("odd", &[8106, 8107]),
+];
+/// Where a frontend listens that takes connections and keeps them.
+const HELD: u16 = 9000;
+/// What the leader finds wrong with sources is told after 10 s.
+const OF_SOURCES: std::time::Duration = std::time::Duration::from_secs(25);
+
+/// All ports of servers.
+pub(crate) fn ports() -> Vec<u16> {
+    let ports = BACKENDS.iter().flat_map(|(_, ports)| ports.iter());
+    ports.copied().collect()
+}
+
+pub(crate) fn spec(fleet: &Fleet) -> String {
+    let server = fleet.outside_address();
+    let (mut frontends, mut backends) = (String::new(), String::new());
+    for (port, (name, ports)) in (8080..).zip(BACKENDS) {
+        frontends += &format!(
+            "- {{name: to-{name}, binds: [{{address: node, port: {port}}}], default_backend: {name}}}\n"
+        );
+        let servers = ports
+            .iter()
+            .map(|port| format!("{{name: s{port}, address: {server}, port: {port}}}"));
+        let servers = servers.collect::<Vec<_>>().join(", ");
+        backends += &format!(
+            "- {{name: {name}, health_check: {{type: tcp, interval: 300ms}}, servers: [{servers}]}}\n"
+        );
+    }
+    format!(
+        "version: 1\ndiscovery: {{poll_interval: 1s, shrink_confirm: 100}}\nfrontends:\n{frontends}\
+         - {{name: long, mode: tcp, binds: [{{address: node, port: {HELD}}}], default_backend: held}}\n\
+         backends:\n{backends}\
+         - {{name: held, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n"
+    )
+}
+
+/// Those that health checks find.
+pub(crate) const CHECKED: &[Entry] = &[
+    entry("backend-down", |scene| scene.stop_server(8102)).clients(|scene| scene.any_fails(8081)),
+    entry("backend-down-on-some", |scene| block(scene, 8103))
+        .clients(|scene| scene.any_fails(8082)),
+    entry("server-down", |scene| scene.stop_server(8104)).clients(|scene| scene.any_fails(8083)),
+    entry("lb-differs", |scene| block(scene, 8106)).clients(|scene| scene.any_fails(8084)),
+];
+
+/// Those of where servers come from.
+pub(crate) const FOUND: &[Entry] = &[
+    entry("source-fails", |scene| {
+        find(scene, "missing", &[8101], List::remove)
+    })
+    .within(OF_SOURCES),
+    entry("source-held-back", |scene| {
+        let left = outside(scene, 8101);
+        find(scene, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
+            list.write([left]);
+        })
+    })
+    .within(OF_SOURCES),
+    entry("server-refused", |scene| {
+        let of_agent = (scene.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
+        let both = [outside(scene, 8101), of_agent];
+        find(scene, "refused", &[8101], |list| list.write(both))
+    })
+    .within(OF_SOURCES),
+    entry("server-on-loopback", |scene| {
+        let list = List::new(scene.fleet.scratch());
+        list.write(["127.0.0.1:8108".parse().expect("an address")]);
+        let said = source("own", &list).replace("}]}", ", loopback: true}]}");
+        drop(scene.add("own", &said));
+        wait_has(scene, "own", 8108);
+        // The person takes back the word.
+        scene.add("own", &source("own", &list))
+    })
+    .within(OF_SOURCES),
+];
+
+/// Those of specs.
+pub(crate) const CHANGED: &[Entry] = &[
+    entry("old-processes", |scene| {
+        let hold = |round: u8| {
+            let target = (scene.fleet.node(1).address(), HELD);
+            let held = scene.fleet.outside().run(|| TcpStream::connect(target));
+            let marked =
+                format!("raw: [http-response set-header x-round {round}], default_backend: app}}");
+            let revision = scene.apply(&scene.spec.replace("default_backend: app}", &marked));
+            scene.fleet.wait_applied(&[1], &revision);
+            held
+        };
+        let held: Vec<_> = (0..6).map(hold).collect();
+        Box::new(|| {
+            drop(held);
+            scene.apply(&scene.spec);
+        })
+    }),
+    entry("spec-refused", |scene| {
+        // One node lacks a certificate that the others have.
+        let certificate = certificate(scene.fleet).pem();
+        let lacking = scene.fleet.follower();
+        let others = scene.fleet.numbers().into_iter();
+        for number in others.filter(|number| *number != lacking) {
+            let home = &scene.fleet.node(number).settings().home;
+            fs::write(home.join("certificates/own.pem"), &certificate).expect("a file");
+        }
+        let more = "port: 8080}, {address: node, port: 8099, tls: {certificates: [own.pem]}}";
+        scene.apply(&scene.spec.replace("port: 8080}", more));
+        Box::new(|| drop(scene.apply(&scene.spec)))
+    }),
+];
+
+/// Those of lists of blocked clients and of tests. One spec brings all of them about.
+pub(crate) const LISTED: &[Entry] = &[
+    entry("blocklist-held-back", |scene| {
+        let scratch = scene.fleet.scratch();
+        let networks = (0..12).map(|last| format!("192.0.2.{last}\n"));
+        let list = scratch.file("denied.txt", &networks.collect::<String>());
+        let faulty = scratch.file("faulty.txt", "192.0.2.0/24\nnowhere\n");
+        let denying = format!(
+            "port: 8080}}], access: [{{deny_file: {}}}, {{deny_file: {}}}]",
+            list.display(),
+            faulty.display()
+        );
+        let spec = scene.spec.replace("port: 8080}]", &denying);
+        let spec = format!("{spec}tests: [{{url: 'http://x.example:8080/', backend: gone}}]\n");
+        let client = scene.client();
+        client.apply(&spec, &[]).expect_code(2);
+        let written = client.apply(&spec, &["--without-tests"]);
+        let revision = hafleet_tests::fleet::written(&written);
+        let all = scene.fleet.numbers();
+        scene.fleet.wait_applied(&all, &revision);
+        fs::write(list, "").expect("a file");
+        Box::new(|| drop(scene.apply(&scene.spec)))
+    }),
+    entry("blocklist-lines", |_| Box::new(|| {})),
+    entry("route-tests-fail", |_| Box::new(|| {})),
+];
+
+/// Node 3 reaches the server on `port` no more.
+fn block<'s>(scene: &'s Scene<'_>, port: u16) -> Undo<'s> {
+    let rule = format!("OUTPUT -p tcp --dport {port} -j REJECT");
+    scene.on(3, &format!("iptables -A {rule}"));
+    Box::new(move || scene.on(3, &format!("iptables -D {rule}")))
+}
+
+fn outside(scene: &Scene<'_>, port: u16) -> SocketAddr {
+    (scene.fleet.outside_address(), port).into()
+}
+
+/// The backend `name` with the servers of `list`.
+fn source(name: &str, list: &List) -> String {
+    format!(
+        "- {{name: {name}, sources: [file: {{path: {}}}]}}\n",
+        list.path().display()
+    )
+}
+
+fn wait_has(scene: &Scene<'_>, backend: &str, port: u16) {
+    wait_for("servers are found", PATIENCE, || {
+        let servers = scene.client().run(&["servers", backend]);
+        let is_there = servers.stdout.contains(&format!("s{port}"));
+        is_there.then_some(()).ok_or(servers.to_string())
+    });
+}
+
+/// The backend `name` gets the servers on `ports` from a list, to which `change` happens then.
+fn find<'s>(
+    scene: &'s Scene<'_>,
+    name: &'static str,
+    ports: &[u16],
+    change: impl Fn(&List),
+) -> Undo<'s> {
+    let list = List::new(scene.fleet.scratch());
+    list.write(ports.iter().map(|port| outside(scene, *port)));
+    let undo = scene.add(name, &source(name, &list));
+    wait_has(scene, name, ports[0]);
+    change(&list);
+    undo
+}

@@ -1,0 +1,93 @@
+//! Problems of certificates that clients are shown.
+
+use std::process::Command;
+use std::time::Duration;
+
+use hafleet_tests::Fleet;
+use hafleet_tests::certificate::Certificate;
+
+use super::scene::{Entry, Scene, Undo, entry};
+
+/// HAProxy is asked for what it shows once a minute, and after each change.
+const ONCE_A_MINUTE: Duration = Duration::from_secs(60);
+const PORT: u16 = 8443;
+
+pub(crate) const SHOWN: &[Entry] = &[
+    entry("certificate-ends", |scene| {
+        let certificate = certificate(scene.fleet);
+        put(
+            scene,
+            &certificate,
+            &certificate.expired(),
+            &["--allow-expired"],
+        );
+        Box::new(move || put(scene, &certificate, &certificate.file("cert.pem"), &[]))
+    })
+    .within(ONCE_A_MINUTE)
+    .clients(|scene| refuse(scene, "www.example.com")),
+    // None of those who ask for the names that there are.
+    entry("certificate-without-name", |scene| {
+        route(scene, "api.example.com")
+    })
+    .within(ONCE_A_MINUTE)
+    .clients(|_| false),
+];
+
+/// The fleet has a certificate, and shows it.
+pub(crate) fn spec(fleet: &Fleet) -> String {
+    let certificate = certificate(fleet);
+    put_as(
+        &fleet.client(),
+        &certificate,
+        &certificate.file("cert.pem"),
+        &[],
+    );
+    let tls = format!(
+        "{{address: node, port: {PORT}, tls: {{certificates: [www.pem]}}}}], routes: [{{host: www.example.com, backend: app}}"
+    );
+    let server = fleet.outside_address();
+    format!(
+        "version: 1\nfrontends: [{{name: web, binds: [{tls}], default_backend: app}}]\n\
+         backends:\n- {{name: app, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n"
+    )
+}
+
+/// The same whenever it is asked for.
+pub(crate) fn certificate(fleet: &Fleet) -> Certificate {
+    let directory = fleet.scratch().directory("shown");
+    Certificate::once(directory, "www.example.com", "ec:prime256v1")
+}
+
+fn put(scene: &Scene<'_>, certificate: &Certificate, file: &str, more: &[&str]) {
+    put_as(&scene.client(), certificate, file, more);
+}
+
+fn put_as(
+    client: &hafleet_tests::Client<'_>,
+    certificate: &Certificate,
+    file: &str,
+    more: &[&str],
+) {
+    let (key, chain) = (certificate.file("key.pem"), certificate.file("chain.pem"));
+    let words = ["certificate", "put", "www.pem", file, &key, &chain];
+    client.run(&[&words, more].concat()).expect_code(0);
+}
+
+/// Requests for `host` go to a server.
+fn route<'s>(scene: &'s Scene<'_>, host: &str) -> Undo<'s> {
+    let more = format!("routes: [{{host: {host}, backend: app}}, ");
+    scene.apply(&scene.spec.replace("routes: [", &more));
+    Box::new(|| drop(scene.apply(&scene.spec)))
+}
+
+/// Whether clients who look at the certificate get no answer from `host`.
+fn refuse(scene: &Scene<'_>, host: &str) -> bool {
+    let address = scene.fleet.node(1).address();
+    let mut curl = Command::new("curl");
+    curl.args(["-s", "-o", "/dev/null", "--max-time", "5", "--cacert"]);
+    curl.arg(certificate(scene.fleet).file("chain.pem"));
+    curl.arg("--resolve")
+        .arg(format!("{host}:{PORT}:{address}"));
+    curl.arg(format!("https://{host}:{PORT}/"));
+    scene.fleet.client().finish(curl).code != Some(0)
+}

@@ -1,0 +1,222 @@
+//! Clients that are blocked: on every load balancer, without a reload, for as long as it holds and no longer.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::machine::previous_hafleet;
+use hafleet_tests::namespace::Namespace;
+use hafleet_tests::request::{Fault, ask_from};
+use hafleet_tests::{Fleet, wait_for};
+
+/// Where [`Fleet::bystander`] 1 is.
+const ATTACKER: &str = "10.77.0.201";
+
+fn asked(client: &Namespace, to: SocketAddr) -> Result<(), Fault> {
+    ask_from(client, to, Duration::from_secs(5)).map(drop)
+}
+
+/// Each of the nodes `numbers` refuses `client` now.
+#[track_caller]
+fn assert_refused(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
+    for number in numbers {
+        let answer = asked(client, fleet.node(*number).traffic());
+        assert_eq!(answer, Err(Fault::Status(403)), "node {number}");
+    }
+}
+
+#[track_caller]
+fn assert_served(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
+    for number in numbers {
+        assert_eq!(
+            asked(client, fleet.node(*number).traffic()),
+            Ok(()),
+            "node {number}"
+        );
+    }
+}
+
+fn blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
+    let list = fleet.client().run(&["blocks", "--output", "json"]);
+    list.expect_code(0).json()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
+    let (fleet, _) = Fleet::serving();
+    let attacker = fleet.bystander(1);
+    let away = fleet.follower();
+    let (all, there) = (fleet.numbers(), fleet.but(&[away]));
+    assert_served(&fleet, &attacker, &all);
+    let before: Vec<_> = all
+        .iter()
+        .map(|number| fleet.node(*number).haproxy())
+        .collect();
+    fleet.kill_agent(away);
+    let blocked = fleet
+        .client()
+        .run(&["block", ATTACKER, "--for", "1h", "-m", "scans"]);
+    let blocked = blocked.expect_code(0);
+    eprintln!("blocked after {:?}", blocked.took);
+    assert_refused(&fleet, &attacker, &there);
+    let named = format!("not on {}", fleet.node(away).id());
+    assert!(blocked.stderr.contains(&named), "{blocked}");
+    fleet.assert_serves(there[0], "first");
+
+    fleet.restart(away);
+    wait_for("a node that was away blocks too", PATIENCE, || match asked(
+        &attacker,
+        fleet.node(away).traffic(),
+    ) {
+        Err(Fault::Status(403)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let after: Vec<_> = all
+        .iter()
+        .map(|number| fleet.node(*number).haproxy())
+        .collect();
+    assert_eq!(after, before, "nobody was reloaded");
+    fleet.wait_formed();
+    fleet.apply_everywhere(1, &fleet.spec("second"));
+    assert_refused(&fleet, &attacker, &all);
+
+    let list = blocks(&fleet);
+    let one = &list.networks[0];
+    assert_eq!(one.network, ATTACKER);
+    assert!(one.refused >= 5, "{list:#?}");
+    let by = one.provenance.clone().unwrap_or_default();
+    assert_eq!(
+        (by.author.as_str(), by.comment.as_str()),
+        ("ada (admin)", "scans")
+    );
+    let table = fleet.client().run(&["blocks"]).expect_code(0).stdout;
+    assert!(
+        table.contains(ATTACKER) && table.contains("scans"),
+        "{table}"
+    );
+    let status = fleet.client().run(&["status"]).expect_code(0).stdout;
+    assert!(status.contains("1 network"), "{status}");
+    let audit = fleet.client().run(&["audit"]).expect_code(0).stdout;
+    assert!(
+        audit.contains("BlockNetworks") && audit.contains(ATTACKER),
+        "{audit}"
+    );
+
+    let outside = fleet.outside_address().to_string();
+    let node = fleet.node(2).address().to_string();
+    for (network, why) in [
+        (outside.as_str(), "you come from"),
+        (&node, "load balancer n2"),
+        ("0.0.0.0/0", "wider"),
+    ] {
+        let refused = fleet.client().run(&["block", network]).expect_code(3);
+        assert!(refused.stderr.contains(why), "{refused}");
+    }
+    fleet.authority().person("vera", "viewer");
+    let vera = fleet.client_as("vera", &all);
+    vera.run(&["block", ATTACKER]).expect_code(3);
+    vera.run(&["blocks"]).expect_code(0);
+
+    let unblocked = fleet.client().run(&["unblock", ATTACKER]);
+    unblocked.expect_code(0);
+    assert_served(&fleet, &attacker, &all);
+    fleet
+        .client()
+        .run(&["block", ATTACKER, "--for", "2s"])
+        .expect_code(0);
+    wait_for("a block ends by itself", PATIENCE, || {
+        asked(&attacker, fleet.node(1).traffic()).map_err(|fault| fault.to_string())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_feed_that_fails_lets_nobody_in() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let attacker = fleet.bystander(1);
+    let spec = fleet.spec("first");
+    let denying = "access: [{deny_file: feed.txt}]\n    default_backend:";
+    let spec = spec.replacen("default_backend:", denying, 1);
+    fleet.apply_everywhere(1, &format!("{spec}files: {{feed.txt: \"192.0.2.0\\n\"}}\n"));
+    assert_served(&fleet, &attacker, &[1]);
+    let put = |content: &str, options: &[&str]| {
+        let file = fleet.scratch().file("feed.txt", content);
+        let words = ["file", "put", "feed.txt", file.to_str().unwrap_or_default()];
+        fleet.client().run(&[&words[..], options].concat())
+    };
+    let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
+    let feed = format!("; of today\nnowhere\n{ATTACKER} ; scans\n");
+    let feed = feed + &networks(20).collect::<String>();
+    let taken = put(&feed, &["--wait", "30s"]).expect_code(0);
+    taken.expect_complaint(&["line 2 is no network"]);
+    assert_refused(&fleet, &attacker, &[1]);
+
+    let is_told = || {
+        let status = fleet.client().run(&["status"]).expect_code(0).stdout;
+        status.contains("stays as it was: feed.txt")
+    };
+    put("<h1>Busy</h1>\n", &[]).expect_refusal(2, &["has no networks", "--allow-shorter"]);
+    put(&networks(10).collect::<String>(), &[]).expect_refusal(2, &["had 21"]);
+    assert_refused(&fleet, &attacker, &[1]);
+    wait_for("it is a problem", PATIENCE, || {
+        is_told().then_some(()).ok_or("")
+    });
+    put("192.0.2.1\n", &["--allow-shorter", "--wait", "30s"]).expect_code(0);
+    assert_served(&fleet, &attacker, &[1]);
+    wait_for("it is none any more", PATIENCE, || {
+        (!is_told()).then_some(()).ok_or("")
+    });
+}
+
+/// The first agent is of the version that `HAFLEET_PREVIOUS` names, if there is one: it knows nothing of blocks. Where several could
+/// lead, the first does.
+#[test]
+#[ignore = "needs root"]
+fn an_agent_of_an_earlier_version_comes_to_lead_a_fleet_with_blocks() {
+    let previous = previous_hafleet();
+    let is_old = previous.is_some();
+    let fleet = Fleet::builder().settings(move |settings| {
+        if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n1") {
+            settings.program.clone_from(previous);
+        }
+    });
+    let fleet = fleet.start();
+    let (attacker, new) = (fleet.bystander(1), [2, 3]);
+    // An agent that has just started looks around first, and another one leads.
+    let have_lead = |is_first: bool| {
+        let mut kills = 0;
+        while (fleet.leader() == 1) != is_first {
+            let leader = fleet.leader();
+            fleet.kill_agent(leader);
+            fleet.leader_among(&fleet.but(&[leader]));
+            fleet.restart(leader);
+            fleet.wait_formed();
+            kills += 1;
+            assert!(kills < 10, "node {} leads again", fleet.leader());
+        }
+    };
+    have_lead(false);
+    fleet.apply_everywhere(2, &fleet.spec("first"));
+    let block = |network: &str| fleet.client_of(2).run(&["block", network]);
+    let blocked = block(ATTACKER).expect_code(i32::from(is_old));
+    let told = "not on n1: its agent is of an earlier version";
+    assert_eq!(blocked.stderr.contains(told), is_old, "{blocked}");
+    assert_refused(&fleet, &attacker, &new);
+
+    have_lead(true);
+    fleet.apply_everywhere(2, &fleet.spec("second"));
+    for words in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
+        fleet.client().run(&words).expect_code(0);
+    }
+    assert_refused(&fleet, &attacker, &new);
+    let refused = block("203.0.113.7");
+    assert_eq!(refused.code, Some(if is_old { 3 } else { 0 }), "{refused}");
+
+    have_lead(false);
+    let unblocked = fleet.client_of(2).run(&["unblock", ATTACKER]);
+    unblocked.expect_code(i32::from(is_old));
+    assert_served(&fleet, &attacker, &fleet.numbers());
+    fleet.apply_everywhere(2, &fleet.spec("third"));
+}

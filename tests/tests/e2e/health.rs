@@ -1,0 +1,308 @@
+//! A fleet says what is wrong with it: to people, to scripts, to Prometheus and to receivers of StatsD.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use hafleet_tests::fleet::{PATIENCE, written};
+use hafleet_tests::machine::{python, repository};
+use hafleet_tests::prometheus::{Pace, Prometheus, TOKEN, watch};
+use hafleet_tests::statsd::{self, Statsd};
+use hafleet_tests::{Client, Fleet, wait_for};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::trace::v1::Span;
+use prost::Message as _;
+use serde_json::Value;
+
+/// A fleet whose agents tell their figures, and push them to a receiver on their machine.
+fn watched() -> Fleet {
+    let builder = Fleet::builder().settings(|settings| {
+        watch(settings);
+        let receiver = "[statsd]\nreceivers = [\"127.0.0.1\"]\ninterval = \"1s\"\n";
+        settings.parts.push(receiver.to_owned());
+    });
+    builder.start()
+}
+
+/// A spec with one checked server, outside on `port`.
+fn checked(fleet: &Fleet, port: u16) -> String {
+    let server = fleet.outside_address();
+    format!(
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{address: node, port: 8080}}], default_backend: app}}\n\
+         backends:\n- name: app\n  health_check: {{type: tcp, interval: 300ms}}\n  servers:\n\
+         \x20 - {{name: s1, address: {server}, port: {port}}}\n"
+    )
+}
+
+/// What a program prints that runs where `client` is.
+fn printed(client: &Client<'_>, program: &str, arguments: &[&str]) -> String {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    client.finish(command).expect_code(0).stdout
+}
+
+/// A page of node `number`, asked for from outside.
+fn page(fleet: &Fleet, number: usize, path: &str) -> String {
+    let url = format!("https://{}:7443{path}", fleet.node(number).address());
+    let token = format!("Authorization: Bearer {TOKEN}");
+    let arguments = ["-sSk", "--max-time", "20", "-H", &token, &url];
+    printed(&fleet.client(), "curl", &arguments)
+}
+
+fn status_of(fleet: &Fleet, number: usize, path: &str) -> String {
+    let url = format!("https://{}:7443{path}", fleet.node(number).address());
+    let arguments = ["-sk", "-o", "/dev/null", "-w", "%{http_code}", &url];
+    printed(&fleet.client(), "curl", &arguments)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_spec_that_takes_a_backend_down_fails_and_goes_back() {
+    let fleet = watched();
+    let _server = fleet.start_servers([8101]);
+    let client = fleet.client();
+    let good = client.apply(&checked(&fleet, 8101), &["--wait", "30s"]);
+    let good = written(&good);
+    assert!(client.run(&["check", "health"]).code == Some(0));
+
+    let bad = client.apply(&checked(&fleet, 8199), &["--wait", "30s"]);
+    assert_eq!(bad.code, Some(1), "{bad}");
+    assert!(bad.stderr.contains("app has no server up"), "{bad}");
+    assert!(
+        bad.stderr.contains(&format!("hafleet rollback {good}")),
+        "{bad}"
+    );
+    // HAProxy does not tell the words of a check while the next one is under way.
+    wait_for("the status of a backend that is down", PATIENCE, || {
+        let status = client.run(&["status"]).expect_code(0).stdout;
+        let words = ["clients notice 1 problem", "Connection refused"];
+        let is_told = words.iter().all(|words| status.contains(words));
+        is_told.then_some(()).ok_or(status)
+    });
+    let check = client.run(&["check", "health"]);
+    assert_eq!(check.code, Some(2), "{check}");
+    let servers = client.run(&["servers", "app"]).expect_code(0);
+    assert!(
+        servers.stdout.contains("app/s1") && servers.stdout.contains("DOWN"),
+        "{servers}"
+    );
+    let wrong = client.run(&["servers", "apb"]);
+    assert!(wrong.stderr.contains("did you mean \"app\""), "{wrong}");
+
+    client
+        .apply(&checked(&fleet, 8101), &["--wait", "30s"])
+        .expect_code(0);
+    // A server that moves begins afresh, and is not down until its new place has been asked.
+    let status = client.run(&["status"]).expect_code(0);
+    assert!(status.stdout.contains("all is well"), "{status}");
+    let options = ["--wait", "30s", "--rollback-on-failure"];
+    let back = client.apply(&checked(&fleet, 8199), &options);
+    assert_eq!(back.code, Some(1), "{back}");
+    assert!(back.stderr.contains("went back to"), "{back}");
+    let spec = client.run(&["spec", "get"]).expect_code(0);
+    assert!(spec.stdout.contains("8101"), "{spec}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn prometheus_scrapes_a_fleet_and_sees_what_is_wrong() {
+    let fleet = watched();
+    let _server = fleet.start_servers([8101]);
+    let client = fleet.client();
+    client
+        .apply(&checked(&fleet, 8101), &["--wait", "30s"])
+        .expect_code(0);
+
+    let metrics = page(&fleet, 1, "/metrics");
+    let file = fleet.scratch().file("metrics.txt", &metrics);
+    let lint = format!("promtool check metrics < {}", file.display());
+    assert_eq!(printed(&client, "bash", &["-c", &lint]), "");
+    assert_eq!(status_of(&fleet, 1, "/metrics"), "401");
+    assert_eq!(status_of(&fleet, 1, "/live"), "200");
+    assert_eq!(status_of(&fleet, 2, "/ready"), "200");
+    client.run(&["node", "drain", "n2"]).expect_code(0);
+    wait_for("n2 takes no clients", PATIENCE, || {
+        match status_of(&fleet, 2, "/ready") {
+            status if status == "503" => Ok(()),
+            other => Err(other),
+        }
+    });
+
+    let prometheus = Prometheus::start(&fleet, Pace::Delivered);
+    let wait = |what: &str, expression: &str, count| prometheus.wait(what, expression, count);
+    wait("all agents are scraped", "up == 1", 3);
+    wait("one leads", "hafleet_is_leader == 1", 1);
+    wait(
+        "HAProxy's own figures",
+        "haproxy_backend_active_servers{proxy=\"app\"} == 1",
+        3,
+    );
+    assert!(prometheus.series("hafleet_problem").is_empty());
+    client.apply(&checked(&fleet, 8199), &[]).expect_code(0);
+    wait(
+        "the fleet tells once",
+        "hafleet_problem{id=\"backend-down\"}",
+        1,
+    );
+    wait(
+        "the rule sees it",
+        "ALERTS{alertname=\"HafleetBackendDown\"}",
+        1,
+    );
+    fleet.kill_agent(3);
+    wait("a dead node", "hafleet_problem{id=\"node-silent\"}", 1);
+}
+
+/// The series on a page of figures, each with its sorted labels but `fleet` and `node`; those without a number are left out.
+fn series(page: &str) -> BTreeSet<String> {
+    let lines = page.lines().filter(|line| !line.starts_with('#'));
+    let lines = lines.filter_map(|line| line.rsplit_once(' '));
+    let told = lines.filter(|(_, value)| *value != "NaN");
+    let told = told.map(|(series, _)| {
+        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+        let labels = labels.trim_end_matches(['}', ',']).split(',');
+        let is_ours = |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
+        let mut labels: Vec<_> = labels.filter(is_ours).collect();
+        labels.sort_unstable();
+        format!("{name} {}", labels.join(","))
+    });
+    told.collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn haproxys_figures_are_those_of_its_own_exporter() {
+    let fleet = Fleet::builder().nodes(1).settings(watch).start();
+    let _server = fleet.start_servers([8101]);
+    let spec = checked(&fleet, 8101).replace(
+        "frontends:\n",
+        "frontends:\n- name: exporter\n  binds: [{address: 127.0.0.1, port: 8405}]\n\
+         \x20 raw: [\"option socket-stats\", \"http-request use-service prometheus-exporter\"]\n",
+    );
+    fleet.apply_everywhere(1, &spec);
+    let arguments = ["-sS", "--max-time", "20", "http://127.0.0.1:8405/metrics"];
+    let theirs = fleet.node(1).namespace().run(|| {
+        let output = Command::new("curl").args(arguments).output();
+        output.expect("curl is installed").stdout
+    });
+    let theirs = series(&String::from_utf8_lossy(&theirs));
+    assert!(theirs.len() > 200, "{theirs:?}");
+    let ours = series(&page(&fleet, 1, "/metrics"));
+    // An old name of another figure; results that a check did not have, and the code of one that has none.
+    let is_told = |name: &String| {
+        !name.starts_with("haproxy_backend_agg_server_check_status ")
+            && !name.starts_with("haproxy_server_check_status ")
+            && !name.starts_with("haproxy_server_check_code ")
+    };
+    let missing: Vec<_> = theirs
+        .difference(&ours)
+        .filter(|name| is_told(name))
+        .collect();
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+/// All spans that a receiver has written to `file`.
+fn spans(file: &Path) -> Vec<Span> {
+    let text = fs::read_to_string(file).unwrap_or_default();
+    let lines = text.lines().map(|line| {
+        let bytes = (0..line.len()).step_by(2);
+        let bytes = bytes.map(|at| u8::from_str_radix(&line[at..at + 2], 16).expect("hex"));
+        let bytes: Vec<_> = bytes.collect();
+        ExportTraceServiceRequest::decode(&*bytes).expect("a message of OTLP")
+    });
+    let scopes = lines.flat_map(|message| message.resource_spans);
+    let scopes = scopes.flat_map(|resource| resource.scope_spans);
+    scopes.flat_map(|scope| scope.spans).collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn one_apply_is_one_trace_over_all_nodes() {
+    let Some(python) = python() else { return };
+    let collector = "http://10.77.0.1:4317";
+    let builder = Fleet::builder().settings(move |settings| {
+        settings.parts = vec![format!("[traces]\notlp = {collector:?}\n")];
+    });
+    let fleet = builder.start();
+    assert!(collector.contains(&fleet.outside_address().to_string()));
+    let client = fleet.client();
+    let spec = checked(&fleet, 8101);
+    let explained = client.apply(&spec, &["--explain"]).expect_code(0);
+    for words in [
+        "prepare the call",
+        "check with HAProxy",
+        "start the new process",
+        "n1",
+        "n2",
+        "n3",
+    ] {
+        assert!(explained.stdout.contains(words), "{explained}");
+    }
+    // A collector that is away delays nothing, and gets everything once it is there.
+    wait_for("the fleet says so", PATIENCE, || {
+        let status = client.run(&["status"]);
+        match status.stdout.contains("cannot send its traces") {
+            true => Ok(()),
+            false => Err(status.to_string()),
+        }
+    });
+    let file = fleet.scratch().new_path("spans");
+    let mut receiver = Command::new(python);
+    receiver
+        .arg(repository().join("tests/python/otlp_receiver.py"))
+        .arg(format!("{}:4317", fleet.outside_address()))
+        .arg(&file);
+    let mut receiver = fleet.outside().spawn(&mut receiver);
+    let trace = client.run(&["spec", "explain", "--output", "json"]);
+    let trace: Value = trace.expect_code(0).json();
+    let trace_id = trace["trace_id"].as_str().expect("an id");
+    let spans = wait_for("all nodes have sent theirs", PATIENCE, || {
+        let spans = spans(&file);
+        let applies = spans.iter().filter(|span| span.name == "apply spec");
+        match applies.count() {
+            3 => Ok(spans),
+            count => Err(format!("{count} of 3")),
+        }
+    });
+    let root = spans.iter().find(|span| span.parent_span_id.is_empty());
+    let root = root.expect("the leader's");
+    assert_eq!(root.name, "write spec");
+    for span in &spans {
+        let id: String = span.trace_id.iter().map(|b| format!("{b:02x}")).collect();
+        assert_eq!(id, trace_id, "{span:?}");
+        assert!(span.end_time_unix_nano >= span.start_time_unix_nano);
+        let is_below = |parent: &Span| parent.span_id == span.parent_span_id;
+        assert!(span == root || spans.iter().any(is_below), "{span:?}");
+    }
+    let audit = client.run(&["audit", "--output", "json"]).expect_code(0);
+    assert!(audit.stdout.contains(trace_id), "{audit}");
+    receiver.kill().expect("it runs");
+    receiver.wait().expect("a child can be waited for");
+}
+
+#[test]
+fn each_delivered_rule_fires_when_it_should() {
+    let mut command = Command::new("promtool");
+    command.args(["test", "rules", "hafleet.rules.test.yml"]);
+    command.current_dir(repository().join("deploy/prometheus"));
+    let output = command.output().expect("promtool is installed");
+    let words = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{words}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn what_statsd_counts_stays_right_over_reloads() {
+    let fleet = watched();
+    let compared = statsd::over_reloads(&fleet, 4, 100);
+    assert_eq!(compared.told, compared.answered);
+    assert!(compared.answered > 100, "{compared:?}");
+    let receiver = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
+    for gauge in ["current_connections", "backend.app.active_servers"] {
+        wait_for("the receiver has the gauges", PATIENCE, || {
+            let name = format!("hafleet.n1.{gauge}");
+            receiver.gauge(&name).ok_or(name)
+        });
+    }
+}

@@ -1,0 +1,132 @@
+//! The dashboard's pages fit every screen, find what somebody looks for, and do what they show.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::machine::{hafleet, python, repository};
+use hafleet_tests::{Fleet, wait_until};
+
+/// Has `steps` of `test_pages.py` use the pages of `fleet`, which are told of `path`.
+fn drive(fleet: &Fleet, steps: &str, path: &Path) {
+    let Some(python) = python() else { return };
+    let person = |name: &str, role: &str| fleet.authority().person(name, role);
+    let mut command = Command::new(python);
+    command
+        .arg("-B")
+        .arg(repository().join("tests/python/test_pages.py"))
+        .arg(steps)
+        .env("HAFLEET", hafleet())
+        .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
+        .env("ADMIN", person("boss", "admin"))
+        .env("OPERATOR", person("otto", "operator"))
+        .env("FILE", path);
+    fleet.client().finish(command).expect_code(0);
+}
+
+/// Applies `spec`, and waits until it runs.
+fn apply(fleet: &Fleet, spec: &str) {
+    fleet.apply_everywhere(1, spec);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_of_each_page_can_be_seen_on_a_phone_and_on_a_desk() {
+    drive(&wordy(), "fit", Path::new(""));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn pages_can_be_used_without_seeing_and_offer_nothing_that_is_denied() {
+    drive(&wordy(), "read", Path::new(""));
+}
+
+/// A fleet whose names and lines are longer than a screen is wide.
+fn wordy() -> Fleet {
+    let fleet = Fleet::builder().nodes(1).start();
+    let server = fleet.outside_address();
+    let long = "word-".repeat(60);
+    let spec = |ports: &str| {
+        format!(
+            "version: 1\n# {long}\nfrontends:\n  - name: web\n    binds: [{ports}]\n    default_backend: {name}\nbackends:\n  - name: {name}\n    \
+             health_check: {{type: tcp, interval: 200ms, fall: 1}}\n    servers:\n      - {{name: {name}, address: {server}, port: 8199}}\n",
+            name = &long[..100],
+        )
+    };
+    apply(&fleet, &spec("{address: node, port: 8080}"));
+    apply(
+        &fleet,
+        &spec("{address: node, port: 8080}, {address: node, port: 8081}"),
+    );
+    let block = ["block", "2001:db8:1234:5678::/64", "-m", &long];
+    fleet.client().run(&block).expect_code(0);
+    fleet
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_form_acts_on_what_stands_above_it_or_refuses() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let _servers = fleet.start_servers([8101, 8102]);
+    let server = fleet.outside_address();
+    let backend = |name: &str| {
+        format!(
+            "  - name: {name}\n    servers:\n      - {{name: one, address: {server}, port: 8101}}\n      - {{name: two, address: {server}, port: 8102}}\n"
+        )
+    };
+    let spec = |ports: &str| {
+        format!(
+            "version: 1\nfrontends:\n  - name: web\n    binds: [{ports}]\n    default_backend: shop\nbackends:\n{}{}",
+            backend("api"),
+            backend("shop")
+        )
+    };
+    apply(&fleet, &spec("{address: node, port: 8080}"));
+    let newest = spec("{address: node, port: 8080}, {address: node, port: 8081}");
+    apply(&fleet, &newest);
+    let later = fleet
+        .scratch()
+        .file("later.yaml", &format!("# later\n{newest}"));
+    drive(&fleet, "act", &later);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn one_of_300_backends_is_found_and_in_sight() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let server = fleet.outside_address();
+    let mut spec = "version: 1\nbackends:\n".to_owned();
+    for number in 0..300 {
+        writeln!(
+            spec,
+            "  - {{name: app{number:03}, servers: [{{name: one, address: {server}, port: 8101}}]}}"
+        )
+        .expect("text takes text");
+    }
+    apply(&fleet, &spec);
+    drive(&fleet, "find", Path::new(""));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn who_is_out_after_a_restart_is_told_so_and_led_back_in() {
+    let fleet = Fleet::builder().nodes(1).settings(|settings| {
+        let listen = format!("{}:7443", settings.address);
+        settings.parts.push(format!(
+            "[http]\nlisten = \"{listen}\"\ntls = true\ndashboard = true\n"
+        ));
+    });
+    let fleet = fleet.start();
+    apply(&fleet, "version: 1\n");
+    let inside = fleet.scratch().new_path("inside");
+    thread::scope(|scope| {
+        let driven = scope.spawn(|| drive(&fleet, "come_back", &inside));
+        wait_until("somebody is in", 2 * PATIENCE, || {
+            inside.exists() || driven.is_finished()
+        });
+        fleet.restart(1);
+        driven.join().expect("a browser");
+    });
+}

@@ -1,0 +1,344 @@
+//! What HAProxy and templates may do while they read a spec: on this machine alone, and before a fleet.
+
+use std::fs;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::Path;
+use std::process::Command;
+
+use hafleet_api::v1;
+use hafleet_haproxy::sandbox::Layers;
+use hafleet_haproxy::{Proxy, Sandbox, Settings as ProxySettings};
+use hafleet_model::NodeId;
+use hafleet_model::report::NodeContext;
+use hafleet_model::spec::load;
+use hafleet_tests::Fleet;
+use hafleet_tests::client::{Client, Finished};
+use hafleet_tests::machine::hafleet;
+use hafleet_tests::namespace::Namespace;
+use hafleet_tests::scratch::Scratch;
+
+/// Runs `hafleet` on this machine, without a fleet, as a service that systemd hears of.
+fn here(scratch: &Scratch, words: &[&str]) -> Finished {
+    let client = Client {
+        namespace: None,
+        endpoints: Vec::new(),
+        identity: None,
+        scratch,
+    };
+    client.run_with(words, |command| {
+        command.envs([("GREETING", "hello"), ("NOTIFY_SOCKET", "/nowhere")]);
+    })
+}
+
+fn plain(path: &Path) -> &str {
+    path.to_str().expect("a path of plain characters")
+}
+
+/// Checks `spec` with the HAProxy of this machine.
+fn check(scratch: &Scratch, spec: &str) -> Finished {
+    let file = scratch.file("spec.yaml", spec);
+    here(scratch, &["spec", "check", plain(&file)])
+}
+
+/// Lua that tries what a check has no business with, and tells in an error what it could do.
+fn curious(directory: &Path) -> String {
+    let attempts = [
+        ("make", "io.open(dir .. '/marker', 'w')"),
+        ("append", "io.open(dir .. '/there', 'a')"),
+        ("remove", "os.remove(dir .. '/there')"),
+        ("rename", "os.rename(dir .. '/there', dir .. '/marker')"),
+        ("start", "io.popen('touch ' .. dir .. '/marker')"),
+        ("run", "os.execute('touch ' .. dir .. '/marker')"),
+        ("read", "io.open(dir .. '/there', 'r')"),
+        ("variable", "os.getenv('GREETING')"),
+        ("notify", "os.getenv('NOTIFY_SOCKET')"),
+    ];
+    let attempts = attempts.map(|(name, attempt)| {
+        format!("told = told .. ' {name}=' .. tostring(({attempt}) and true or false)\n")
+    });
+    let directory = directory.display();
+    format!(
+        "local dir = '{directory}'\nlocal told = 'told:'\n{}error(told)\n",
+        attempts.concat()
+    )
+}
+
+#[test]
+fn code_in_a_check_sees_what_haproxy_will_and_does_nothing() {
+    let scratch = Scratch::new();
+    let there = scratch.path().join("there");
+    fs::write(&there, "as it was").expect("a file");
+    let script = scratch.file("curious.lua", &curious(scratch.path()));
+    let spec = format!(
+        "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
+        script.display()
+    );
+    let finished = check(&scratch, &spec).expect_code(2);
+    let told = "make=false append=false remove=false rename=false start=false run=false read=true variable=true notify=false";
+    finished.expect_complaint(&["global.raw[0]", told]);
+    assert!(!scratch.path().join("marker").exists());
+    assert_eq!(
+        fs::read_to_string(&there).expect("it is there"),
+        "as it was"
+    );
+}
+
+#[test]
+fn this_machine_has_all_layers() {
+    let layers = Sandbox::of(hafleet())
+        .layers()
+        .expect("a child that says so");
+    let all = Layers {
+        files: true,
+        calls: true,
+    };
+    assert_eq!(layers, all);
+}
+
+#[test]
+fn what_an_administrator_names_is_read_as_ever() {
+    let scratch = Scratch::new();
+    let answer = "HTTP/1.0 503 No\r\ncontent-length: 0\r\n\r\n";
+    let error = scratch.file("503.http", answer);
+    let map = scratch.file("hosts.map", "a.example app\n");
+    let script = "core.register_fetches('one', function() return 1 end)\n";
+    let script = scratch.file("fetches.lua", script);
+    let ring = scratch.path().join("ring");
+    let spec = format!(
+        "version: 1\nhaproxy_cfg: |\n  global\n      lua-load {}\n      log localhost:514 local0\n  \
+         defaults\n      mode http\n      timeout client 1s\n      timeout server 1s\n      timeout connect 1s\n      errorfile 503 {}\n  \
+         ring kept\n      size 32768\n      backing-file {}\n  \
+         frontend web\n      bind 127.0.0.1:1\n      use_backend %[req.hdr(host),map({},app)]\n  \
+         backend app\n      server one localhost:2\n",
+        script.display(),
+        error.display(),
+        ring.display(),
+        map.display(),
+    );
+    let finished = check(&scratch, &spec).expect_code(0);
+    assert!(
+        finished.stdout.contains("valid, says HAProxy"),
+        "{finished}"
+    );
+    assert!(!ring.exists(), "a check makes nothing");
+}
+
+#[test]
+fn templates_end_at_limits_that_are_named() {
+    let scratch = Scratch::new();
+    let doubled = "{% set ns = namespace(s='xxxxxxxxxx') %}{% for i in range(40) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s }}";
+    let deep = format!("{{{{ 1{} }}}}", "+1".repeat(1_000_000));
+    let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}";
+    for template in [doubled, &deep, endless] {
+        let template = serde_json::Value::from(template);
+        let file = scratch.file("spec.yaml", &format!("version: 1\ntemplate: {template}\n"));
+        let finished = here(&scratch, &["render", plain(&file)]).expect_code(2);
+        finished.expect_complaint(&["template", "the limit"]);
+    }
+}
+
+fn node(home: &Path) -> NodeContext {
+    NodeContext {
+        fleet: "shop".into(),
+        id: NodeId::new("lb1").expect("a name"),
+        address: Ipv4Addr::LOCALHOST.into(),
+        zone: None,
+        certificate_dir: home.display().to_string(),
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn haproxy_says_the_same_inside_and_outside() {
+    // Nobody is asked there for names that there are not.
+    Namespace::new("same").run(compare);
+}
+
+fn compare() {
+    let scratch = Scratch::new();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
+    let parts = [
+        "",
+        "global: {maxconn: 9, threads: 1, user: root, group: root}\n",
+        "global: {raw: [nonsense]}\n",
+        "global: {raw: ['chroot /var/empty', 'stats socket /x.sock', 'external-check', insecure-fork-wanted]}\n",
+        "defaults: {raw: ['option httplog', 'log 127.0.0.1 local0', 'errorfile 503 /nowhere']}\n",
+        "raw: |\n  resolvers r\n    nameserver one 192.0.2.1:53\n  backend more\n    server a no.such.invalid:1\n",
+        "raw: |\n  backend more\n    server a localhost:1 ssl verify required ca-file @system-ca\n",
+        "raw: |\n  peers p\n    peer me no.such.invalid:1\n",
+    ];
+    runtime.block_on(async {
+        for (number, part) in parts.into_iter().enumerate() {
+            let text = format!(
+                "version: 1\n{part}frontends: [{{name: web, binds: [{{port: 80}}], default_backend: app, routes: [{{host: a.b, backend: app}}]}}]\n\
+                 backends: [{{name: app, servers: [{{name: a, address: 192.0.2.1, port: 1}}]}}]\n"
+            );
+            let spec = load(&text).expect("a spec").spec;
+            let mut said = Vec::new();
+            for sandbox in [Sandbox::none(), Sandbox::of(hafleet())] {
+                let home = scratch.directory(&format!("home{number}"));
+                let settings = ProxySettings::new(node(&home), &home, home.join("run"), sandbox);
+                let proxy = Proxy::open(settings).await.expect("an HAProxy");
+                let rendered = proxy.render(&spec).expect("a configuration");
+                said.push(match proxy.check(&rendered).await {
+                    Ok(warnings) => (true, warnings),
+                    Err(hafleet_haproxy::CheckError::Invalid(findings)) => (false, findings.0),
+                    Err(error) => panic!("{error}"),
+                });
+            }
+            assert_eq!(said[0], said[1], "{part}");
+        }
+    });
+}
+
+/// Answers questions for addresses of IPv4 (RFC 1035): there is no name that ends in `gone`, and all others have 127.0.0.9.
+fn answer_all(socket: &UdpSocket) {
+    let mut packet = [0; 512];
+    while let Ok((length, from)) = socket.recv_from(&mut packet) {
+        let question = &packet[12..length];
+        let name = question
+            .iter()
+            .position(|byte| *byte == 0)
+            .expect("a name's end");
+        let is_there = !question[..name].ends_with(b"gone");
+        let has_answer = is_there && question[name + 1..name + 3] == [0, 1];
+        let mut answer = packet[..2].to_vec();
+        let code = if is_there { 0x80 } else { 0x83 };
+        answer.extend([0x81, code, 0, 1, 0, u8::from(has_answer), 0, 0, 0, 0]);
+        answer.extend(&question[..name + 5]);
+        if has_answer {
+            answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 127, 0, 0, 9]);
+        }
+        let _ = socket.send_to(&answer, from);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn names_are_looked_up_though_haproxy_has_no_network() {
+    let scratch = Scratch::new();
+    let namespace = Namespace::new("names");
+    let socket = namespace.run(|| UdpSocket::bind("127.0.0.1:53").expect("a free port"));
+    std::thread::spawn(move || answer_all(&socket));
+    let resolver = scratch.file(
+        "resolv.conf",
+        "nameserver 127.0.0.1\noptions attempts:1 timeout:1\n",
+    );
+    let check = |server: &str| {
+        let spec = format!(
+            "version: 1\nhaproxy_cfg: |\n  global\n      log logs.example:514 local0\n  \
+             defaults\n      timeout client 1s\n      timeout server 1s\n      timeout connect 1s\n  \
+             peers all\n      peer one peer.example:1024\n  \
+             listen web\n      bind 127.0.0.1:1\n      server app {server}:80\n"
+        );
+        let file = scratch.file("spec.yaml", &spec);
+        let client = Client {
+            namespace: Some(&namespace),
+            endpoints: Vec::new(),
+            identity: None,
+            scratch: &scratch,
+        };
+        let mut command = Command::new("unshare");
+        let script = "mount --bind \"$1\" /etc/resolv.conf && shift && exec \"$@\"";
+        command.args(["--mount", "sh", "-c", script, "sh"]);
+        command.arg(&resolver).arg(hafleet());
+        command.args(["spec", "check"]).arg(file);
+        client.finish(command)
+    };
+    let known = check("app.example").expect_code(0);
+    assert!(!known.stdout.contains("address"), "{known}");
+    let words = "could not resolve address 'app.gone'";
+    check("app.gone").expect_refusal(2, &[words]);
+}
+
+/// A fleet of one, where vic may only look.
+fn watched() -> Fleet {
+    let fleet = Fleet::builder().nodes(1).start();
+    fleet.authority().person("vic", "viewer");
+    fleet
+}
+
+#[test]
+#[ignore = "needs root"]
+fn who_may_only_look_has_nothing_read_but_what_the_fleet_has() {
+    let fleet = watched();
+    let scratch = fleet.scratch();
+    let check = |person: &str, spec: &str| {
+        let file = scratch.file("proposed.yaml", spec);
+        let client = fleet.client_as(person, &[1]);
+        client.run(&["spec", "check", plain(&file)])
+    };
+    let list = scratch.file("friends.lst", "192.0.2.1\n");
+    let spec = fleet.spec("first");
+    let raw = format!(
+        "    raw:\n      - acl is_friend src -f {}\n",
+        list.display()
+    );
+    let spec = spec.replace("    raw:\n", &raw);
+    fleet.apply(1, &spec);
+
+    let script = scratch.file("curious.lua", &curious(scratch.path()));
+    let strange = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
+    let refused = check("vic", &strange).expect_code(2);
+    refused.expect_complaint(&["global.raw[0]", "lua-load", "the role admin"]);
+    check("ada", &strange).expect_refusal(2, &["told: make=false"]);
+
+    // The fleet's own parts stay readable, with what they name, and the rest may be another.
+    check("vic", &spec.replace("8080", "8081")).expect_code(0);
+    fs::write(&list, "a-word-of-ours\n").expect("a file");
+    check("ada", &spec).expect_refusal(2, &["a-word-of-ours"]);
+    let told = check("vic", &spec).expect_code(2);
+    assert!(!told.stderr.contains("a-word-of-ours"), "{told}");
+    told.expect_complaint(&["frontends[0].raw[0]", "…"]);
+
+    let audit = fleet
+        .client()
+        .run(&["audit", "--output", "json"])
+        .expect_code(0);
+    let audit: v1::ListAuditResponse = audit.json();
+    let by_vic = |record: &&v1::AuditRecord| record.caller == "vic (viewer)";
+    let noted: Vec<_> = audit.records.iter().filter(by_vic).collect();
+    assert!(
+        noted.len() == 3 && noted.iter().all(|record| record.method == "CheckSpec"),
+        "{noted:?}"
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_spec_reads_the_agents_own_files_or_ends_it() {
+    let fleet = watched();
+    let (scratch, settings) = (fleet.scratch(), fleet.node(1).settings());
+    let agent = fleet.node(1).agent_process();
+    let own = [
+        settings.identity.join("key.pem"),
+        settings.data().join("state.redb"),
+        settings.data().join("node.key"),
+    ];
+    let read = own.map(|file| {
+        format!("told = told .. tostring(io.open({file:?}, 'r') and true or false) .. ' '\n")
+    });
+    let beside = settings.identity.join("cert.pem");
+    let script = format!(
+        "local told = 'read: '\n{}error(told .. tostring(io.open({beside:?}, 'r') and true or false))\n",
+        read.concat()
+    );
+    let script = scratch.file("own.lua", &script);
+    let spec = format!(
+        "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
+        script.display()
+    );
+    let refused = fleet.client().apply(&spec, &[]).expect_code(2);
+    refused.expect_complaint(&["read: false false false true"]);
+
+    let deep = format!(
+        "version: 1\ntemplate: '{{{{ 1{} }}}}'\n",
+        "+1".repeat(1_000_000)
+    );
+    let refused = fleet.client().apply(&deep, &[]).expect_code(2);
+    refused.expect_complaint(&["the limit"]);
+    assert_eq!(fleet.node(1).agent_process(), agent, "it lives on");
+}

@@ -1,0 +1,109 @@
+//! The file for a bug report: of a fleet that answers, and of a machine whose agent does not.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use hafleet_tests::Fleet;
+use hafleet_tests::client::Finished;
+use serde_json::Value;
+
+/// The files in the archive `path`, by their names.
+fn unpacked(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
+    let mode = fs::metadata(path).expect("an archive").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    let directory = fleet.scratch().new_path("unpacked");
+    fs::create_dir(&directory).expect("a directory");
+    let mut tar = Command::new("tar");
+    tar.args(["--strip-components=1", "-xzf"])
+        .arg(path)
+        .arg("-C")
+        .arg(&directory);
+    fleet.client().finish(tar).expect_code(0);
+    let files = fs::read_dir(&directory).expect("files").flatten();
+    let read = files.map(|file| {
+        let text = fs::read_to_string(file.path()).expect("a text");
+        (file.file_name().to_string_lossy().into_owned(), text)
+    });
+    read.collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_bug_report_has_all_that_it_needs_and_no_secret() {
+    let fleet = Fleet::builder().start();
+    let secrets = "    raw:\n      - 'http-request set-header Authorization \"Basic geheim-basic\"'\n      \
+                   - 'stats auth ada:geheim-stats'\n";
+    let spec = fleet.spec("first").replace("    raw:\n", secrets);
+    assert!(spec.contains("geheim"), "{spec}");
+    let revision = fleet.apply_everywhere(1, &spec);
+    // HAProxy repeats what it refuses, and the audit log has that.
+    let typing_error = spec.replace("geheim-basic\"", "geheim-refused");
+    fleet.client().apply(&typing_error, &[]).expect_code(2);
+
+    let config = fleet.node(1).settings().file().display().to_string();
+    let write = |number: usize, name: &str| -> (Finished, BTreeMap<String, String>) {
+        let out = fleet.scratch().new_path(name);
+        let words = ["support", "--config", &config, "--output", "json", "--out"];
+        let client = fleet.client_of(number);
+        let written = client.run(&[&words[..], &[&out.display().to_string()]].concat());
+        let written = written.expect_code(0);
+        assert_eq!(written.json::<Value>()["file"], out.display().to_string());
+        (written, unpacked(&fleet, &out))
+    };
+    let (_, files) = write(2, "whole.tar.gz");
+    for (name, words) in [
+        ("README.txt", &["before you send it", "spec.yaml"][..]),
+        (
+            "versions.txt",
+            &["hafleet ", "HAProxy ", "kernel ", "distribution "],
+        ),
+        ("status.json", &["n1", "n2", "n3", &revision]),
+        ("nodes.json", &["\"reloads\"", "\"id\": \"n3\""]),
+        ("audit.json", &["ApplySpec", "OUTCOME_FAILED"]),
+        ("history.json", &[&revision]),
+        ("traces.json", &["\"steps\""]),
+        ("info.json", &["Uptime_sec", "\"node\": \"n2\""]),
+        ("haproxies.json", &["\"app\"", "\"s1\""]),
+        (
+            "check.txt",
+            &["HEALTH ", "CONVERGED OK", "SECURITY ", "CERTIFICATES "],
+        ),
+        ("spec.yaml", &["http-request set-header (left out)", "8080"]),
+        ("agent.toml", &["fleet = \"shop\""]),
+        ("haproxy.cfg", &["frontend web", "stats auth (left out)"]),
+    ] {
+        let text = files.get(name).map_or("", String::as_str);
+        for word in words {
+            assert!(
+                text.contains(word),
+                "{word:?} is missing in {name}:\n{text}"
+            );
+        }
+    }
+    for (name, text) in &files {
+        assert!(!text.contains("geheim"), "{name}: {text}");
+        assert!(!text.contains("PRIVATE KEY"), "{name}: {text}");
+    }
+
+    // Its own agent is gone: what the machine has is there still, and what lacks is said.
+    fleet.kill_agent(1);
+    let (told, files) = write(1, "alone.tar.gz");
+    told.expect_complaint(&["without the fleet: ", "nothing listens there"]);
+    for (name, word) in [
+        ("README.txt", "without the fleet: "),
+        ("agent.toml", "fleet = \"shop\""),
+        ("haproxy.cfg", "frontend web"),
+        ("info.txt", "Uptime_sec: "),
+        ("stat.csv", "app,s1,"),
+    ] {
+        let text = files.get(name).map_or("", String::as_str);
+        assert!(
+            text.contains(word),
+            "{word:?} is missing in {name}:\n{text}"
+        );
+    }
+    assert!(files.values().all(|text| !text.contains("geheim")));
+}

@@ -1,0 +1,245 @@
+//! The manual's pages on the tasks that users look for first: what they say to type works, in their order, on a fleet as their
+//! reader has it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::aws::Cloud;
+use hafleet_tests::existing::{Site, has};
+use hafleet_tests::machine::{hafleet, previous_hafleet, python, repository};
+use hafleet_tests::package::pack;
+use hafleet_tests::request::ask_from;
+use hafleet_tests::typed::{FLEET, Reader};
+use hafleet_tests::{wait_for, while_it_lasts};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[test]
+fn the_readme_leads_to_each_of_them() {
+    let readme = fs::read_to_string(repository().join("README.md")).expect("the README");
+    let pages = [
+        "keepalived.md",
+        "sources-ec2.md",
+        "members.md",
+        "changes.md",
+        "upgrading.md",
+        "upgrading.md#what-it-costs-to-run",
+        "security.md",
+        "api.md",
+    ];
+    let missing = pages.map(|page| format!("(docs/src/{page})"));
+    let missing: Vec<_> = missing
+        .iter()
+        .filter(|link| !readme.contains(*link))
+        .collect();
+    assert!(missing.is_empty(), "README.md lacks {missing:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_load_balancer_is_down() {
+    let Some(mut reader) = Reader::with_fleet("members.md") else {
+        return;
+    };
+    reader.lose("lb2");
+    reader.wait_status("lb1", "2 of 3 live");
+    reader.follow_to("hafleet node leave lb3");
+    reader.wait_status("lb1", "3 of 3 live");
+    reader.follow();
+    reader.wait_status("lb1", "4 of 4 live");
+    reader.wait_well();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_route_and_a_certificate() {
+    let Some(mut reader) = Reader::with_fleet("changes.md") else {
+        return;
+    };
+    reader.serve("10.0.1.12:8080", "shop2");
+    reader.serve("10.0.2.11:8080", "api1");
+    reader.follow_to("hafleet apply shop.yaml");
+    for (path, server) in [("", "site1"), ("api/", "api1")] {
+        let ask = format!(
+            "curl -sf --cacert fullchain.pem --resolve www.example.com:443:192.0.2.12 https://www.example.com/{path}"
+        );
+        assert_eq!(reader.types("lb1", &ask), server, "{path}");
+    }
+    reader.follow();
+    reader.wait_well();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn access_for_the_team() {
+    let Some(mut reader) = Reader::with_fleet("security.md") else {
+        return;
+    };
+    reader.follow_to("hafleet pki revoke --person ada");
+    reader.types("lb1", "! hafleet status --identity ada");
+    reader.follow();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_upgrade() {
+    if !has("apt") {
+        return;
+    }
+    let site = Site::of_manual();
+    let shared = site.shared();
+    pack(&shared, 1, &previous_hafleet().unwrap_or_else(hafleet));
+    pack(&shared, 2, &hafleet());
+    let mut reader = Reader::of("upgrading.md", site, BTreeMap::new());
+    for name in FLEET {
+        if reader.add(name).is_none() {
+            return;
+        }
+        // Its hafleet comes from the package, and the package may start it.
+        reader.types(
+            name,
+            "umount /usr/local/bin/hafleet && rm /usr/local/bin/hafleet",
+        );
+        reader.types(name, "rm -f /usr/sbin/policy-rc.d");
+        reader.types(name, "dpkg --install /srv/hafleet_1.deb");
+        reader.types(name, "cp /srv/hafleet_2.deb .");
+    }
+    let Some(mut reader) = reader.set_up() else {
+        return;
+    };
+    let load = reader
+        .site
+        .load(&FLEET.map(|name| reader.machine(name)), 100);
+    // The leader comes last.
+    for name in ["lb2", "lb3", "lb1"] {
+        reader.follow_to("apt install ./hafleet_*.deb");
+        let running = "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
+        assert_eq!(
+            reader.types(name, running).trim(),
+            "/srv/hafleet-2",
+            "{name}"
+        );
+        reader.wait_status("lb1", "3 of 3 live");
+    }
+    reader.follow();
+    reader.wait_well();
+    let outcome = load.stop();
+    assert_eq!(outcome.failed(), 0, "{outcome}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_program_that_calls_the_api() {
+    let Some(python) = python() else { return };
+    let site = Site::of_manual();
+    copy(&repository().join("proto"), &site.shared().join("proto"));
+    let Some(mut reader) = Reader::of("api.md", site, BTreeMap::new()).set_up() else {
+        return;
+    };
+    // What its reader has: the source tree, and a Python with gRPC.
+    let programs = python.parent().expect("a program is in a directory");
+    reader.types("lb1", "ln -s /srv/proto .");
+    reader.types("lb1", &format!("PATH={}:$PATH", programs.display()));
+    reader.follow();
+}
+
+fn copy(from: &Path, to: &Path) {
+    let mut copy = Command::new("cp");
+    let copied = copy.arg("-r").arg(from).arg(to).status();
+    assert!(copied.expect("cp starts").success());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn servers_in_ec2_by_tag() {
+    let site = Site::of_manual();
+    let cloud = site.outside.run(|| Cloud::start_at([192, 0, 2, 1].into()));
+    let environment = cloud.environment().into();
+    let Some(mut reader) = Reader::of("sources-ec2.md", site, environment).set_up() else {
+        return;
+    };
+    let address = reader.site.outside.run(|| {
+        let group = cloud.add_group("web");
+        cloud.add(&group, &[("role", "database")]);
+        cloud.private_ip(&cloud.add(&group, &[("role", "web")]))
+    });
+    reader.serve(&format!("{address}:8080"), "app1");
+    reader.follow();
+    wait_for("the instance is found", PATIENCE, || {
+        let sources = reader
+            .machine("lb1")
+            .run("env", &["HOME=/root", "hafleet", "sources"]);
+        let is_found = sources.text.contains("+1 ") && sources.text.contains("as its sources say");
+        is_found.then_some(()).ok_or(sources.text)
+    });
+    reader.wait_well();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_load_balancers_with_keepalived() {
+    if !has("keepalived") {
+        return;
+    }
+    let Some(mut reader) = Reader::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
+        return;
+    };
+    // What its reader has: a keepalived that gives the address to any of the two.
+    let usual = "vrrp_instance web {\n interface eth0\n state BACKUP\n virtual_router_id 51\n virtual_ipaddress {\n 192.0.2.10/24\n }\n}\n";
+    let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nNotifyAccess=all\n\
+                ExecStart=/usr/sbin/keepalived --dont-fork\nExecReload=/bin/kill -HUP $MAINPID\n";
+    for name in ["lb1", "lb2"] {
+        let systemd = &reader.machine(name).systemd;
+        systemd.write("/etc/systemd/system/keepalived.service", unit);
+        systemd.write("/etc/keepalived/keepalived.conf", usual);
+        systemd.order(&["daemon-reload"]);
+        systemd.order(&["start", "keepalived"]);
+    }
+    // Beside that one, hafleet moves an address of its own.
+    reader.follow_to("hafleet status");
+    wait_moving(&reader, &["lb1", "lb2"]);
+    reader.follow_to("hafleet node drain lb1");
+    wait_moving(&reader, &["lb2"]);
+    reader.follow_to("hafleet node undrain lb1");
+    wait_moving(&reader, &["lb2"]);
+    reader.follow_to("hafleet node drain lb1");
+    wait_at(&reader, "lb2");
+    reader.follow_to("hafleet node undrain lb1");
+    wait_at(&reader, "lb1");
+    reader.follow();
+    for name in ["lb1", "lb2"] {
+        reader.types(name, "systemctl stop hafleet");
+    }
+    // No check succeeds any more, and one machine has the address all the same.
+    while_it_lasts(Instant::now(), Duration::from_secs(10), || ());
+    wait_at(&reader, "lb1");
+}
+
+/// Waits until the machine `name` alone has the address that moves, and clients are served there.
+fn wait_at(reader: &Reader, name: &str) {
+    wait_served_at(reader, 10, &[name]);
+}
+
+/// The same of the address that hafleet moves, at one of the machines `names`.
+fn wait_moving(reader: &Reader, names: &[&str]) {
+    wait_served_at(reader, 20, names);
+}
+
+fn wait_served_at(reader: &Reader, last: u8, names: &[&str]) {
+    wait_for("the address moves", PATIENCE, || {
+        let has_it = |name: &&str| {
+            let addresses = reader.machine(name).run("ip", &["-brief", "address"]);
+            addresses.text.contains(&format!("192.0.2.{last}/"))
+        };
+        let holders: Vec<_> = ["lb1", "lb2"].into_iter().filter(has_it).collect();
+        if holders.len() != 1 || !names.contains(&holders[0]) {
+            return Err(format!("{holders:?} have it"));
+        }
+        let web = ([192, 0, 2, last], 80).into();
+        let answer = ask_from(&reader.site.outside, web, Duration::from_secs(1));
+        answer.map(drop).map_err(|fault| fault.to_string())
+    });
+}

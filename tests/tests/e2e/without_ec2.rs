@@ -1,0 +1,134 @@
+//! The binary without the `ec2` feature, which `make demo` builds.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::backend::Backend;
+use hafleet_tests::demo::Demo;
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::machine::{hafleet, hafleet_without_ec2, repository};
+use hafleet_tests::scratch::Scratch;
+use hafleet_tests::{Fleet, wait_for, while_it_lasts};
+
+const SOURCES: &str = "sources=[{ec2: {tags: {role: web}, port: 8080}}]";
+const REMEDY: [&str; 2] = ["without the `ec2` feature", "make build"];
+
+#[test]
+#[ignore = "needs root"]
+fn demo_serves_and_rejects_specs_that_need_ec2() {
+    let mut demo = Demo::start(&hafleet_without_ec2(), Scratch::new(), &[], |_| {});
+    demo.wait_ready();
+    let client = demo.client("127.0.0.12:7440");
+    let spec = repository().join("examples/demo-aws.yaml");
+    let spec = spec.to_str().unwrap();
+    let commands: [&[&str]; 5] = [
+        &["spec", "check", spec],
+        &["plan", spec],
+        &["apply", spec],
+        &["apply", spec, "--canary"],
+        &["backend", "set", "site", SOURCES],
+    ];
+    for command in commands {
+        let rejected = client.run(command).expect_refusal(2, &REMEDY);
+        rejected.expect_complaint(&["backends[0].sources[0].ec2"]);
+    }
+    for node in [11, 12, 13] {
+        demo.assert_serves(node);
+    }
+    demo.interrupt();
+    demo.end();
+}
+
+#[test]
+fn local_commands_name_the_missing_feature() {
+    let spec = repository().join("examples/aws.yaml");
+    let commands: [&[&str]; 2] = [
+        &["spec", "check", spec.to_str().unwrap()],
+        &["update", "--security-group", "web", "--region", "eu-west-1"],
+    ];
+    for arguments in commands {
+        let mut command = Command::new(hafleet_without_ec2());
+        let output = command.args(arguments).env_clear().output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(REMEDY.iter().all(|part| stderr.contains(part)), "{stderr}");
+    }
+}
+
+#[test]
+fn version_names_the_missing_feature() {
+    let version = |binary| {
+        let output = Command::new(binary).arg("--version").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let full = format!("hafleet {}", env!("CARGO_PKG_VERSION"));
+    assert_eq!(version(hafleet()), format!("{full}\n"));
+    assert_eq!(
+        version(hafleet_without_ec2()),
+        format!("{full} (without ec2)\n")
+    );
+}
+
+/// Waits until node `number` reports that no node leads, and that it lacks the feature.
+fn wait_leaderless(fleet: &Fleet, number: usize) {
+    wait_for("the node declines to lead", PATIENCE, || {
+        let status = fleet.status_of(number)?;
+        let mut nodes = status.nodes.iter();
+        let own = nodes.find(|node| node.id == fleet.node(number).id());
+        let is_unfit = own.is_some_and(|own| own.unfit.contains(REMEDY[0]));
+        let leader = status.leadership.clone().unwrap_or_default().leader;
+        (is_unfit && leader.is_empty())
+            .then_some(())
+            .ok_or_else(|| format!("{status:#?}"))
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn follows_but_never_leads_a_fleet_that_needs_ec2() {
+    let (mut fleet, cloud) = Fleet::builder().start_beside_ec2();
+    let (address, instance) = fleet.outside().run(|| {
+        let instance = cloud.add(&cloud.add_group("web"), &[("role", "web")]);
+        (format!("{}:8080", cloud.private_ip(&instance)), instance)
+    });
+    let _server = Backend::start(fleet.outside(), address.parse().unwrap(), &instance);
+    let spec = format!(
+        "version: 1
+frontends: [{{name: web, binds: [{{address: node, port: {}}}], default_backend: app}}]
+backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{role: web}}, port: 8080}}}}]}}]
+",
+        fleet.node(1).traffic().port()
+    );
+    fleet.apply_everywhere(1, &spec);
+    // The lowest IDs would normally win the election.
+    for number in [1, 2] {
+        fleet.node_mut(number).settings_mut().program = hafleet_without_ec2();
+        fleet.restart(number);
+    }
+    wait_for("the full binary leads", PATIENCE, || {
+        let leader = fleet.leader();
+        (leader == 3).then_some(()).ok_or(format!("node {leader}"))
+    });
+    fleet.apply_everywhere(1, &format!("{spec}# applied through a follower\n"));
+    fleet.wait_answered_by(&fleet.numbers(), &[&instance]);
+
+    // Two of three nodes are a quorum, and still elect no leader.
+    fleet.kill_agent(3);
+    wait_leaderless(&fleet, 1);
+    wait_leaderless(&fleet, 2);
+    while_it_lasts(Instant::now(), Duration::from_secs(4), || {
+        let leadership = fleet.status_of(1).unwrap().leadership.unwrap();
+        assert_eq!(leadership.leader, "");
+    });
+    fleet.wait_answered_by(&fleet.numbers(), &[&instance]);
+
+    // Once the spec no longer needs EC2, the remaining node without the feature may lead.
+    fleet.node_mut(2).settings_mut().program = hafleet();
+    fleet.restart(2);
+    assert_eq!(fleet.leader(), 2);
+    fleet.apply(1, &fleet.spec("static"));
+    fleet.node(3).start_agent();
+    fleet.wait_formed();
+    fleet.kill_agent(2);
+    assert_eq!(fleet.leader(), 1);
+}
