@@ -74,6 +74,9 @@ fn calls(path: &[String], help: &str) -> [String; 2] {
         // One of several options is needed.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],
         "pki revoke" => vec!["--node", "<ID>"],
+        // The argument is optional only with `--all` or `--account-key`.
+        "certificate renew" => vec!["<NAME>"],
+        "certificate issuer put" => vec!["<URL>"],
         // Commands are lines of their own, also where one need not be given.
         _ => words
             .filter(|word| !matches!(*word, "[OPTIONS]" | "[COMMAND]"))

@@ -56,11 +56,12 @@ impl OldFleet {
     pub fn start(release: &Release, now: Timestamp) -> Self {
         let scratch = Scratch::new();
         let fleet = scratch.directory("fleet");
-        // What HAProxy was given is made again from the stores.
+        // Agents must regenerate HAProxy's certificates and keepalived's configuration from their stores.
         let unpacked = Command::new("tar")
             .args([
                 "--no-same-owner",
                 "--exclude=*/haproxy/certificates/*",
+                "--exclude=*/vrrp/keepalived.conf",
                 "-xzf",
             ])
             .arg(release.path(ARCHIVE))
@@ -78,6 +79,7 @@ impl OldFleet {
             namespace: Namespace::new("released"),
             scratch,
         };
+        add_vip_subnet(&started.namespace);
         for last in 21..=24 {
             let address = SocketAddr::from(([127, 0, 0, last], SERVER_PORT));
             let server = Backend::start(&started.namespace, address, "a server");
@@ -119,7 +121,8 @@ impl OldFleet {
             let status: v1::FleetStatus = status.json();
             let serves = |node: &v1::NodeStatus| {
                 let state = node.apply.as_ref().map(v1::ApplyStatus::state);
-                state == Some(apply_status::State::Applied) && !node.settling
+                let is_canary = !node.tries.is_empty();
+                (state == Some(apply_status::State::Applied) || is_canary) && !node.settling
             };
             let leads = |leadership: v1::Leadership| !leadership.leader.is_empty();
             let is_whole = status.nodes.iter().filter(|node| serves(node)).count() == NODES.len()
@@ -147,6 +150,13 @@ impl OldFleet {
             identity: Some(self.directory().join("admin")),
             scratch: &self.scratch,
         }
+    }
+
+    /// Runs curl with `arguments` in the fleet's namespace, and returns its standard output.
+    pub fn curl(&self, arguments: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["-sk", "--max-time", "10"]).args(arguments);
+        self.client().finish(curl).stdout
     }
 
     /// Runs `hafleet` with `arguments` as its administrator.
@@ -212,6 +222,17 @@ impl Drop for OldFleet {
             let _ = agent.kill();
             let _ = agent.wait();
         }
+    }
+}
+
+/// Gives `namespace` an interface in the subnet of the extended fleet's VIP.
+pub fn add_vip_subnet(namespace: &Namespace) {
+    for arguments in [
+        "link add eth0 up type veth peer name peer0",
+        "link set peer0 up",
+        "address add 192.0.2.1/24 dev eth0",
+    ] {
+        namespace.output(Command::new("ip").args(arguments.split(' ')));
     }
 }
 

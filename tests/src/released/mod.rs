@@ -53,6 +53,13 @@ impl Release {
         }
     }
 
+    /// Returns the release's second fleet, which has files, blocks, a VIP, ACME state and a paused rollout. Releases before 0.3.0 have none.
+    pub fn extended(&self) -> Self {
+        Self {
+            directory: self.path("extended"),
+        }
+    }
+
     fn folder() -> PathBuf {
         repository().join("tests/released")
     }

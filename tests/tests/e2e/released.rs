@@ -6,7 +6,7 @@ use std::time::Duration;
 use hafleet_model::Spec;
 use hafleet_tests::machine::hafleet;
 use hafleet_tests::released::answers::{Answer, Exchange, Likeness, lacks};
-use hafleet_tests::released::fleet::OldFleet;
+use hafleet_tests::released::fleet::{ARCHIVE, OldFleet};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use hafleet_tests::{wait_for, wait_until};
 
@@ -45,33 +45,38 @@ fn every_command_line_that_would_be_kept_is_taken() {
     assert_eq!(refused.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
+/// Waits until `fleet` responds as `release` did.
+fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
+    let lack = |released: &Answer, likeness| {
+        let today = fleet.ask(&released.command);
+        let mut lack = lacks(&today.answer, &released.answer, likeness);
+        if today.exit_status != released.exit_status {
+            let (today, released) = (today.exit_status, released.exit_status);
+            lack.push(format!("the exit status is {today}, and was {released}"));
+        }
+        lack
+    };
+    for (file, likeness) in [
+        ("stored.json", Likeness::Values),
+        ("answers.json", Likeness::Form),
+    ] {
+        for answer in release.json::<Vec<Answer>>(file) {
+            let what = format!("{}: {}", release.name(), answer.command.join(" "));
+            // Nodes hear from each other how they are.
+            wait_for(&what, SETTLING, || match lack(&answer, likeness) {
+                none if none.is_empty() => Ok(()),
+                lack => Err(lack.join("\n")),
+            });
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_fleet_of_each_release_goes_on_with_all_that_it_had() {
     for release in Release::all() {
         let fleet = OldFleet::start(&release, release.last_write());
-        let lack = |released: &Answer, likeness| {
-            let today = fleet.ask(&released.command);
-            let mut lack = lacks(&today.answer, &released.answer, likeness);
-            if today.exit_status != released.exit_status {
-                let (today, released) = (today.exit_status, released.exit_status);
-                lack.push(format!("the exit status is {today}, and was {released}"));
-            }
-            lack
-        };
-        for (file, likeness) in [
-            ("stored.json", Likeness::Values),
-            ("answers.json", Likeness::Form),
-        ] {
-            for answer in release.json::<Vec<Answer>>(file) {
-                let what = format!("{}: {}", release.name(), answer.command.join(" "));
-                // Nodes hear from each other how they are.
-                wait_for(&what, SETTLING, || match lack(&answer, likeness) {
-                    none if none.is_empty() => Ok(()),
-                    lack => Err(lack.join("\n")),
-                });
-            }
-        }
+        expect_recorded_answers(&fleet, &release);
         let opened = fleet.directory().join("lb1/data/haproxy/certificates/www");
         wait_until("its keys are opened", SETTLING, || opened.is_file());
         for exchange in release.json::<Vec<Exchange>>("lb-agent.json") {
@@ -85,5 +90,56 @@ fn a_fleet_of_each_release_goes_on_with_all_that_it_had() {
                 }
             });
         }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
+    let releases = Release::all().into_iter().map(|release| release.extended());
+    let releases: Vec<_> = releases
+        .filter(|release| release.path(ARCHIVE).is_file())
+        .collect();
+    assert!(!releases.is_empty());
+    for release in releases {
+        let fleet = OldFleet::start(&release, release.last_write());
+        expect_recorded_answers(&fleet, &release);
+        let expect_response = |source: &str, url: &str, format: &str, expected: &str| {
+            let arguments = ["--interface", source, "-o/dev/null", "-w", format, url];
+            wait_for(
+                &format!("{url} from {source}: {expected}"),
+                SETTLING,
+                || {
+                    let output = fleet.curl(&arguments);
+                    output.contains(expected).then_some(()).ok_or(output)
+                },
+            );
+        };
+        let expect_versions = |versions: [&str; 3]| {
+            for (node, version) in (11..).zip(versions) {
+                let url = format!("http://127.0.0.{node}:8080/");
+                expect_response("127.0.0.1", &url, "%header{x-version}", version);
+            }
+        };
+        for (node, name) in (11..).zip(["lb1", "lb2", "lb3"]) {
+            let url = format!("https://127.0.0.{node}:8443/");
+            expect_response("127.0.0.1", &url, "%{certs}", "Pebble");
+            expect_response("127.0.0.1", &url, "%{http_code}", "200");
+            // The first client is in a file of the spec, and the second is blocked.
+            expect_response("127.0.0.98", &url, "%{http_code}", "403");
+            expect_response("127.0.0.99", &url, "%{http_code}", "403");
+            let config = fleet
+                .directory()
+                .join(name)
+                .join("data/vrrp/keepalived.conf");
+            wait_until("keepalived is given the VIP", SETTLING, || {
+                std::fs::read_to_string(&config).is_ok_and(|text| text.contains("192.0.2.20"))
+            });
+        }
+        expect_versions(["stable", "stable", "canary"]);
+        let rollout = fleet.run(&["rollout"]).expect_code(0).stdout;
+        assert!(rollout.contains("paused"), "{rollout}");
+        fleet.run(&["rollout", "promote", "--all"]).expect_code(0);
+        expect_versions(["canary"; 3]);
     }
 }

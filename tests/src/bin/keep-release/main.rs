@@ -13,7 +13,7 @@ use std::process::Command;
 
 use clap::Parser;
 use hafleet_tests::machine::{hafleet, repository};
-use hafleet_tests::released::answers::Exchange;
+use hafleet_tests::released::answers::{Answer, Exchange};
 use hafleet_tests::released::fleet::{ARCHIVE, MADE_BY_INIT, OldFleet};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use jiff::Timestamp;
@@ -61,6 +61,18 @@ const ANSWERED: [&[&str]; 18] = [
     &["pki", "show", "@DIR@/admin"],
 ];
 
+/// Commands that show what the extended fleet stores. Later releases return the same values.
+const EXTENDED_STORED: [&[&str]; 5] = [
+    &["spec", "history"],
+    &["spec", "get"],
+    &["file", "list"],
+    &["certificate", "list"],
+    &["certificate", "issuer", "list"],
+];
+
+/// Commands whose output has timers or counters. Later releases return the same fields and types.
+const EXTENDED_ANSWERED: [&[&str]; 2] = [&["blocks"], &["rollout"]];
+
 /// A configuration as callers of lb-agent send it.
 const CONFIGURATION: &str = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
     frontend web\n    bind 127.0.0.11:8080\n    default_backend site\n\
@@ -95,20 +107,31 @@ fn main() {
         by_init::keep(&release.path(MADE_BY_INIT));
     }
     keep_answers(&release);
+    keep_extended(&release.extended());
     let size = Command::new("du").arg("-sh").arg(release.path("")).status();
     assert!(size.is_ok_and(|status| status.success()));
 }
 
+fn run_all(fleet: &OldFleet, commands: &[&[&str]]) -> Vec<Answer> {
+    let run =
+        |words: &&[&str]| fleet.ask(&words.iter().map(ToString::to_string).collect::<Vec<_>>());
+    commands.iter().map(run).collect()
+}
+
+fn keep_extended(release: &Release) {
+    fs::create_dir_all(release.path("")).expect("a folder for the extended fleet");
+    if !release.path(ARCHIVE).is_file() {
+        make::extended_fleet(&release.path(ARCHIVE));
+    }
+    let fleet = OldFleet::start(release, Timestamp::now());
+    release.keep("stored.json", &run_all(&fleet, &EXTENDED_STORED));
+    release.keep("answers.json", &run_all(&fleet, &EXTENDED_ANSWERED));
+}
+
 fn keep_answers(release: &Release) {
     let fleet = OldFleet::start(release, Timestamp::now());
-    let ask = |commands: &[&[&str]]| {
-        let commands = commands.iter();
-        let answers = commands
-            .map(|words| fleet.ask(&words.iter().map(ToString::to_string).collect::<Vec<_>>()));
-        answers.collect::<Vec<_>>()
-    };
-    release.keep("stored.json", &ask(&STORED));
-    release.keep("answers.json", &ask(&ANSWERED));
+    release.keep("stored.json", &run_all(&fleet, &STORED));
+    release.keep("answers.json", &run_all(&fleet, &ANSWERED));
     let requests = [
         ("GET", "/getBackends", ""),
         ("POST", "/getBackends", ""),
