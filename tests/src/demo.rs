@@ -44,11 +44,21 @@ impl Demo {
         arguments: &[&str],
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
+        let mut command = Command::new(program);
+        let dir = scratch.directory("demo");
+        command.arg("demo").arg("--dir").arg(dir).args(arguments);
+        Self::spawn(command, scratch, adjust)
+    }
+
+    /// Runs `command`, which prints `fleet ready` and exits on Ctrl-C like `hafleet demo`.
+    pub fn spawn(
+        mut command: Command,
+        scratch: Scratch,
+        adjust: impl FnOnce(&mut Command),
+    ) -> Self {
         let namespace = Namespace::new("demo");
         let (said, dir) = (scratch.new_path("said"), scratch.directory("demo"));
         let file = fs::File::create(&said).expect("a file");
-        let mut command = Command::new(program);
-        command.arg("demo").arg("--dir").arg(&dir).args(arguments);
         for (name, directory) in TEMPTATIONS {
             command.env(name, scratch.directory(directory));
         }

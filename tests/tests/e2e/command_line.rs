@@ -203,7 +203,7 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
         "https://json-schema.org/draft/2020-12/schema"
     );
     let all = client.run(&["spec", "examples"]).expect_code(0);
-    assert_eq!(all.stdout.matches("\nversion: 1\n").count(), 10);
+    assert_eq!(all.stdout.matches("\nversion: 1\n").count(), 12);
     let one = client.run(&["spec", "examples", "shop"]).expect_code(0);
     let file = path_of(&scratch, "shop.yaml", &one.stdout);
     client.run(&["render", &file]).expect_code(0);

@@ -19,6 +19,7 @@ mod costs;
 mod dashboard;
 mod data_plane;
 mod demo;
+mod demo_aws;
 mod deploy;
 mod discovery;
 mod discovery_etcd;

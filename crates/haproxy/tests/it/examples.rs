@@ -206,6 +206,8 @@ fn questions(name: &str) -> Vec<(String, &'static str)> {
             ("https://chat.example.com/socket", "200 chat"),
             ("https://chat.example.com/", "200 pages1"),
         ],
+        "aws" => &[("http://www.example.com/a", "301 https://www.example.com/a")],
+        "keepalived" => &[("http://192.0.2.20/a", "200 site")],
         "blue-green" => &[("-H X-Version:green http://www.example.com/", "200 green1")],
         "intranet" => &[
             ("https://wiki.example.com/", "401"),

@@ -20,7 +20,7 @@ impl Example {
 }
 
 /// All of them.
-pub const EXAMPLES: [Example; 10] = [
+pub const EXAMPLES: [Example; 12] = [
     Example {
         name: "website",
         spec: include_str!("../../../../examples/website.yaml"),
@@ -60,5 +60,13 @@ pub const EXAMPLES: [Example; 10] = [
     Example {
         name: "mail",
         spec: include_str!("../../../../examples/mail.yaml"),
+    },
+    Example {
+        name: "aws",
+        spec: include_str!("../../../../examples/aws.yaml"),
+    },
+    Example {
+        name: "keepalived",
+        spec: include_str!("../../../../examples/keepalived.yaml"),
     },
 ];

@@ -1,0 +1,22 @@
+# An active/passive pair: clients connect to a virtual IP (VIP) that keepalived moves to a healthy load balancer.
+# Install keepalived on both nodes. Add a witness, so that changes keep a quorum while one load balancer is down.
+version: 1
+
+addresses:
+  # An unused address in the nodes' subnet. Its last byte is the VRRP router ID, unless you set `id`.
+  - {ip: 192.0.2.20}
+
+frontends:
+  - name: web
+    binds:
+      # A bind without an address also listens on the VIP.
+      - {port: 80}
+    forwarded: true
+    default_backend: site
+
+backends:
+  - name: site
+    health_check: {type: http, path: /healthz}
+    servers:
+      - {name: site1, address: 10.0.1.11, port: 8080}
+      - {name: site2, address: 10.0.1.12, port: 8080}

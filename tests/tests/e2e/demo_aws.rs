@@ -1,0 +1,156 @@
+//! `make demo-aws`: the commands that it prints work, and the user's AWS configuration has no effect.
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::process::Command;
+
+use hafleet_tests::demo::Demo;
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::machine::{hafleet, python, repository};
+use hafleet_tests::scratch::Scratch;
+use hafleet_tests::wait_for;
+
+/// Stands in for AWS and for a proxy. It must receive no connection.
+const DECOY: &str = "127.0.0.99:4566";
+
+/// Returns variables that would send the SDK, the AWS CLI or curl somewhere other than the demo.
+fn user_environment(scratch: &Scratch) -> Vec<(&'static str, String)> {
+    let url = format!("http://{DECOY}");
+    let profile = format!("[profile production]\nregion = eu-west-1\nendpoint_url = {url}\n");
+    let config = scratch.file("aws-config", &profile);
+    let mut variables = vec![
+        ("AWS_CONFIG_FILE", config.display().to_string()),
+        ("AWS_PROFILE", "production".to_owned()),
+        ("AWS_REGION", "eu-west-1".to_owned()),
+        ("AWS_USE_FIPS_ENDPOINT", "true".to_owned()),
+        ("AWS_USE_DUALSTACK_ENDPOINT", "true".to_owned()),
+        ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true".to_owned()),
+    ];
+    let redirects = [
+        "AWS_ENDPOINT_URL",
+        "AWS_ENDPOINT_URL_EC2",
+        "AWS_ENDPOINT_URL_ROUTE_53",
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+        "HTTP_PROXY",
+        "http_proxy",
+    ];
+    variables.extend(redirects.map(|name| (name, url.clone())));
+    variables
+}
+
+/// The second terminal, into which the user pastes the printed steps.
+struct Terminal<'a> {
+    demo: &'a Demo,
+    environment: &'a [(&'static str, String)],
+    /// The variables and functions that earlier steps defined.
+    state: PathBuf,
+}
+
+impl Terminal<'_> {
+    fn run(&self, commands: &str) -> String {
+        let script = format!(
+            ". \"$0\"\n{commands}\n{{ declare -p PATH ${{!HAFLEET_*}} ${{id+id}}; declare -f; }} > \"$0\""
+        );
+        let mut shell = Command::new("bash");
+        shell
+            .args(["-eo", "pipefail", "-c", &script])
+            .arg(&self.state)
+            .envs(self.environment.iter().cloned());
+        self.demo.namespace().output(&mut shell)
+    }
+
+    /// Runs `step` up to its `sleep`. The test waits for conditions instead.
+    fn act(&self, step: &str) -> String {
+        self.run(step.split_once("; sleep ").unwrap().0)
+    }
+
+    /// Repeats the last command of `step` until its output satisfies `is_expected`.
+    fn observe(&self, step: &str, is_expected: impl Fn(&str) -> bool) {
+        let command = step.lines().last().unwrap();
+        wait_for(step, PATIENCE, || {
+            let output = self.run(command);
+            is_expected(&output).then_some(()).ok_or(output)
+        });
+    }
+
+    fn expect_record(&self, step: &str, expected: &[&str]) {
+        self.observe(step, |output| {
+            let mut addresses: Vec<_> = output.split_whitespace().collect();
+            addresses.sort_unstable();
+            addresses == expected
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn printed_commands_work_and_reach_only_the_emulator() {
+    let Some(python) = python() else { return };
+    let files = Scratch::new();
+    let environment = user_environment(&files);
+    let mut command = Command::new(python);
+    command.arg("-I").arg(repository().join("scripts/demo-aws"));
+    command.arg(hafleet()).envs(environment.clone());
+    let mut demo = Demo::spawn(command, Scratch::new(), |_| {});
+    let decoy = demo.namespace().run(|| TcpListener::bind(DECOY)).unwrap();
+    decoy.set_nonblocking(true).unwrap();
+    demo.wait_ready();
+
+    let printed = demo.said();
+    let steps = printed.split("\n\n").filter(|step| step.starts_with("  #"));
+    let [setup, launch, terminate, kill, restart, kill_leader] = steps.collect::<Vec<_>>()[..]
+    else {
+        panic!("expected six steps in {printed}");
+    };
+    let terminal = Terminal {
+        demo: &demo,
+        environment: &environment,
+        state: files.file("shell-state", ""),
+    };
+    let all = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
+    // Each step's comment names the address that it removes.
+    let others = |step: &str| -> Vec<_> {
+        let others = all.into_iter().filter(|address| !step.contains(address));
+        others.collect()
+    };
+
+    terminal.run(setup);
+    terminal.expect_record(setup, &all);
+
+    let launched = terminal.act(launch);
+    let id = launched.lines().next().unwrap();
+    terminal.observe(launch, |output| {
+        let responses: Vec<_> = output.lines().collect();
+        let mut per_node = responses.chunks(2);
+        responses.len() == 6 && per_node.all(|pair| pair.iter().any(|body| body.contains(id)))
+    });
+
+    terminal.act(terminate);
+    terminal.observe(terminate, |output| {
+        output.matches("served by").count() == 6 && !output.contains(id)
+    });
+    terminal.observe("hafleet servers", |servers| !servers.contains(id));
+
+    terminal.act(kill);
+    assert_eq!(others(kill).len(), 2);
+    terminal.expect_record(kill, &others(kill));
+
+    terminal.act(restart);
+    terminal.expect_record(restart, &all);
+
+    terminal.act(kill_leader);
+    assert_eq!(others(kill_leader).len(), 2);
+    terminal.expect_record(kill_leader, &others(kill_leader));
+    let nodes = terminal.run(kill_leader.lines().nth_back(1).unwrap());
+    assert!(nodes.contains("lb3"), "{nodes}");
+    for address in others(kill_leader) {
+        demo.assert_serves(address.rsplit('.').next().unwrap().parse().unwrap());
+    }
+
+    demo.interrupt();
+    demo.end();
+    demo.assert_left_nothing();
+    assert_eq!(decoy.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+}
