@@ -32,10 +32,7 @@ fn a_leader_without_credentials_yields_to_one_that_has_them_and_leads_when_nobod
     published.wait_holder(&[next], 0);
     published.wait_unfit(1, "refuses");
     let table = fleet.client().run(&["nodes"]).expect_code(0);
-    assert!(
-        table.stdout.contains("leads only where no other can"),
-        "{table}"
-    );
+    assert!(table.stdout.contains("unfit to lead"), "{table}");
 
     // It is fit again as soon as the fleet has no better one.
     fleet.kill_agent(2);

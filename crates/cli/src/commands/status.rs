@@ -261,8 +261,7 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
         Some(drained_words(&node.id, drained))
     });
     let unfit = nodes.iter().filter(|node| !node.unfit.is_empty());
-    let unfit =
-        unfit.map(|node| format!("{}: leads only where no other can: {}", node.id, node.unfit));
+    let unfit = unfit.map(|node| format!("{}: unfit to lead: {}", node.id, node.unfit));
     let certificates = nodes.iter().filter_map(certificate_trouble);
     let troubles = nodes.iter().filter_map(trouble).chain(certificates);
     let own = nodes.iter().filter_map(|node| {
