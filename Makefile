@@ -57,7 +57,7 @@ test-more: explore fuzz simulate simulate-mutations test-long ## what takes long
 test-long: test-deps build ## faults, attacks and health for as long as they would really last, and a fleet's years (30 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e \
-	  -E 'test(/^(publication_(faults|addresses|leaders)|certificates_ordered|attack|years|alerts|generations)::/)'
+	  -E 'test(/^(publication_(faults|addresses|leaders)|elastic_ips|certificates_ordered|attack|years|alerts|generations)::/)'
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts

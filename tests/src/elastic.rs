@@ -72,6 +72,11 @@ impl Elastic {
         format!("{spec}addresses: [{}]\n", addresses.join(", "))
     }
 
+    /// Creates a hosted zone in the same cloud.
+    pub fn add_zone(&self, name: &str) {
+        self.fleet.outside().run(|| self.cloud.dns().add_zone(name));
+    }
+
     /// What becomes of the calls of node `number`.
     pub fn set(&self, number: usize, fault: Fault) {
         self.gates[number - 1].set(fault);

@@ -49,6 +49,11 @@ impl Cloud {
         }
     }
 
+    /// Returns this cloud's Route 53.
+    pub fn dns(&self) -> super::Dns {
+        super::Dns::of(Arc::clone(&self.moto))
+    }
+
     /// A gate of its own for one program, at `address`.
     ///
     /// # Panics

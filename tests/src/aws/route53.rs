@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::gate::{Fault, Gate};
 use super::http::{self, Message};
@@ -10,7 +11,7 @@ use super::moto::{KEY, Moto, texts};
 /// Route53 at [`Dns::endpoint`]. What tests do to it goes past the gate.
 #[derive(Debug)]
 pub struct Dns {
-    moto: Moto,
+    moto: Arc<Moto>,
     gate: Gate,
 }
 
@@ -43,8 +44,14 @@ impl Dns {
     /// # Panics
     /// As [`Dns::start_at`].
     pub fn start_with(address: IpAddr, settings: &[(&str, &str)]) -> Self {
-        let moto = Moto::start(settings);
+        let moto = Arc::new(Moto::start(settings));
         let gate = Gate::at(address, moto.address());
+        Self { moto, gate }
+    }
+
+    /// Returns the Route 53 service of a moto that is already running.
+    pub(super) fn of(moto: Arc<Moto>) -> Self {
+        let gate = Gate::before(moto.address());
         Self { moto, gate }
     }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hafleet_tests::aws::Fault;
 use hafleet_tests::elastic::Elastic;
 use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::{wait_until, while_it_lasts};
+use hafleet_tests::{is_long, wait_until, while_it_lasts};
 
 #[test]
 #[ignore = "needs root"]
@@ -60,4 +60,34 @@ fn an_elastic_ip_leaves_who_is_drained_or_gone_and_a_leader_that_slept_takes_non
     fleet.wait_formed();
     fleet.cut_off(second);
     elastic.wait_at(id, &fleet.but(&[second]));
+}
+
+/// Takes about two minutes, so only `make test-long` runs it.
+#[test]
+#[ignore = "needs root"]
+fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
+    const LEASE: Duration = Duration::from_secs(20);
+    if !is_long() {
+        return;
+    }
+    let elastic = Elastic::start(1);
+    let (fleet, id) = (&elastic.fleet, &elastic.addresses[0]);
+    elastic.add_zone("example.com");
+    let dns = "dns: {lease_ttl: 20s, records: [{zone: example.com, name: www.example.com}]}\n";
+    fleet.apply_everywhere(1, &(elastic.spec() + dns));
+    let leader = fleet.leader();
+    let others = fleet.but(&[leader]);
+    for verb in ["drain", "undrain"] {
+        let command = ["node", verb, fleet.node(leader).id()];
+        fleet.client().run(&command).expect_code(0);
+        elastic.wait_at(id, &others);
+    }
+    // The address has been stable for longer than the lease when the partition begins.
+    while_it_lasts(Instant::now(), LEASE, || {});
+
+    fleet.cut(leader);
+    while_it_lasts(Instant::now(), 3 * LEASE, || {
+        let holder = elastic.holder(id);
+        assert!(holder.is_some_and(|holder| holder != leader), "{holder:?}");
+    });
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_tests::aws::Passage;
 use hafleet_tests::published::{LEASE, NAME, PATIENCE, Published, Service, ZONE};
-use hafleet_tests::{lasting, wait_for, while_it_lasts};
+use hafleet_tests::{is_long, lasting, wait_for, while_it_lasts};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -58,6 +58,49 @@ fn of_two_sides_that_reach_route53_the_majority_publishes() {
     fleet.wait_formed();
     published.wait_published(&fleet.numbers());
     published.witness().assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn partitioned_leader_does_not_take_dns_back_from_its_successor() {
+    let published = Published::start("");
+    let fleet = &published.fleet;
+    let rounds = if is_long() { 4 } else { 1 };
+    for _ in 0..rounds {
+        let (leader, follower) = (fleet.leader(), fleet.follower());
+        let (term, holder) = published.holder();
+        let others = published.others(leader);
+
+        // The old leader must read a newer term while it still counts its peers as live. A real successor wins that race only
+        // sometimes, so the test writes the term itself, and then releases a write of the old leader, which is rejected.
+        published.set(leader, Passage::BatchesHeld);
+        published.drain("drain", follower, &others);
+        published.wait_under_way(leader);
+        fleet.cut(leader);
+        let Service { dns, zone, .. } = &*published.service;
+        dns.rewrite_ownership(zone, NAME, |record| {
+            let record = record.replace(&format!("term={term},"), &format!("term={},", term + 1));
+            record.replace(&format!("leader={holder},"), "leader=n9,")
+        });
+        let batches_before = published.witness().batches().len();
+        published.set(leader, Passage::Open);
+
+        let isolated = fleet.node(leader).address();
+        while_it_lasts(Instant::now(), lasting(LEASE / 3, 3 * LEASE), || {
+            let batches = published.witness().batches();
+            let mut later = batches.iter().skip(batches_before);
+            let takeover = later.find(|batch| batch.from == isolated && batch.is_applied);
+            assert!(takeover.is_none(), "{takeover:#?}");
+        });
+        published.wait_holder(&others, term);
+        published.drain("undrain", follower, &others);
+        published.wait_published(&others);
+
+        fleet.heal(leader);
+        fleet.wait_formed();
+        published.wait_published(&fleet.numbers());
+        published.wait_holder(&[fleet.leader()], term);
+    }
 }
 
 #[test]

@@ -73,8 +73,9 @@ impl LeadersWork<'_> {
         let route53 = Route53::new(Route53Settings::default(), budget.clone());
         let zones: Arc<dyn Zones> = Arc::new(Providers::new(route53, self.config.dns_keys.clone()));
         let publication = self.publication(&fitness, (Arc::clone(&zones), budget));
+        let leases = publication.leases_held();
         tasks.reconcile(publication, dns::PACE);
-        let addresses = ElasticLoop::new(self.certificates.clone(), fitness.clone(), ec2);
+        let addresses = ElasticLoop::new(self.certificates.clone(), fitness.clone(), ec2, leases);
         tasks.reconcile(addresses, elastic::PACE);
         let orders = AcmeLoop::new(
             self.config.fleet.clone(),

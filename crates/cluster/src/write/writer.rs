@@ -110,6 +110,39 @@ impl Writer {
         Ok(written)
     }
 
+    /// Asks the live peers to promise `term` to this node, and returns as soon as a quorum has or cannot.
+    pub(crate) async fn confirm_term(&self, term: Term, timeout: Duration) -> bool {
+        let view = self.view();
+        if view.leadership.role != Role::Leader(term) || !view.has_majority() {
+            return false;
+        }
+        // This node's own vote counts only if it has not promised the term to another candidate.
+        let (documents, me) = (Arc::clone(&self.documents), self.me.clone());
+        match offload(move || documents.promised((&me, term), || ())).await {
+            Some(Ok(Ok(()))) => {}
+            Some(Ok(Err(later))) => {
+                self.learn(later).await;
+                return false;
+            }
+            Some(Err(_)) | None => return false,
+        }
+        let requests = live_peers(&view).into_iter().filter_map(|id| {
+            let mut peer = Peer::new(self.links.channel(&id)?, timeout);
+            Some(async move { (id, peer.heads(term).await) })
+        });
+        let mut responses: FuturesUnordered<_> = requests.collect();
+        let mut promised = vec![self.me.clone()];
+        while !view.is_majority(&promised) {
+            match responses.next().await {
+                Some((id, Ok(_))) => promised.push(id),
+                Some((_, Err(AskError::LaterTerm(later)))) => self.learn(later).await,
+                Some((_, Err(_))) => {}
+                None => return false,
+            }
+        }
+        true
+    }
+
     /// Waits for the writes that are under way; no other begins until what is returned is dropped.
     pub(crate) async fn hold(&self) -> Vec<MutexGuard<'_, Option<Term>>> {
         join_all(self.ready.iter().map(Mutex::lock)).await

@@ -210,9 +210,12 @@ impl Steps for Job {
     }
 
     async fn may_finish(&self) -> Result<(), AcmeError> {
-        let view = self.cluster.view();
-        let view = view.borrow();
-        match term_led(&view).is_some() && view.has_majority() {
+        let term = term_led(&self.cluster.view().borrow());
+        let is_confirmed = match term {
+            Some(term) => self.cluster.confirm_term(term).await,
+            None => false,
+        };
+        match is_confirmed {
             true => Ok(()),
             false => Err(AcmeError::new(
                 Kind::Own,

@@ -60,11 +60,15 @@ pub(crate) struct PublicationLoop {
     seen: Option<FleetState>,
     lead: Option<Lead>,
     troubles: Troubles,
+    /// The term in which this node is known to hold every ownership record.
+    leases_held: watch::Sender<Option<Term>>,
 }
 
 /// What there is only while this node leads.
 struct Lead {
     term: Term,
+    /// Whether a quorum has confirmed the term. Evidence of a newer leader always results in a new term.
+    is_confirmed: bool,
     publisher: Publisher,
     /// The spec that the rest is of; none before there was one.
     spec: Option<Stamp>,
@@ -93,6 +97,7 @@ impl PublicationLoop {
             seen: None,
             lead: None,
             troubles: Troubles::of_publication(&cluster),
+            leases_held: watch::Sender::default(),
             fleet,
             node,
             fitness,
@@ -104,9 +109,17 @@ impl PublicationLoop {
         }
     }
 
+    /// Returns a watch of the term in which this node holds every DNS ownership record.
+    ///
+    /// The value is `None` while another leader holds a record, or while a zone cannot be read.
+    pub(crate) fn leases_held(&self) -> watch::Receiver<Option<Term>> {
+        self.leases_held.subscribe()
+    }
+
     /// Forgets all, and tells those who wait that this is not the node to ask.
     fn rest(&mut self, reason: &'static str) -> Outcome {
         self.lead = None;
+        self.leases_held.send_replace(None);
         self.fitness.tell(Job::Publication, None);
         self.troubles.tell(&BTreeMap::new());
         self.handle.show(None);
@@ -119,6 +132,7 @@ impl PublicationLoop {
         if self.lead.as_ref().is_none_or(|lead| lead.term != term) {
             self.lead = Some(Lead {
                 term,
+                is_confirmed: false,
                 publisher: Publisher::new(Arc::clone(&self.zones), self.budget.clone()),
                 spec: None,
                 publication: Publication::default(),
@@ -162,7 +176,7 @@ impl PublicationLoop {
                 authorities: self.credentials.authority_marks(),
                 node: self.node.clone(),
                 term: lead.term,
-                has_majority: state.has_majority,
+                has_majority: state.has_majority && lead.is_confirmed,
             },
             nodes,
             publication: lead.publication.clone(),
@@ -175,12 +189,19 @@ impl PublicationLoop {
         let Some(mut lead) = self.lead.take() else {
             return Outcome::Inert("another node leads, or none");
         };
+        let is_idle = lead.publication.records.is_empty();
+        if !lead.is_confirmed && !is_idle {
+            lead.is_confirmed = self.cluster.confirm_term(lead.term).await;
+        }
+        let is_unconfirmed = state.has_majority && !lead.is_confirmed;
         let scene = self.scene(&lead, state).await;
         for request in self.handle.take() {
             serve(&mut lead.publisher, &scene, request).await;
         }
         let round = lead.publisher.round(&scene).await;
         let (rival, next) = (round.rival.clone(), round.next);
+        let held = holds_all_leases(&round, &scene.claimant).then_some(lead.term);
+        self.leases_held.send_replace(held);
         self.fitness.tell(Job::Publication, inability(&round));
         self.troubles.tell(&troubles::of_names(&round));
         self.handle
@@ -190,10 +211,9 @@ impl PublicationLoop {
             .nodes
             .values()
             .any(|node| matches!(node.standing(), Standing::Doubtful(_)));
-        let is_idle = lead.publication.records.is_empty();
         self.lead = Some(lead);
-        let (until, reason) = match is_in_doubt {
-            true => (next.min(IN_DOUBT), "a node is in doubt"),
+        let (until, reason) = match is_in_doubt || is_unconfirmed {
+            true => (next.min(IN_DOUBT), "a node or the quorum is in doubt"),
             false => (next, "DNS is looked at again soon"),
         };
         match is_told {
@@ -228,6 +248,13 @@ impl PublicationLoop {
         lead.told = Some(term);
         Ok(())
     }
+}
+
+/// Returns whether every zone was accessible, and no other leader of this fleet holds an ownership record.
+fn holds_all_leases(round: &Round, claimant: &Claimant) -> bool {
+    let mut holders = round.names.iter().filter_map(|name| name.holder.as_ref());
+    round.troubles.is_empty()
+        && holders.all(|holder| !claimant.owns(holder) || holder.leader == claimant.node)
 }
 
 /// Why the names cannot be kept from here, where another node may be able to: a refusal of any zone, or the silence of all. A

@@ -15,12 +15,28 @@ const OTHERS_MOVE: Duration = Duration::from_secs(10);
 /// How long answers of EC2 may be older than a move (Amazon EC2 Developer Guide, "Eventual consistency").
 const STALE: Duration = Duration::from_secs(10);
 
+/// The basis on which a leader would move an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Authority {
+    /// A quorum has just confirmed the leader's term.
+    Quorum,
+    /// A quorum seems to be live, but did not confirm the term.
+    Unconfirmed,
+    /// No quorum is live.
+    Minority {
+        /// Whether the leader holds every DNS ownership record, which shows that no other leader renews one.
+        holds_dns: bool,
+    },
+}
+
 /// What a leader remembers of all addresses.
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     seen: BTreeMap<String, Seen>,
     /// Whether another leader moves them, while this one has no majority.
     yields: bool,
+    /// When this leader lost its quorum, or began its term without one.
+    quorum_lost_at: Option<Instant>,
 }
 
 /// Where one is.
@@ -35,6 +51,11 @@ struct Seen {
 }
 
 impl Fence {
+    /// Records whether a quorum is live at `now`.
+    pub(super) fn set_quorum(&mut self, has_quorum: bool, now: Instant) {
+        self.quorum_lost_at = (!has_quorum).then(|| self.quorum_lost_at.unwrap_or(now));
+    }
+
     /// Takes in what EC2 said at `now`. What is older than this leader's own move of an address is put right.
     pub(super) fn see(&mut self, address: &mut ElasticIp, has_majority: bool, now: Instant) {
         self.yields &= !has_majority;
@@ -84,20 +105,31 @@ impl Fence {
     pub(super) fn holds(
         &self,
         id: &str,
-        has_majority: bool,
+        authority: Authority,
         lease_ttl: Duration,
         now: Instant,
     ) -> Option<String> {
         let seen = self.seen.get(id)?;
         let unchanged = now.saturating_duration_since(seen.since);
-        if has_majority {
-            let is_held = seen.is_others && unchanged < OTHERS_MOVE;
-            return is_held.then(|| "it was moved by another hand just now".to_owned());
+        match authority {
+            Authority::Quorum => {
+                let is_held = seen.is_others && unchanged < OTHERS_MOVE;
+                return is_held.then(|| "another client has just moved it".to_owned());
+            }
+            Authority::Unconfirmed => return Some("no quorum has confirmed the leader".to_owned()),
+            Authority::Minority { holds_dns: false } => {
+                return Some(
+                    "the leader has no quorum, and does not hold the DNS ownership records"
+                        .to_owned(),
+                );
+            }
+            Authority::Minority { holds_dns: true } => {}
         }
         if self.yields {
             return Some("the leader has no majority, and another one moves addresses".to_owned());
         }
-        let left = lease_ttl.saturating_sub(unchanged);
+        let without_quorum = now.saturating_duration_since(self.quorum_lost_at.unwrap_or(now));
+        let left = lease_ttl.saturating_sub(unchanged.min(without_quorum));
         (!left.is_zero()).then(|| {
             format!(
                 "the leader has no majority, and waits for {} s to see whether there is another",
@@ -112,6 +144,7 @@ mod tests {
     use super::*;
 
     const TTL: Duration = Duration::from_secs(60);
+    const MINORITY: Authority = Authority::Minority { holds_dns: true };
     const MOMENT: Duration = Duration::from_millis(1);
 
     fn at(association: &str) -> ElasticIp {
@@ -137,7 +170,7 @@ mod tests {
     #[test]
     fn a_leader_with_a_majority_waits_only_after_another_hand() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        let holds = |fence: &Fence, now| fence.holds("a", true, TTL, now);
+        let holds = |fence: &Fence, now| fence.holds("a", Authority::Quorum, TTL, now);
         fence.see(&mut at("1"), true, start);
         assert_eq!(holds(&fence, start), None);
         fence.see(&mut nowhere(), true, start);
@@ -150,15 +183,40 @@ mod tests {
     #[test]
     fn a_leader_without_a_majority_waits_and_yields_to_one_that_moves() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        let holds = |fence: &Fence, now| fence.holds("a", false, TTL, now);
+        let holds = |fence: &Fence, now| fence.holds("a", MINORITY, TTL, now);
+        fence.set_quorum(false, start);
         fence.see(&mut at("1"), false, start);
         assert!(holds(&fence, start + TTL - MOMENT).is_some());
         assert_eq!(holds(&fence, start + TTL), None);
         fence.see(&mut at("2"), false, start + TTL);
         assert!(holds(&fence, start + TTL * 9).is_some());
         fence.see(&mut at("2"), true, start + TTL * 9);
-        assert_eq!(fence.holds("a", true, TTL, start + TTL * 9), None);
+        assert_eq!(
+            fence.holds("a", Authority::Quorum, TTL, start + TTL * 9),
+            None
+        );
         assert_eq!(holds(&fence, start + TTL * 9), None);
+    }
+
+    #[test]
+    fn wait_counts_from_the_loss_of_the_quorum() {
+        let (mut fence, start) = (Fence::default(), Instant::now());
+        fence.see(&mut at("1"), true, start);
+        let lost = start + TTL * 9;
+        fence.set_quorum(false, lost);
+        fence.set_quorum(false, lost + TTL / 2);
+        assert!(
+            fence
+                .holds("a", MINORITY, TTL, lost + TTL - MOMENT)
+                .is_some()
+        );
+        assert_eq!(fence.holds("a", MINORITY, TTL, lost + TTL), None);
+        for authority in [
+            Authority::Unconfirmed,
+            Authority::Minority { holds_dns: false },
+        ] {
+            assert!(fence.holds("a", authority, TTL, lost + TTL * 9).is_some());
+        }
     }
 
     #[test]
@@ -174,7 +232,7 @@ mod tests {
         let mut newer = at("3");
         fence.see(&mut newer, true, start);
         assert_eq!(newer, at("3"));
-        assert!(fence.holds("a", true, TTL, start).is_some());
+        assert!(fence.holds("a", Authority::Quorum, TTL, start).is_some());
         fence.moved(&at("3"), at("4").association.unwrap(), start);
         let mut lost = nowhere();
         fence.see(&mut lost, true, start + STALE);

@@ -16,7 +16,7 @@ use hafleet_model::{Document, DocumentKind, NodeId, Stamp, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::fence::Fence;
+use super::fence::{Authority, Fence};
 use super::plan::{Move, Node, Reading};
 use crate::leader::certificates::CertificateWriter;
 use crate::leader::discovery::is_behind;
@@ -58,6 +58,8 @@ pub(crate) struct ElasticLoop {
     seen: Option<FleetState>,
     lead: Option<Lead>,
     troubles: Troubles,
+    /// The term in which this node holds every DNS ownership record.
+    leases_held: watch::Receiver<Option<Term>>,
 }
 
 /// What there is only while this node leads.
@@ -101,6 +103,7 @@ impl ElasticLoop {
         CertificateWriter { cluster, documents }: CertificateWriter,
         fitness: Fitness,
         ec2: ConnectEc2,
+        leases_held: watch::Receiver<Option<Term>>,
     ) -> Self {
         let settings = Ec2Settings {
             timeout: TIMEOUT,
@@ -115,6 +118,7 @@ impl ElasticLoop {
             seen: None,
             lead: None,
             troubles: Troubles::of_elastic_ips(&cluster),
+            leases_held,
             fitness,
             documents,
             cluster,
@@ -170,6 +174,7 @@ impl ElasticLoop {
         let nodes: BTreeMap<_, _> = nodes.collect();
 
         let is_due = lead.read_at.is_none_or(|at| at.elapsed() >= LOOK);
+        lead.fence.set_quorum(state.has_majority, Instant::now());
         let mut error = None;
         if is_due || !lead.reading.moves(&nodes).is_empty() {
             match self.read(lead, &nodes, state.has_majority).await {
@@ -236,14 +241,23 @@ impl ElasticLoop {
         has_majority: bool,
         why: &mut BTreeMap<String, String>,
     ) -> bool {
-        let now = Instant::now();
         let mut due = lead.reading.moves(nodes);
+        // Gossip notices a partition late, so a quorum has to confirm the term before every move.
+        let authority = if due.is_empty() || self.cluster.confirm_term(lead.term).await {
+            Authority::Quorum
+        } else if has_majority {
+            Authority::Unconfirmed
+        } else {
+            let holds_dns = *self.leases_held.borrow() == Some(lead.term);
+            Authority::Minority { holds_dns }
+        };
+        let now = Instant::now();
         due.retain(|one| {
             let id = &one.address.id;
             // Without the second of the two calls it would be nowhere.
             let refused = lead.refused().filter(|_| one.address.association.is_some());
             let refused = refused.map(ToString::to_string);
-            let fenced = || lead.fence.holds(id, has_majority, lead.lease_ttl, now);
+            let fenced = || lead.fence.holds(id, authority, lead.lease_ttl, now);
             let held = refused.or_else(fenced);
             let may_move = held.is_none();
             why.extend(held.map(|held| (id.clone(), held)));
@@ -255,7 +269,7 @@ impl ElasticLoop {
             cause.or_insert_with(|| one.cause.to_string());
         }
         let ended = join_all(due.iter().map(|one| self.move_one(one))).await;
-        let mut is_settled = true;
+        let mut is_settled = authority != Authority::Unconfirmed;
         lead.failed = None;
         for (one, moved) in due.iter().zip(ended) {
             let Move { address, node, .. } = one;
