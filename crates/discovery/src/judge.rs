@@ -131,7 +131,9 @@ impl Judge {
                     judgement.note(name, BackendState::Waiting(waiting));
                     known.to_vec()
                 }
-                Wanted::Servers(found) => {
+                Wanted::Servers(mut found) => {
+                    mapping::keep_names(&mut found, known);
+                    let found = merged(found);
                     // That there is nothing is doubted, also when it is the first that a new source says.
                     let present = match found.is_empty() && present.is_empty() {
                         true => known.to_vec(),
@@ -420,7 +422,7 @@ fn wanted_servers(
         }
     }
     if waiting.is_empty() {
-        Wanted::Servers(merged(servers))
+        Wanted::Servers(servers)
     } else {
         Wanted::NotYet(waiting)
     }

@@ -492,3 +492,25 @@ fn none_stays_at_an_agents_port_whatever_its_source_says() {
         assert_eq!(names(&judged(&mut leader, answer)), ["here"]);
     }
 }
+
+#[test]
+fn servers_that_share_a_name_are_never_renamed() {
+    let mut leader = Leader::new(SPEC);
+    let mut poll = |addresses: &[u8]| {
+        leader.now += Duration::from_secs(10);
+        let found = addresses.iter().map(|last| found("web", *last)).collect();
+        let shared = Answer {
+            found,
+            ..Answer::default()
+        };
+        leader.file("/one", Ok(shared));
+        leader.file("/two", answer(&[9]));
+        leader.decide().0
+    };
+    assert_eq!(poll(&[2]), "s9 web");
+    // A server that sorts first does not take the plain name over.
+    assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
+    // Nor does it inherit that name, together with the other server's drain.
+    assert_eq!(poll(&[1]), "s9 web-192.0.2.1:80");
+    assert_eq!(poll(&[1, 3]), "s9 web-192.0.2.1:80 web-192.0.2.3:80");
+}

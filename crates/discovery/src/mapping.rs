@@ -51,12 +51,44 @@ pub fn merged(parts: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
             continue;
         }
         if by_name.contains_key(&endpoint.name) {
-            let place = SocketAddr::new(endpoint.address, endpoint.port).to_string();
-            endpoint.name = name_of(&format!("{}-{place}", endpoint.name));
+            endpoint.name = qualified_name(&endpoint);
         }
         by_name.entry(endpoint.name.clone()).or_insert(endpoint);
     }
     by_name.into_values().collect()
+}
+
+/// Names the servers in `found` so that no server in `stored` is renamed, because drains and weights refer to servers by name.
+///
+/// A new server gets its plain name only if no other server asks for that name; otherwise its address and port are appended.
+pub(crate) fn keep_names(found: &mut [Endpoint], stored: &[Endpoint]) {
+    let stored: BTreeMap<SocketAddr, &str> = stored
+        .iter()
+        .map(|endpoint| (endpoint.place(), endpoint.name.as_str()))
+        .collect();
+    // Two sources may find the same server, so addresses are counted instead of entries.
+    let mut claimants: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
+    for endpoint in &*found {
+        let places = claimants.entry(endpoint.name.clone()).or_default();
+        places.insert(endpoint.place());
+    }
+    for endpoint in found {
+        let stored_name = stored.get(&endpoint.place()).copied();
+        if stored_name == Some(&endpoint.name) {
+            continue;
+        }
+        let qualified = qualified_name(endpoint);
+        let is_shared = claimants
+            .get(&endpoint.name)
+            .is_some_and(|places| places.len() > 1);
+        if is_shared || stored_name == Some(&qualified) {
+            endpoint.name = qualified;
+        }
+    }
+}
+
+fn qualified_name(endpoint: &Endpoint) -> String {
+    name_of(&format!("{}-{}", endpoint.name, endpoint.place()))
 }
 
 /// `text` as a name of HAProxy's (Configuration Manual, section 4, "Proxies"): what is not allowed becomes `-`.
