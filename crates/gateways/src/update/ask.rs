@@ -1,6 +1,7 @@
 //! The instances of the security groups.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use aws_config::environment::EnvironmentVariableRegionProvider;
@@ -23,11 +24,22 @@ pub(super) struct Found {
     pub(super) instances: Vec<Instance>,
     /// Those of each group, by its id or name as it was asked for. An instance may be in several.
     pub(super) groups: BTreeMap<String, Vec<Instance>>,
+    /// Whether the regions were discovered, because neither `--region` nor the environment names one.
+    pub(super) is_all_regions: bool,
     /// What people should know of how it was found.
     pub(super) note: Option<String>,
 }
 
 impl Found {
+    /// Returns the regions that have at least one instance.
+    pub(super) fn regions(&self) -> BTreeSet<&str> {
+        let regions = self
+            .instances
+            .iter()
+            .map(|instance| instance.region.as_str());
+        regions.collect()
+    }
+
     /// The groups in which nothing runs.
     pub(super) fn empty_groups(&self) -> Vec<&str> {
         let empty = self.groups.iter().filter(|(_, found)| found.is_empty());
@@ -35,8 +47,11 @@ impl Found {
     }
 }
 
-/// Asks once, for all groups together.
-pub(super) async fn instances(settings: &Settings) -> Result<Found, UpdateError> {
+/// Queries EC2 once for all groups. `previous` has the regions that supplied servers in the last update; none of them may be skipped.
+pub(super) async fn instances(
+    settings: &Settings,
+    previous: &BTreeSet<String>,
+) -> Result<Found, UpdateError> {
     let ec2 = settings.ec2.as_ref();
     let mut query = InstanceQuery {
         security_groups: settings.security_groups.iter().cloned().collect(),
@@ -46,7 +61,7 @@ pub(super) async fn instances(settings: &Settings) -> Result<Found, UpdateError>
     let is_named = !settings.regions.is_empty() || is_region_named().await;
     let (mut found, note) = match is_named {
         true => (ec2.instances(&query).await, None),
-        false => everywhere(ec2, &mut query).await?,
+        false => everywhere(ec2, &mut query, previous).await?,
     };
     if !settings.delay.is_zero()
         && let Ok(found) = &mut found
@@ -67,6 +82,7 @@ pub(super) async fn instances(settings: &Settings) -> Result<Found, UpdateError>
     Ok(Found {
         instances,
         groups,
+        is_all_regions: !is_named,
         note,
     })
 }
@@ -81,8 +97,12 @@ async fn is_region_named() -> bool {
 type Told = (Result<Vec<Instance>, SourceError>, Option<String>);
 
 /// Asks all regions, and notes in `query` which. Organizations close regions that they do not use (AWS Organizations User
-/// Guide, "Service control policies"): those that refuse are left out, unless all do.
-async fn everywhere(ec2: &dyn AskEc2, query: &mut InstanceQuery) -> Result<Told, UpdateError> {
+/// Guide, "Service control policies"): a region that rejects the request is skipped, unless all do or it is in `previous`.
+async fn everywhere(
+    ec2: &dyn AskEc2,
+    query: &mut InstanceQuery,
+    previous: &BTreeSet<String>,
+) -> Result<Told, UpdateError> {
     let in_one = |region: &str| InstanceQuery {
         regions: [region.to_owned()].into(),
         ..query.clone()
@@ -92,7 +112,13 @@ async fn everywhere(ec2: &dyn AskEc2, query: &mut InstanceQuery) -> Result<Told,
         Ok(None) => {
             let note = "only the region of this instance is asked, since ec2:DescribeRegions is not allowed: allow it, or \
                         name the regions with --region";
-            return Ok((ec2.instances(query).await, Some(note.to_owned())));
+            let found = ec2.instances(query).await.map_err(|error| failed(&error))?;
+            let is_missed =
+                |region: &&String| found.iter().all(|instance| instance.region != **region);
+            if let Some(region) = previous.iter().find(is_missed) {
+                return Err(region_lost(region, &"ec2:DescribeRegions is denied"));
+            }
+            return Ok((Ok(found), Some(note.to_owned())));
         }
         Err(why) => {
             // What is wrong with the credentials or the way is told best by who asks for instances.
@@ -115,6 +141,9 @@ async fn everywhere(ec2: &dyn AskEc2, query: &mut InstanceQuery) -> Result<Told,
             Ok(instances) => {
                 query.regions.insert(region);
                 found.extend(instances);
+            }
+            Err(error @ SourceError::Refused { .. }) if previous.contains(&region) => {
+                return Err(region_lost(&region, &error));
             }
             Err(error @ SourceError::Refused { .. }) => refused.push((region, error)),
             Err(error) => return Ok((Err(error), None)),
@@ -181,6 +210,14 @@ fn matches(name: &str, pattern: &str) -> bool {
             is_it && matches(name.as_str(), rest.as_str())
         }
     }
+}
+
+fn region_lost(region: &str, cause: &dyn fmt::Display) -> UpdateError {
+    let message = format!(
+        "{region} supplied servers last time and cannot be queried now: {cause}; nothing was changed. \
+         Restore access, or name the regions to use with --region"
+    );
+    UpdateError::new(Kind::Refused, message)
 }
 
 fn failed(error: &SourceError) -> UpdateError {

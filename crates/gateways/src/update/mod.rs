@@ -130,7 +130,9 @@ impl Update {
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config)?;
 
-        let found = tokio::time::timeout(settings.timeout, ask::instances(settings));
+        let recorded = target.regions()?;
+        let previous = recorded.clone().unwrap_or_default();
+        let found = tokio::time::timeout(settings.timeout, ask::instances(settings, &previous));
         let found = found.await.map_err(|_| {
             let words = format!(
                 "EC2 gave no whole answer within {:?} (--timeout)",
@@ -146,6 +148,23 @@ impl Update {
             );
             return Err(UpdateError::new(Kind::Refused, words));
         }
+        if template.would_have_no_servers(&found) && !settings.allow_empty {
+            let message = "no instance has a private IPv4 address, which the built-in template needs: nothing was changed \
+                           (use --template, or --allow-empty)";
+            return Err(UpdateError::new(Kind::Refused, message));
+        }
+        let record_regions = || {
+            let regions = found.regions();
+            let is_outdated = match &recorded {
+                Some(recorded) => !recorded.iter().eq(&regions),
+                None => found.is_all_regions,
+            };
+            if is_outdated {
+                target.record_regions(&regions)
+            } else {
+                Ok(())
+            }
+        };
         let text = template.render(&found, &Sandbox::of_this_program(), settings.warn)?;
         let changed = target.text()?.as_deref() != Some(text.as_str());
         // Said only when there is something to do: cron sends by mail what its commands print.
@@ -153,6 +172,7 @@ impl Update {
             (settings.warn)(note);
         }
         if !changed && target.is_loaded() {
+            record_regions()?;
             return Ok(outcome(found, &target, changed, Process::Kept));
         }
         let candidate = match changed {
@@ -166,6 +186,7 @@ impl Update {
         if let Some(candidate) = candidate {
             target.replace(candidate)?;
         }
+        record_regions()?;
         let process = reload::reload(&running, &binary.path, target.path(), &settings.pid_file);
         let process = process.await?;
         target.loaded()?;

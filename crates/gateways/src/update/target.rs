@@ -2,7 +2,10 @@
 //!
 //! Beside `haproxy.cfg`, `haproxy.cfg.not-loaded` is there from before a new text takes its place until HAProxy runs it. Whatever
 //! happens between, the next update sees that the reload is still to come.
+//!
+//! `haproxy.cfg.regions` lists the regions that supplied the servers, once an update has queried all regions.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -132,9 +135,30 @@ impl Target {
         file::remove(&mark).map_err(failed("removing", &mark))
     }
 
+    /// Returns the regions that supplied the servers in the file, if they were recorded.
+    pub(super) fn regions(&self) -> Result<Option<BTreeSet<String>>, UpdateError> {
+        let path = self.sibling(".regions");
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(Some(text.split_whitespace().map(str::to_owned).collect())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("reading", &path)(error)),
+        }
+    }
+
+    /// Records the regions that supplied the servers in the file.
+    pub(super) fn record_regions(&self, regions: &BTreeSet<&str>) -> Result<(), UpdateError> {
+        let path = self.sibling(".regions");
+        let text: String = regions.iter().flat_map(|region| [region, "\n"]).collect();
+        file::write(&path, text.as_bytes(), file::PUBLIC).map_err(failed("writing", &path))
+    }
+
     fn mark(&self) -> PathBuf {
+        self.sibling(".not-loaded")
+    }
+
+    fn sibling(&self, suffix: &str) -> PathBuf {
         let mut name = self.path.clone().into_os_string();
-        name.push(".not-loaded");
+        name.push(suffix);
         name.into()
     }
 }

@@ -11,6 +11,8 @@ use serde::Serialize;
 use super::ask::Found;
 use super::{Kind, UpdateError, mako};
 
+const BUILT_IN: &str = include_str!("default.cfg.j2");
+
 /// A template and the name that errors call it by.
 #[derive(Debug)]
 pub struct Template {
@@ -56,8 +58,14 @@ impl Template {
     pub fn built_in() -> Self {
         Self {
             name: "the template that is built in".to_owned(),
-            text: include_str!("default.cfg.j2").to_owned(),
+            text: BUILT_IN.to_owned(),
         }
+    }
+
+    /// Returns whether this is the built-in template and can use none of the instances.
+    pub(super) fn would_have_no_servers(&self, found: &Found) -> bool {
+        let mut instances = found.instances.iter();
+        self.text == BUILT_IN && instances.all(|instance| instance.private_ip.is_none())
     }
 
     /// The configuration. The same instances give the same bytes. Templates are those of specs, with other variables, or

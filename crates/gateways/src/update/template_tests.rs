@@ -25,6 +25,7 @@ fn instance(number: u8, tags: &[(&str, &str)]) -> Instance {
 
 fn found(instances: Vec<Instance>) -> Found {
     Found {
+        is_all_regions: false,
         groups: [("web".to_owned(), instances.clone())].into(),
         instances,
         note: None,
@@ -179,4 +180,17 @@ fn the_templates_of_the_book_render() {
         let text = render(template, vec![instance(1, &[]), instance(2, &[])]).unwrap();
         assert!(text.contains("server i-2 10.0.0.2:8080 check\n"), "{text}");
     }
+}
+
+#[test]
+fn built_in_template_needs_a_private_ipv4_address() {
+    let ipv6_only = Instance {
+        private_ip: None,
+        ..instance(1, &[])
+    };
+    let built_in = Template::built_in();
+    assert!(built_in.would_have_no_servers(&found(vec![ipv6_only.clone()])));
+    assert!(!built_in.would_have_no_servers(&found(vec![ipv6_only.clone(), instance(2, &[])])));
+    let own = Template::new(Path::new("x.j2"), String::new());
+    assert!(!own.would_have_no_servers(&found(vec![ipv6_only])));
 }

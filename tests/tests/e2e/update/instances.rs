@@ -88,6 +88,32 @@ fn all_regions_are_asked_where_none_is_named() {
     desk.expect_served(&[&here]);
 }
 
+#[test]
+fn region_that_supplied_servers_is_never_skipped() {
+    let (desk, _, here) = Desk::with_one();
+    let group = desk.cloud.add_group_in("ap-south-1", "web");
+    let there = desk.cloud.add_in("ap-south-1", &group, &[]);
+    let metadata = format!("http://{}", metadata());
+    let update = |arguments: &[&str]| {
+        let mut command = desk.command(&[&WEB, arguments].concat());
+        command
+            .env("AWS_EC2_METADATA_SERVICE_ENDPOINT", &metadata)
+            .env_remove("AWS_EC2_METADATA_DISABLED")
+            .env_remove("AWS_REGION");
+        desk.run(command)
+    };
+    update(&[]).expect_code(0);
+    for fault in [Fault::RegionsDenied, Fault::AsiaDenied] {
+        desk.cloud.gate().set(fault);
+        update(&[]).expect_refusal(3, &["ap-south-1", "nothing was changed", "--region"]);
+        desk.expect_served(&[&here, &there]);
+    }
+    // Once the operator has dropped the region, it is skipped like any other that rejects the request.
+    update(&["--region", REGION]).expect_code(0);
+    update(&[]).expect_code(0);
+    desk.expect_served(&[&here]);
+}
+
 /// What an instance's metadata and a container's agent answer, to any request that ends with one of these.
 fn metadata() -> SocketAddr {
     let key = format!(
