@@ -30,9 +30,6 @@ use crate::store::{Conflict, Store, StoreError};
 use crate::view::View;
 use crate::write::{Confirmed, Expect, Holding, WriteError, WriteRequest, Writer, Written};
 
-/// The time that a peer has to confirm a term.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// How long a member may take to give a key.
 const KEY_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -254,7 +251,7 @@ impl Cluster {
     /// [`View::has_majority`] keeps counting unreachable peers for several seconds after a partition, so it cannot authorise an action
     /// outside the fleet. A peer that has promised a later term to another node does not confirm.
     pub async fn confirm_term(&self, term: Term) -> bool {
-        self.shared.writer.confirm_term(term, CONFIRM_TIMEOUT).await
+        self.shared.writer.confirm_term(term).await
     }
 
     /// Writes a document. Only the leader can; the error names it.

@@ -111,7 +111,7 @@ impl Writer {
     }
 
     /// Asks the live peers to promise `term` to this node, and returns as soon as a quorum has or cannot.
-    pub(crate) async fn confirm_term(&self, term: Term, timeout: Duration) -> bool {
+    pub(crate) async fn confirm_term(&self, term: Term) -> bool {
         let view = self.view();
         if view.leadership.role != Role::Leader(term) || !view.has_majority() {
             return false;
@@ -127,7 +127,7 @@ impl Writer {
             Some(Err(_)) | None => return false,
         }
         let requests = live_peers(&view).into_iter().filter_map(|id| {
-            let mut peer = Peer::new(self.links.channel(&id)?, timeout);
+            let mut peer = self.peer(&id)?;
             Some(async move { (id, peer.heads(term).await) })
         });
         let mut responses: FuturesUnordered<_> = requests.collect();

@@ -176,7 +176,8 @@ impl PublicationLoop {
                 authorities: self.credentials.authority_marks(),
                 node: self.node.clone(),
                 term: lead.term,
-                has_majority: state.has_majority && lead.is_confirmed,
+                has_majority: state.has_majority
+                    && (lead.is_confirmed || lead.publication.records.is_empty()),
             },
             nodes,
             publication: lead.publication.clone(),
@@ -193,8 +194,8 @@ impl PublicationLoop {
         if !lead.is_confirmed && !is_idle {
             lead.is_confirmed = self.cluster.confirm_term(lead.term).await;
         }
-        let is_unconfirmed = state.has_majority && !lead.is_confirmed;
         let scene = self.scene(&lead, state).await;
+        let is_unconfirmed = state.has_majority && !scene.claimant.has_majority;
         for request in self.handle.take() {
             serve(&mut lead.publisher, &scene, request).await;
         }

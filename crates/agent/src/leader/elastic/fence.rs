@@ -15,20 +15,6 @@ const OTHERS_MOVE: Duration = Duration::from_secs(10);
 /// How long answers of EC2 may be older than a move (Amazon EC2 Developer Guide, "Eventual consistency").
 const STALE: Duration = Duration::from_secs(10);
 
-/// The basis on which a leader would move an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Authority {
-    /// A quorum has just confirmed the leader's term.
-    Quorum,
-    /// A quorum seems to be live, but did not confirm the term.
-    Unconfirmed,
-    /// No quorum is live.
-    Minority {
-        /// Whether the leader holds every DNS ownership record, which shows that no other leader renews one.
-        holds_dns: bool,
-    },
-}
-
 /// What a leader remembers of all addresses.
 #[derive(Debug, Default)]
 pub(super) struct Fence {
@@ -51,7 +37,7 @@ struct Seen {
 }
 
 impl Fence {
-    /// Records whether a quorum is live at `now`.
+    /// Records whether the leader has a quorum at `now`.
     pub(super) fn set_quorum(&mut self, has_quorum: bool, now: Instant) {
         self.quorum_lost_at = (!has_quorum).then(|| self.quorum_lost_at.unwrap_or(now));
     }
@@ -102,33 +88,30 @@ impl Fence {
     }
 
     /// Why the address `id` has to stay where it is for now; none if it may move.
+    ///
+    /// `holds_dns` is whether this leader holds every DNS ownership record, which shows that no other leader renews one.
     pub(super) fn holds(
         &self,
         id: &str,
-        authority: Authority,
+        holds_dns: bool,
         lease_ttl: Duration,
         now: Instant,
     ) -> Option<String> {
         let seen = self.seen.get(id)?;
         let unchanged = now.saturating_duration_since(seen.since);
-        match authority {
-            Authority::Quorum => {
-                let is_held = seen.is_others && unchanged < OTHERS_MOVE;
-                return is_held.then(|| "another client has just moved it".to_owned());
-            }
-            Authority::Unconfirmed => return Some("no quorum has confirmed the leader".to_owned()),
-            Authority::Minority { holds_dns: false } => {
-                return Some(
-                    "the leader has no quorum, and does not hold the DNS ownership records"
-                        .to_owned(),
-                );
-            }
-            Authority::Minority { holds_dns: true } => {}
+        let Some(quorum_lost_at) = self.quorum_lost_at else {
+            let is_held = seen.is_others && unchanged < OTHERS_MOVE;
+            return is_held.then(|| "another client has just moved it".to_owned());
+        };
+        if !holds_dns {
+            return Some(
+                "the leader has no quorum, and does not hold the DNS ownership records".to_owned(),
+            );
         }
         if self.yields {
             return Some("the leader has no majority, and another one moves addresses".to_owned());
         }
-        let without_quorum = now.saturating_duration_since(self.quorum_lost_at.unwrap_or(now));
+        let without_quorum = now.saturating_duration_since(quorum_lost_at);
         let left = lease_ttl.saturating_sub(unchanged.min(without_quorum));
         (!left.is_zero()).then(|| {
             format!(
@@ -144,7 +127,6 @@ mod tests {
     use super::*;
 
     const TTL: Duration = Duration::from_secs(60);
-    const MINORITY: Authority = Authority::Minority { holds_dns: true };
     const MOMENT: Duration = Duration::from_millis(1);
 
     fn at(association: &str) -> ElasticIp {
@@ -170,7 +152,7 @@ mod tests {
     #[test]
     fn a_leader_with_a_majority_waits_only_after_another_hand() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        let holds = |fence: &Fence, now| fence.holds("a", Authority::Quorum, TTL, now);
+        let holds = |fence: &Fence, now| fence.holds("a", true, TTL, now);
         fence.see(&mut at("1"), true, start);
         assert_eq!(holds(&fence, start), None);
         fence.see(&mut nowhere(), true, start);
@@ -183,7 +165,7 @@ mod tests {
     #[test]
     fn a_leader_without_a_majority_waits_and_yields_to_one_that_moves() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        let holds = |fence: &Fence, now| fence.holds("a", MINORITY, TTL, now);
+        let holds = |fence: &Fence, now| fence.holds("a", true, TTL, now);
         fence.set_quorum(false, start);
         fence.see(&mut at("1"), false, start);
         assert!(holds(&fence, start + TTL - MOMENT).is_some());
@@ -191,10 +173,8 @@ mod tests {
         fence.see(&mut at("2"), false, start + TTL);
         assert!(holds(&fence, start + TTL * 9).is_some());
         fence.see(&mut at("2"), true, start + TTL * 9);
-        assert_eq!(
-            fence.holds("a", Authority::Quorum, TTL, start + TTL * 9),
-            None
-        );
+        fence.set_quorum(true, start + TTL * 9);
+        assert_eq!(fence.holds("a", true, TTL, start + TTL * 9), None);
         assert_eq!(holds(&fence, start + TTL * 9), None);
     }
 
@@ -205,18 +185,12 @@ mod tests {
         let lost = start + TTL * 9;
         fence.set_quorum(false, lost);
         fence.set_quorum(false, lost + TTL / 2);
+        assert!(fence.holds("a", true, TTL, lost + TTL - MOMENT).is_some());
+        assert_eq!(fence.holds("a", true, TTL, lost + TTL), None);
         assert!(
-            fence
-                .holds("a", MINORITY, TTL, lost + TTL - MOMENT)
-                .is_some()
+            fence.holds("a", false, TTL, lost + TTL * 9).is_some(),
+            "another leader holds DNS"
         );
-        assert_eq!(fence.holds("a", MINORITY, TTL, lost + TTL), None);
-        for authority in [
-            Authority::Unconfirmed,
-            Authority::Minority { holds_dns: false },
-        ] {
-            assert!(fence.holds("a", authority, TTL, lost + TTL * 9).is_some());
-        }
     }
 
     #[test]
@@ -232,7 +206,7 @@ mod tests {
         let mut newer = at("3");
         fence.see(&mut newer, true, start);
         assert_eq!(newer, at("3"));
-        assert!(fence.holds("a", Authority::Quorum, TTL, start).is_some());
+        assert!(fence.holds("a", true, TTL, start).is_some());
         fence.moved(&at("3"), at("4").association.unwrap(), start);
         let mut lost = nowhere();
         fence.see(&mut lost, true, start + STALE);

@@ -16,7 +16,7 @@ use hafleet_model::{Document, DocumentKind, NodeId, Stamp, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::fence::{Authority, Fence};
+use super::fence::Fence;
 use super::plan::{Move, Node, Reading};
 use crate::leader::certificates::CertificateWriter;
 use crate::leader::discovery::is_behind;
@@ -174,7 +174,6 @@ impl ElasticLoop {
         let nodes: BTreeMap<_, _> = nodes.collect();
 
         let is_due = lead.read_at.is_none_or(|at| at.elapsed() >= LOOK);
-        lead.fence.set_quorum(state.has_majority, Instant::now());
         let mut error = None;
         if is_due || !lead.reading.moves(&nodes).is_empty() {
             match self.read(lead, &nodes, state.has_majority).await {
@@ -190,6 +189,8 @@ impl ElasticLoop {
         if error.is_none() {
             self.ask_permission(lead).await;
             is_settled = self.act(lead, &nodes, state.has_majority, &mut why).await;
+        } else {
+            lead.fence.set_quorum(state.has_majority, Instant::now());
         }
         self.tell(lead, view, &nodes, &why, error.as_ref());
         match error.as_ref().or(lead.failed.as_ref()) {
@@ -243,21 +244,17 @@ impl ElasticLoop {
     ) -> bool {
         let mut due = lead.reading.moves(nodes);
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
-        let authority = if due.is_empty() || self.cluster.confirm_term(lead.term).await {
-            Authority::Quorum
-        } else if has_majority {
-            Authority::Unconfirmed
-        } else {
-            let holds_dns = *self.leases_held.borrow() == Some(lead.term);
-            Authority::Minority { holds_dns }
-        };
+        let has_quorum =
+            has_majority && (due.is_empty() || self.cluster.confirm_term(lead.term).await);
         let now = Instant::now();
+        lead.fence.set_quorum(has_quorum, now);
+        let holds_dns = *self.leases_held.borrow() == Some(lead.term);
         due.retain(|one| {
             let id = &one.address.id;
             // Without the second of the two calls it would be nowhere.
             let refused = lead.refused().filter(|_| one.address.association.is_some());
             let refused = refused.map(ToString::to_string);
-            let fenced = || lead.fence.holds(id, authority, lead.lease_ttl, now);
+            let fenced = || lead.fence.holds(id, holds_dns, lead.lease_ttl, now);
             let held = refused.or_else(fenced);
             let may_move = held.is_none();
             why.extend(held.map(|held| (id.clone(), held)));
@@ -269,7 +266,7 @@ impl ElasticLoop {
             cause.or_insert_with(|| one.cause.to_string());
         }
         let ended = join_all(due.iter().map(|one| self.move_one(one))).await;
-        let mut is_settled = authority != Authority::Unconfirmed;
+        let mut is_settled = has_quorum == has_majority;
         lead.failed = None;
         for (one, moved) in due.iter().zip(ended) {
             let Move { address, node, .. } = one;
