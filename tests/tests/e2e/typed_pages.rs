@@ -136,11 +136,16 @@ fn a_program_that_calls_the_api() {
     let Some(python) = python() else { return };
     let site = Site::of_manual();
     copy(&repository().join("proto"), &site.shared().join("proto"));
+    let mut programs = python.parent().expect("a program is in a directory");
+    // Each machine has a private /tmp, which would hide the Python environment of a clone there.
+    if programs.starts_with("/tmp") {
+        copy(programs.parent().unwrap(), &site.shared().join("venv"));
+        programs = Path::new("/srv/venv/bin");
+    }
     let Some(mut reader) = Reader::of("api.md", site, BTreeMap::new()).set_up() else {
         return;
     };
     // What its reader has: the source tree, and a Python with gRPC.
-    let programs = python.parent().expect("a program is in a directory");
     reader.types("lb1", "ln -s /srv/proto .");
     reader.types("lb1", &format!("PATH={}:$PATH", programs.display()));
     reader.follow();
