@@ -54,10 +54,10 @@ build-tests: test-deps build-without-ec2 ## build the tests, and the binaries th
 test-more: explore fuzz simulate simulate-mutations test-long ## what takes longer than the tests, one after the other (an hour or two)
 
 .PHONY: test-long
-test-long: test-deps build ## faults, attacks and health for as long as they would really last, and a fleet's years (30 minutes)
+test-long: test-deps build ## faults, attacks and health for as long as they would really last, and a fleet's years (45 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e \
-	  -E 'test(/^(publication_(faults|addresses|leaders)|elastic_ips|certificates_ordered|attack|years|alerts|generations)::/)'
+	  -E 'test(/^(publication_(faults|addresses|leaders)|partitions|elastic_ips|certificates_ordered|attack|years|alerts|generations)::/)'
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts

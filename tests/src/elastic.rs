@@ -2,7 +2,7 @@
 
 use hafleet_api::v1;
 
-use crate::aws::{Cloud, Fault, Gate, REGION};
+use crate::aws::{Cloud, Fault, Gate, REGION, Witness};
 use crate::fleet::PATIENCE;
 use crate::{Fleet, wait_for};
 
@@ -23,6 +23,40 @@ impl Elastic {
     /// # Panics
     /// When there is no moto, or the fleet does not form.
     pub fn start(addresses: u32) -> Self {
+        let elastic = Self::prepare(addresses);
+        elastic.start_agents();
+        elastic
+    }
+
+    /// Starts a fleet whose calls to Route 53 pass a witness, and creates the hosted zone `zone`.
+    ///
+    /// # Panics
+    /// As [`Elastic::start`].
+    pub fn start_with_route53(addresses: u32, zone: &str) -> (Self, Witness) {
+        let mut elastic = Self::prepare(addresses);
+        elastic.add_zone(zone);
+        let outside = elastic.fleet.outside_address().into();
+        let witness = Witness::before(&elastic.cloud.endpoint());
+        let endpoint = elastic
+            .fleet
+            .outside()
+            .run(|| witness.open(Witness::door_at(outside)));
+        for number in elastic.fleet.numbers() {
+            let environment = &mut elastic.fleet.node_mut(number).settings_mut().environment;
+            environment.insert("AWS_ENDPOINT_URL_ROUTE_53".to_owned(), endpoint.clone());
+        }
+        elastic.start_agents();
+        (elastic, witness)
+    }
+
+    fn start_agents(&self) {
+        for number in self.fleet.numbers() {
+            self.fleet.node(number).start_agent();
+        }
+        self.fleet.wait_formed();
+    }
+
+    fn prepare(addresses: u32) -> Self {
         let mut fleet = Fleet::builder().prepare();
         let outside = fleet.outside_address();
         let nodes = fleet.numbers();
@@ -51,9 +85,7 @@ impl Elastic {
             ];
             let own = own.map(|(name, value)| (name.to_owned(), value));
             settings.environment.extend(own);
-            fleet.node(*number).start_agent();
         }
-        fleet.wait_formed();
         Self {
             fleet,
             addresses,

@@ -58,11 +58,13 @@ impl NoCredentials {
 pub fn usual_cause(code: &str) -> Option<&'static str> {
     Some(match code {
         "ExpiredToken" | "ExpiredTokenException" => {
-            "the session has expired: begin a new one, or use a role, which renews itself"
+            "the session has expired; renew it, or use a role, which renews automatically"
         }
-        "RequestExpired" | "RequestTimeTooSkewed" => {
-            "the clock of this machine is minutes off: `timedatectl` shows it"
+        // EC2 uses this code for an expired session too.
+        "RequestExpired" => {
+            "the session has expired; renew it. If it is still valid, check this machine's clock with `timedatectl`"
         }
+        "RequestTimeTooSkewed" => "this machine's clock is wrong; check it with `timedatectl`",
         "SignatureDoesNotMatch" | "IncompleteSignature" => {
             "the secret is not that of the key, or the clock of this machine is minutes off"
         }
@@ -137,6 +139,14 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
             "the profile has a session of `aws login`, which hafleet does not read. Another profile can hand it on, with \
              `credential_process = aws configure export-credentials --profile NAME --format process`",
         ),
+        // The SDK reports the parse error only once, and a retry may have consumed it.
+        _ if details.contains("initialization error already taken")
+            || details.contains("error parsing") =>
+        {
+            Some(
+                "the shared credentials or config file is malformed; check it with `aws configure list`",
+            )
+        }
         _ if details.contains("SSO") && details.to_lowercase().contains("expired") => {
             Some("the session has expired: `aws sso login` begins a new one")
         }
@@ -209,7 +219,7 @@ mod tests {
             "UnauthorizedOperation: You are not authorized."
         );
         let expired = refusal("ExpiredToken", "The security token is expired");
-        assert!(expired.contains("begin a new one"), "{expired}");
+        assert!(expired.contains("renew it"), "{expired}");
         assert_eq!(refusal("", "é".repeat(5000).as_str()).chars().count(), 4001);
     }
 

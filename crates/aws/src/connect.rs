@@ -1,8 +1,11 @@
 //! The settings that all clients have: the SDK's behaviour, where AWS is, and where credentials come from.
 
+use std::num::NonZeroU32;
+use std::str::FromStr;
 use std::time::Duration;
 
 use aws_config::default_provider::region::DefaultRegionChain;
+use aws_config::retry::{RetryConfig, RetryMode};
 use aws_config::timeout::TimeoutConfig;
 use aws_config::{BehaviorVersion, ConfigLoader, Region};
 use aws_credential_types::Credentials;
@@ -11,7 +14,7 @@ use crate::settings::StaticKey;
 
 /// The configuration of all clients. The behaviour is the newest that was tried: it renews credentials minutes before they end, goes on
 /// with old ones while nobody gives new ones, and drops those that a service calls expired.
-pub fn loader(
+pub async fn loader(
     region: String,
     timeout: Duration,
     endpoint: Option<&str>,
@@ -19,9 +22,12 @@ pub fn loader(
 ) -> ConfigLoader {
     let timeouts = TimeoutConfig::builder()
         .operation_attempt_timeout(timeout)
+        // This expires before the deadline of a poll, so the error names the call and its region.
+        .operation_timeout(timeout * 5 / 2)
         .build();
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_12_14())
         .region(Region::new(region))
+        .retry_config(retry_config().await)
         .timeout_config(timeouts);
     if let Some(endpoint) = endpoint {
         loader = loader.endpoint_url(endpoint);
@@ -31,6 +37,48 @@ pub fn loader(
         loader = loader.credentials_provider(key);
     }
     loader
+}
+
+/// Reads the standard retry settings from the environment and the profile.
+///
+/// The SDK's own reader panics on a value that it does not know, such as the AWS CLI's `retry_mode = legacy`.
+async fn retry_config() -> RetryConfig {
+    #[expect(
+        clippy::default_trait_access,
+        reason = "the SDK does not export these types"
+    )]
+    let (fs, env, files) = (Default::default(), Default::default(), Default::default());
+    let profile = Box::pin(aws_config::profile::load(&fs, &env, &files, None))
+        .await
+        .ok();
+    let setting = |variable: &str, key: &str| {
+        let in_profile = || Some(profile.as_ref()?.get(key)?.to_owned());
+        std::env::var(variable).ok().or_else(in_profile)
+    };
+    let mut config = RetryConfig::standard();
+    let attempts = setting("AWS_MAX_ATTEMPTS", "max_attempts");
+    if let Some(attempts) = parse::<NonZeroU32>(attempts, "max_attempts", "a number from 1") {
+        config = config.with_max_attempts(attempts.get());
+    }
+    let mode = setting("AWS_RETRY_MODE", "retry_mode");
+    if let Some(mode) = parse::<RetryMode>(mode, "retry_mode", "standard or adaptive") {
+        config = config.with_retry_mode(mode);
+    }
+    config
+}
+
+fn parse<T: FromStr>(value: Option<String>, setting: &str, expected: &str) -> Option<T> {
+    let value = value?;
+    let parsed = value.trim().parse().ok();
+    if parsed.is_none() {
+        tracing::warn!(
+            setting,
+            ?value,
+            expected,
+            "ignoring an invalid AWS retry setting"
+        );
+    }
+    parsed
 }
 
 /// The region that the environment, a profile or the instance says.

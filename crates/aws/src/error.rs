@@ -20,7 +20,7 @@ pub enum SourceError {
     #[error("{what} refuses: {why}")]
     Refused { what: String, why: String },
     /// It was asked too often.
-    #[error("{what} wants fewer questions: {why}")]
+    #[error("{what} is throttled: {why}")]
     Throttled { what: String, why: String },
     /// It answered something that is no whole answer.
     #[error("{what} gave no whole answer: {why}")]

@@ -28,6 +28,9 @@ pub struct Instance {
     pub tags: BTreeMap<String, String>,
     /// Where it stands in its Auto Scaling group, or that EC2 takes it away; none if neither is so, or that was not asked for.
     pub lifecycle: Option<Lifecycle>,
+    /// The reason why `lifecycle` may be incomplete.
+    #[serde(skip)]
+    pub warning: Option<String>,
 }
 
 impl Instance {

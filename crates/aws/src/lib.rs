@@ -16,6 +16,7 @@ mod error;
 mod instance;
 mod metadata;
 mod query;
+mod reload;
 mod settings;
 mod watch;
 
@@ -26,5 +27,6 @@ pub use error::SourceError;
 pub use instance::{Instance, Lifecycle, SecurityGroup};
 pub use metadata::{Metadata, MetadataAddress};
 pub use query::{Filters, InstanceQuery};
+pub use reload::Reloadable;
 pub use settings::{Ec2Settings, Rate, StaticKey};
 pub use watch::Watch;

@@ -7,10 +7,10 @@ use std::time::Duration;
 /// of containers and instances (AWS SDKs and Tools Reference Guide, "Standardized credential providers").
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ec2Settings {
-    /// How long one attempt of one call may take.
+    /// The timeout of one attempt. A call, with all its retries, may take 2.5 times as long.
     pub timeout: Duration,
-    /// How often one call is tried before it has failed, with growing pauses and jitter between. At least 1.
-    pub attempts: u32,
+    /// The number of attempts per call. `None` leaves it to the SDK, which reads `AWS_MAX_ATTEMPTS` and defaults to 3.
+    pub attempts: Option<u32>,
     /// How often each account is asked in each region, at most.
     pub rate: Rate,
     /// Instances on a page, 5 to 1000 (Amazon EC2 API Reference, `DescribeInstances`, `MaxResults`).
@@ -30,7 +30,7 @@ impl Default for Ec2Settings {
     fn default() -> Self {
         Self {
             timeout: Duration::from_secs(10),
-            attempts: 3,
+            attempts: None,
             rate: Rate::default(),
             page_size: 1000,
             endpoint: None,

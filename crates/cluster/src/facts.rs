@@ -35,6 +35,7 @@ const WITNESS: &str = "witness";
 const INSTANCE: &str = "instance";
 const SEALING_KEY: &str = "sealing_key";
 const UNFIT: &str = "unfit";
+const ACCESS: &str = "access";
 const SETTLING: &str = "settling";
 const NEW: &str = "new";
 const ORIGIN: &str = "origin";
@@ -124,6 +125,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         instance: None,
         sealing_key: None,
         unfit: None,
+        access: None,
         is_settling: false,
         is_new: false,
         origin: None,
@@ -215,6 +217,9 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     if report.knows_rollouts {
         values.insert(TRIES.to_owned(), json(&report.tries));
     }
+    if let Some(access) = &report.access {
+        values.insert(ACCESS.to_owned(), json(access));
+    }
     if let Some(ports) = &report.ports {
         values.insert(PORTS.to_owned(), json(ports));
     }
@@ -265,6 +270,7 @@ pub(crate) fn from_gossip<'a>(
             }
             SEALING_KEY => report.sealing_key = optional_text(key, value)?,
             UNFIT => report.unfit = optional_text(key, value)?,
+            ACCESS => report.access = Some(from_json(key, value)?),
             UNSENT_FIGURES => report.unsent_figures = optional_text(key, value)?,
             UNSENT_TRACES => report.unsent_traces = optional_text(key, value)?,
             CLAIM => report.claim = present(value).map(term).transpose()?,

@@ -39,6 +39,7 @@ fn full() -> Facts {
         unfit: Some("no credentials".into()),
         is_settling: true,
         is_new: true,
+        access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
         origin: Some(Origin::drawn(3, 9)),
         knows_origins: true,
         knows_issuers: true,

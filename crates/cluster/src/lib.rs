@@ -71,6 +71,7 @@ mod terms;
 mod throttle;
 mod twin;
 pub mod view;
+mod vote;
 mod write;
 
 /// The rules as state machines, without tasks, wire, clock or disk: for simulations, which run whole fleets of them.
@@ -93,6 +94,7 @@ pub mod machines {
     pub use crate::store::{Change, HistoryRecord, KnownMember};
     pub use crate::succession::rules as succession;
     pub use crate::terms::{MAX_TERM_STEP, is_far_above};
+    pub use crate::vote::TermVote;
     pub use crate::write::rules as write;
 
     /// What a node says, and whom it follows, while its disk does not answer.

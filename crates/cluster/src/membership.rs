@@ -104,6 +104,10 @@ pub struct Membership {
     word: Word,
     /// How long documents have to be of another fleet before they are given up.
     settling: Duration,
+    /// When this node established itself through its seeds, until that is confirmed (see [`Membership::confirm_founding`]).
+    founded_at: Option<Instant>,
+    /// When each live peer that is still new was first seen.
+    joining_since: BTreeMap<NodeId, Instant>,
     /// By the wall clock.
     started_at_ms: i64,
     /// Since when, and why, the store refuses terms.
@@ -142,6 +146,8 @@ impl Membership {
             hears: None,
             word: Word::None,
             settling: config.timing.settle_silent,
+            founded_at: None,
+            joining_since: BTreeMap::new(),
             store_trouble: None,
             gives_way: None,
             leaving: None,
@@ -263,16 +269,28 @@ impl Membership {
         leaves.then(|| able.next())?.map(|(id, _)| id.clone())
     }
 
-    /// The new nodes that are established by this look, since an established leader with a majority counts them.
-    fn counted(&self, view: &View) -> BTreeSet<NodeId> {
-        let counts =
-            self.roster.is_established() && view.leadership.is_leader() && view.has_majority();
-        let new = view
+    /// Returns the new nodes that this node admits, as an established leader with a quorum.
+    ///
+    /// A node is admitted only after the failure detector's delay, because the leader may just have been partitioned from its quorum.
+    fn counted(&mut self, view: &View) -> BTreeSet<NodeId> {
+        let now = self.clock.now();
+        let joining = view
             .live_peers()
-            .filter(|member| counts && member.is_counted && member.report.is_new);
-        new.take(MAX_COUNTED)
-            .map(|member| member.report.id.clone())
-            .collect()
+            .filter(|member| member.is_counted && member.report.is_new);
+        let joining = joining.map(|member| {
+            let id = &member.report.id;
+            (
+                id.clone(),
+                self.joining_since.get(id).copied().unwrap_or(now),
+            )
+        });
+        self.joining_since = joining.collect();
+        let may_admit =
+            self.roster.is_established() && view.leadership.is_leader() && view.has_majority();
+        let due = self.joining_since.iter().filter(|(_, since)| {
+            may_admit && now.saturating_duration_since(**since) >= self.settling
+        });
+        due.take(MAX_COUNTED).map(|(id, _)| id.clone()).collect()
     }
 
     /// Why this node leaves leading to others, if there are any that can.
@@ -417,11 +435,21 @@ impl Membership {
         around: &Surroundings,
     ) -> Forming {
         if self.roster.is_established() {
-            return Forming::default();
+            return self.confirm_founding(observations, around);
         }
         let forming = Forming::look(observations, around);
         if around.heard.has_counted(&self.me) {
             return self.establish(forming);
+        }
+        // A running fleet admits its new nodes itself. Its seeds may be on the minority side of a partition.
+        let is_running = |peer: &PeerObservation| {
+            let report = &peer.report;
+            peer.liveness().is_live()
+                && !report.is_new
+                && report.held.contains_key(&DocumentKind::Spec)
+        };
+        if observations.values().any(is_running) {
+            return forming;
         }
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
@@ -431,7 +459,36 @@ impl Membership {
         if (own + live.count()) * 2 <= known || forming.seeds_short.is_some() {
             return forming;
         }
+        self.founded_at = Some(self.clock.now());
         self.establish(forming)
+    }
+
+    /// Keeps requiring a majority of the seeds until they have outlived the failure detector's delay, or the fleet has stored a change.
+    ///
+    /// If the network is partitioned while a fleet forms, nodes on both sides may have seen the same seed for a moment.
+    fn confirm_founding(
+        &mut self,
+        observations: &BTreeMap<NodeId, PeerObservation>,
+        around: &Surroundings,
+    ) -> Forming {
+        let Some(founded_at) = self.founded_at else {
+            return Forming::default();
+        };
+        let seeds_short = Forming::look(observations, around).seeds_short;
+        let has_settled = self.clock.now().saturating_duration_since(founded_at) >= self.settling;
+        let has_changes = self
+            .documents
+            .heads()
+            .iter()
+            .any(|(kind, _)| !kind.is_observed());
+        if has_changes || (has_settled && seeds_short.is_none()) {
+            self.founded_at = None;
+            return Forming::default();
+        }
+        Forming {
+            seeds_short,
+            ..Forming::default()
+        }
     }
 
     /// From now on the members that this node remembers are the fleet, whatever its seeds are.

@@ -207,13 +207,32 @@ impl View {
         self.counted().count() + self.unmet_seeds.len()
     }
 
-    /// Whether `nodes` are more than half of those that are counted. Others among them, and repetitions, add nothing.
+    /// Returns whether `nodes` form a quorum. Duplicates and nodes that are not members are ignored.
     pub fn is_majority<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
         let nodes: BTreeSet<_> = nodes.into_iter().collect();
-        let among = self
-            .counted()
-            .filter(|member| nodes.contains(&member.report.id));
-        self.seeds_short.is_none() && among.count() * 2 > self.known_count()
+        self.is_quorum(|member| nodes.contains(&member.report.id))
+    }
+
+    /// Returns whether the selected members are a majority of all members, and at least half of the admitted members.
+    ///
+    /// The second condition keeps the minority side of a partition from gaining a quorum through nodes that join it: the other
+    /// side does not know these nodes, and has a majority without them.
+    fn is_quorum(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
+        let selected = self.counted().filter(|member| is_selected(member)).count();
+        let (selected_admitted, admitted) = self.count_admitted(is_selected);
+        self.seeds_short.is_none()
+            && selected * 2 > self.known_count()
+            && selected_admitted * 2 >= admitted
+    }
+
+    /// Returns the number of selected members that the fleet has admitted, and the number of all admitted members.
+    ///
+    /// A dead member counts as admitted, because its last report may be outdated.
+    fn count_admitted(&self, is_selected: impl Fn(&Member) -> bool) -> (usize, usize) {
+        let is_joining = |member: &Member| member.report.is_new && member.liveness.is_live();
+        let admitted = || self.counted().filter(|member| !is_joining(member));
+        let selected = admitted().filter(|member| is_selected(member));
+        (selected.count(), admitted().count())
     }
 
     /// Whether `nodes` has everyone who counts, and nobody else can be there.
@@ -224,14 +243,54 @@ impl View {
             && counted.all(|member| nodes.contains(&member.report.id))
     }
 
-    /// Whether more than half of the nodes that are counted are live.
+    /// Returns whether the live members form a quorum.
     pub fn has_majority(&self) -> bool {
-        self.seeds_short.is_none() && self.live_count() * 2 > self.known_count()
+        self.is_quorum(|member| member.liveness.is_live())
+    }
+
+    /// Returns whether most members are live, but form no quorum because the fleet has not admitted enough of them.
+    pub fn lacks_admitted_members(&self) -> bool {
+        self.seeds_short.is_none()
+            && self.live_count() * 2 > self.known_count()
+            && !self.has_majority()
+    }
+
+    /// Returns the number of live nodes and the number of all nodes, in the group that decides whether there is a quorum.
+    pub fn quorum_counts(&self) -> (usize, usize) {
+        let (live, known) = (self.live_count(), self.known_count());
+        match &self.seeds_short {
+            Some(short) if live * 2 > known => (short.of - short.silent.len(), short.of),
+            None if self.lacks_admitted_members() => {
+                self.count_admitted(|member| member.liveness.is_live())
+            }
+            _ => (live, known),
+        }
     }
 
     /// The identity of the fleet, as far as this node knows one that a majority has stored.
     pub fn origin(&self) -> Option<Origin> {
         self.own()?.report.origin
+    }
+
+    /// Returns whether `member` holds the documents of another fleet than a node whose documents name the identity `own`.
+    ///
+    /// A fleet has no identity until its first unforced write, and its nodes learn the identity one by one. Until then, an identity is
+    /// foreign if the nodes without one hold a spec, and form a majority alone or with the holders of the most widespread identity.
+    pub(crate) fn is_foreign(&self, own: Option<Origin>, member: &Member) -> bool {
+        let theirs = member.report.origin;
+        if own.is_some() || theirs.is_none() {
+            return is_another(own, theirs);
+        }
+        let live = || self.counted().filter(|other| other.liveness.is_live());
+        let holders = |origin| live().filter(move |other| other.report.origin == origin);
+        let identities: BTreeSet<_> = live().filter_map(|other| other.report.origin).collect();
+        let ranked = identities
+            .into_iter()
+            .map(|origin| (holders(Some(origin)).count(), origin));
+        let rival = ranked.max().filter(|(_, origin)| Some(*origin) != theirs);
+        let others = holders(None).count() + rival.map_or(0, |(count, _)| count);
+        let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
+        others * 2 > self.known_count() && holders(None).any(has_spec)
     }
 
     /// The live nodes whose agents are of versions that know no identities of fleets. While there are any, the fleet gets none.
@@ -430,7 +489,7 @@ pub(crate) fn held_by_peers(
     let mut held: BTreeMap<DocumentKind, BTreeMap<Stamp, Vec<NodeId>>> = BTreeMap::new();
     for member in view.live_peers() {
         let origin = member.report.origin;
-        if is_another(own, origin) {
+        if view.is_foreign(own, member) {
             continue;
         }
         for (kind, stamp) in &member.report.held {

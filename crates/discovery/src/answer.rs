@@ -1,6 +1,6 @@
 //! The answer of a source: all that it knows at one moment, or an error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 pub use hafleet_aws::SourceError;
@@ -18,6 +18,8 @@ pub struct Answer {
     pub certificates: BTreeMap<CertificateName, Confidential>,
     /// Items that could not be used. All the rest is used.
     pub left_out: Vec<LeftOut>,
+    /// Problems that do not make the response invalid.
+    pub warnings: BTreeSet<String>,
 }
 
 /// One server as its source knows it, before a backend says which of its addresses is meant.

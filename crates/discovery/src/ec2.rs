@@ -3,6 +3,7 @@
 //! The tags of an instance are left to [`mapping`](crate::mapping): a tag's meaning differs between backends, and the
 //! question does not.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -43,9 +44,13 @@ impl Ec2Source {
         let found = found.map_err(|_| {
             let why = format!("there was no whole answer within {limit:?}");
             SourceError::unreachable(&self.name, why)
-        })?;
+        })??;
         Ok(Answer {
-            found: found?.into_iter().map(Found::from).collect(),
+            warnings: found
+                .iter()
+                .filter_map(|instance| instance.warning.clone())
+                .collect(),
+            found: found.into_iter().map(Found::from).collect(),
             ..Answer::default()
         })
     }
@@ -55,16 +60,20 @@ impl Ec2Source {
 impl Source for Ec2Source {
     async fn follow(&self, answers: &Answers) {
         let mut pauses = Pauses::new(self.settings.interval);
+        let mut logged = BTreeSet::new();
         loop {
             let pause = match self.ask().await {
                 Ok(answer) => {
+                    for warning in answer.warnings.difference(&logged) {
+                        tracing::warn!(source = self.name, "{warning}");
+                    }
+                    logged.clone_from(&answer.warnings);
                     answers.put(Ok(answer));
                     pauses.after_answer()
                 }
                 Err(error) => {
                     let pause = match error {
-                        // To ask again soon is what the account suffers from.
-                        SourceError::Throttled { .. } => pauses.after_answer(),
+                        SourceError::Throttled { .. } => pauses.after_throttling(),
                         _ => pauses.after_error(),
                     };
                     answers.put(Err(error));

@@ -14,7 +14,7 @@ use crate::answer::{Answer, SourceError};
 ///
 /// - It gives whole answers or errors, never a part of an answer; what came before an error stands until the next answer.
 /// - It gives one of both at once when it starts, whenever something changes, and at least once in each
-///   [`SourceSettings::interval`] and a tenth, also when nothing changed.
+///   [`SourceSettings::interval`] and a tenth, also when nothing changed. A throttled source may take longer.
 /// - After an error it goes on by itself, with growing pauses and jitter; it ends only when it is told to stop, and then
 ///   soon, leaving no task and no connection behind.
 #[async_trait]

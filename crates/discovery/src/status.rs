@@ -43,6 +43,8 @@ pub struct SourceStatus {
     pub error: Option<(Instant, SourceError)>,
     /// Its items that cannot be used.
     pub left_out: BTreeSet<LeftOut>,
+    /// The warnings of the last response.
+    pub warnings: BTreeSet<String>,
 }
 
 /// One backend.
@@ -129,6 +131,9 @@ fn source(
         change: state.change,
         error: state.error.clone(),
         left_out: judgement.left_out.get(&name).cloned().unwrap_or_default(),
+        warnings: answer
+            .map(|answer| answer.warnings.clone())
+            .unwrap_or_default(),
         name,
     }
 }

@@ -68,6 +68,11 @@ impl Lease {
     }
 }
 
+/// Returns how often the holder rewrites an ownership record, so that other leaders see that it is alive.
+pub fn renewal_interval(lease_ttl: Duration) -> Duration {
+    lease_ttl * 2 / 3
+}
+
 /// Whether `claimant` may write a name whose ownership record is `seen`, and was so for `unchanged`, by its own monotonic
 /// clock since it first saw it.
 pub fn lease(

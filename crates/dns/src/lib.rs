@@ -23,6 +23,7 @@
 //!
 //! This crate knows no cluster: who leads, in which term, and who is alive are values that come in.
 
+mod access;
 pub mod budget;
 pub mod challenge;
 pub mod checks;
@@ -42,6 +43,7 @@ pub mod wanted;
 #[cfg(feature = "providers")]
 pub mod zones;
 
+pub use access::check_access;
 pub use budget::Budget;
 pub use fence::Ownership;
 pub use provider::{Provider, ProviderError, Zones};

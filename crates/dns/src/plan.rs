@@ -100,6 +100,23 @@ pub fn present(name: &str, records: &[RecordSet]) -> Present {
     }
 }
 
+/// Returns the delegated subzone that contains `name`, if the zone's `records` have one.
+pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
+    let cuts = records
+        .iter()
+        .filter(|set| set.key.record_type.as_str() == "NS");
+    let mut ancestors: Vec<_> = cuts
+        .map(|set| set.key.name.as_str())
+        .filter(|cut| {
+            name.strip_suffix(cut)
+                .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+        })
+        .collect();
+    ancestors.sort_by_key(|cut| cut.len());
+    // The shortest is the zone's apex.
+    ancestors.get(1).copied()
+}
+
 /// The names of a zone whose ownership `is_own`.
 pub fn owned(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
     let is_txt = |set: &&RecordSet| set.key.record_type == RecordType::Txt;

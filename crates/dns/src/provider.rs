@@ -61,7 +61,7 @@ pub enum ProviderError {
     #[error("{what} takes none of the changes: {why}")]
     Rejected { what: String, why: String },
     /// It has too much to do, or the change before is not done yet. Nothing was done.
-    #[error("{what} wants to be asked later: {why}")]
+    #[error("{what} is throttled: {why}")]
     Throttled { what: String, why: String },
     /// No answer came. Whether the change was made has to be read.
     #[error("{what} does not answer: {why}")]

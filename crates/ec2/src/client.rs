@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use aws_config::SdkConfig;
-use aws_config::retry::RetryConfig;
 use futures_util::future::try_join_all;
-use hafleet_aws::connect::{loader, own_region};
+use hafleet_aws::connect::own_region;
 use hafleet_aws::{AskEc2, Ec2Settings, Instance, InstanceQuery, SourceError};
 use tokio::sync::Mutex;
 
@@ -17,10 +15,7 @@ use crate::region_client::{RegionClient, RoleAndRegion};
 use crate::together::Together;
 use crate::{lifecycle, pages, spot};
 
-/// The first pause after an attempt that failed; each next one may be twice as long, and all are shortened by chance.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-
-/// A client of EC2 and Auto Scaling. What it shares among those who ask are connections, credentials, limits and answers.
+/// A client of EC2 and Auto Scaling. Callers share its connections, credentials, rate limits and responses.
 #[derive(Debug)]
 pub(crate) struct Ec2 {
     settings: Ec2Settings,
@@ -34,7 +29,6 @@ type RegionsAndRoles = (BTreeSet<String>, BTreeSet<String>);
 /// Facts of the surroundings, found out when they are first needed.
 #[derive(Debug, Default)]
 struct Discovered {
-    base: Option<SdkConfig>,
     own_region: Option<String>,
     clients: BTreeMap<RoleAndRegion, Arc<RegionClient>>,
 }
@@ -168,8 +162,13 @@ impl Discovered {
         if let Some(client) = self.clients.get(&name) {
             return Arc::clone(client);
         }
-        let base = self.base(settings, &name.region).await;
-        let client = Arc::new(RegionClient::new(name.clone(), &base, settings).await);
+        // Credential providers call STS in the agent's own region, if that is known.
+        let home = match &settings.key {
+            Some(_) => None,
+            None => self.own_region(settings).await.ok(),
+        };
+        let home = home.unwrap_or_else(|| name.region.clone());
+        let client = Arc::new(RegionClient::new(name.clone(), home, settings.clone()));
         self.clients.insert(name, Arc::clone(&client));
         client
     }
@@ -187,25 +186,5 @@ impl Discovered {
                 "no region is given, and neither AWS_REGION, nor a profile, nor the instance that this runs on says one",
             )
         })
-    }
-
-    /// The configuration that all clients share. The SDK's own sources of credentials ask in the own region if they have to; where none is
-    /// known, in `region`.
-    async fn base(&mut self, settings: &Ec2Settings, region: &str) -> SdkConfig {
-        if let Some(base) = &self.base {
-            return base.clone();
-        }
-        let own = match &settings.key {
-            Some(_) => None,
-            None => self.own_region(settings).await.ok(),
-        };
-        let region = own.unwrap_or_else(|| region.to_owned());
-        let retries = RetryConfig::standard()
-            .with_max_attempts(settings.attempts.max(1))
-            .with_initial_backoff(FIRST_PAUSE);
-        let endpoint = settings.endpoint.as_deref();
-        let loader = loader(region, settings.timeout, endpoint, settings.key.as_ref());
-        let base = Box::pin(loader.retry_config(retries).load()).await;
-        self.base.insert(base).clone()
     }
 }

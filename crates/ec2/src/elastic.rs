@@ -37,8 +37,8 @@ impl MoveElasticIps for Ec2 {
         let mut found = Vec::new();
         // Ids in a filter that this region does not have are no error.
         for filter in filters("allocation-id", ids) {
-            client.turn().await;
-            let asked = client.ec2.describe_addresses().filters(filter);
+            let sdk = client.acquire().await;
+            let asked = sdk.ec2.describe_addresses().filters(filter);
             let answer = Box::pin(asked.send()).await;
             let answer = answer.map_err(|error| failed(&client, "DescribeAddresses", &error))?;
             let addresses = answer.addresses().iter();
@@ -59,8 +59,8 @@ impl MoveElasticIps for Ec2 {
         for filter in filters("attachment.instance-id", instances) {
             let mut pages = Pages::default();
             loop {
-                client.turn().await;
-                let asked = client.ec2.describe_network_interfaces();
+                let sdk = client.acquire().await;
+                let asked = sdk.ec2.describe_network_interfaces();
                 let asked = asked.filters(filter.clone()).set_next_token(pages.token());
                 let page = Box::pin(asked.send()).await;
                 let page = page.map_err(|error| failed(&client, ACTION, &error))?;
@@ -83,8 +83,8 @@ impl MoveElasticIps for Ec2 {
 
     async fn may_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError> {
         let client = self.in_region(Some(&address.region)).await?;
-        client.turn().await;
-        let asked = client.ec2.associate_address().dry_run(true);
+        let sdk = client.acquire().await;
+        let asked = sdk.ec2.associate_address().dry_run(true);
         let asked = asked
             .allocation_id(&address.id)
             .network_interface_id(&to.interface)
@@ -97,8 +97,8 @@ impl MoveElasticIps for Ec2 {
         let Some(association) = &address.association else {
             return Ok(());
         };
-        client.turn().await;
-        let asked = client.ec2.disassociate_address().dry_run(true);
+        let sdk = client.acquire().await;
+        let asked = sdk.ec2.disassociate_address().dry_run(true);
         let asked = asked.association_id(&association.id);
         match Box::pin(asked.send()).await {
             Err(error) if code_of(&error) != Some(WOULD_WORK) => {
@@ -113,8 +113,8 @@ impl MoveElasticIps for Ec2 {
             return Ok(());
         };
         let client = self.in_region(Some(&address.region)).await?;
-        client.turn().await;
-        let call = client.ec2.disassociate_address();
+        let sdk = client.acquire().await;
+        let call = sdk.ec2.disassociate_address();
         let call = call.association_id(&association.id).customize();
         match Box::pin(call.config_override(once()).send()).await {
             Err(error) if code_of(&error) != Some(IS_OVER) => {
@@ -130,8 +130,8 @@ impl MoveElasticIps for Ec2 {
         to: &PrivateAddress,
     ) -> Result<Option<Association>, SourceError> {
         let client = self.in_region(Some(&address.region)).await?;
-        client.turn().await;
-        let call = client.ec2.associate_address();
+        let sdk = client.acquire().await;
+        let call = sdk.ec2.associate_address();
         let call = call
             .allocation_id(&address.id)
             .network_interface_id(&to.interface)
@@ -174,7 +174,7 @@ fn failed<E>(client: &RegionClient, action: &str, error: &SdkError<E>) -> Source
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
-    let found = SourceError::of_call(&client.call(&format!("EC2 {action}")), error);
+    let found = client.failure(&client.call(&format!("EC2 {action}")), error);
     match found {
         SourceError::Refused { what, why } if code_of(error) == Some("UnauthorizedOperation") => {
             let why = format!("the permission ec2:{action} is missing ({why})");

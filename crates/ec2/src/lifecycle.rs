@@ -50,14 +50,14 @@ async fn of_groups(
     let what = client.call("Auto Scaling DescribeAutoScalingGroups");
     let mut pages = Pages::default();
     loop {
-        client.turn().await;
-        let page = client
+        let sdk = client.acquire().await;
+        let page = sdk
             .auto_scaling
             .describe_auto_scaling_groups()
             .set_auto_scaling_group_names(Some(groups.to_vec()))
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| SourceError::of_call(&what, &error))?;
+        let page = page.map_err(|error| client.failure(&what, &error))?;
         for group in page.auto_scaling_groups() {
             let name = group.auto_scaling_group_name().map(str::to_owned);
             standing.groups.extend(name);

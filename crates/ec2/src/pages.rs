@@ -65,15 +65,15 @@ async fn each(
     let filters: Vec<_> = filters.collect();
     let mut pages = Pages::default();
     loop {
-        client.turn().await;
-        let page = client
+        let sdk = client.acquire().await;
+        let page = sdk
             .ec2
             .describe_instances()
             .set_filters(Some(filters.clone()))
             .max_results(client.instances_a_page())
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| SourceError::of_call(&what, &error))?;
+        let page = page.map_err(|error| client.failure(&what, &error))?;
         for reservation in page.reservations() {
             for instance in reservation.instances() {
                 let Some(id) = instance.instance_id() else {

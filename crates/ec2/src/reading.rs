@@ -32,6 +32,7 @@ pub(crate) fn instance(found: &Described, region: &str) -> Option<Instance> {
         security_groups: groups(found.security_groups()),
         tags: tags.collect(),
         lifecycle: None,
+        warning: None,
     })
 }
 

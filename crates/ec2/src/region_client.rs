@@ -1,13 +1,16 @@
 //! One account in one region: the clients that ask there, and how often they may.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::time::Duration;
 
+use aws_config::Region;
+use aws_config::retry::RetryConfig;
 use aws_config::sts::AssumeRoleProvider;
-use aws_config::{Region, SdkConfig};
 use aws_credential_types::provider::SharedCredentialsProvider;
-use aws_sdk_ec2::error::SdkError;
-use hafleet_aws::{Ec2Settings, Rate, SourceError, Watch};
+use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
+use hafleet_aws::connect::loader;
+use hafleet_aws::{Ec2Settings, Rate, Reloadable, SourceError, Watch};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -22,47 +25,81 @@ pub(crate) struct RoleAndRegion {
 #[derive(Debug)]
 pub(crate) struct RegionClient {
     pub(crate) name: RoleAndRegion,
+    /// The region in which credential providers send their requests.
+    home_region: String,
+    settings: Ec2Settings,
+    clients: Reloadable<SdkClients>,
+    pace: Pace,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct SdkClients {
     pub(crate) ec2: aws_sdk_ec2::Client,
     pub(crate) auto_scaling: aws_sdk_autoscaling::Client,
-    pace: Pace,
-    instances_a_page: u16,
 }
 
 impl RegionClient {
-    /// Nothing is asked yet, not even for the role.
-    pub(crate) async fn new(name: RoleAndRegion, base: &SdkConfig, settings: &Ec2Settings) -> Self {
-        let region = Region::new(name.region.clone());
+    /// Creates a client that loads its configuration at the first call.
+    pub(crate) fn new(name: RoleAndRegion, home_region: String, settings: Ec2Settings) -> Self {
+        Self {
+            name,
+            home_region,
+            clients: Reloadable::default(),
+            pace: Pace::new(settings.rate),
+            settings,
+        }
+    }
+
+    /// Waits until the rate limit allows another call, and returns the SDK clients for that call.
+    pub(crate) async fn acquire(&self) -> SdkClients {
+        self.pace.turn().await;
+        self.clients.get(self.load()).await
+    }
+
+    async fn load(&self) -> SdkClients {
+        let settings = &self.settings;
+        let (endpoint, key) = (settings.endpoint.as_deref(), settings.key.as_ref());
+        let mut loader = loader(self.home_region.clone(), settings.timeout, endpoint, key).await;
+        if let Some(attempts) = settings.attempts {
+            loader =
+                loader.retry_config(RetryConfig::standard().with_max_attempts(attempts.max(1)));
+        }
+        let base = Box::pin(loader.load()).await;
+        let region = Region::new(self.name.region.clone());
         let mut config = base.to_builder().region(region.clone());
-        if let Some(role) = &name.role {
+        if let Some(role) = &self.name.role {
             let role = AssumeRoleProvider::builder(role)
                 .session_name("hafleet")
                 .region(region)
-                .configure(base)
+                .configure(&base)
                 .build()
                 .await;
-            // All places share a cache, which keeps credentials by who gives them.
             config.set_credentials_provider(Some(SharedCredentialsProvider::new(role)));
         }
         let config = config.build();
         let ec2 = aws_sdk_ec2::config::Builder::from(&config).interceptor(Watch);
         let auto_scaling = aws_sdk_autoscaling::config::Builder::from(&config).interceptor(Watch);
-        Self {
-            name,
+        SdkClients {
             ec2: aws_sdk_ec2::Client::from_conf(ec2.build()),
             auto_scaling: aws_sdk_autoscaling::Client::from_conf(auto_scaling.build()),
-            pace: Pace::new(settings.rate),
-            instances_a_page: settings.page_size,
         }
     }
 
-    /// Waits until another call may be made.
-    pub(crate) async fn turn(&self) {
-        self.pace.turn().await;
+    /// Converts the error of the call `what`. If AWS rejected the caller, a later call loads the credentials again.
+    pub(crate) fn failure<E>(&self, what: &str, error: &SdkError<E>) -> SourceError
+    where
+        E: ProvideErrorMetadata + Error + 'static,
+    {
+        let error = SourceError::of_call(what, error);
+        if matches!(error, SourceError::Refused { .. }) {
+            self.clients.reject();
+        }
+        error
     }
 
     /// `MaxResults` of `DescribeInstances`.
     pub(crate) fn instances_a_page(&self) -> i32 {
-        i32::from(self.instances_a_page.clamp(5, 1000))
+        i32::from(self.settings.page_size.clamp(5, 1000))
     }
 
     /// How errors name a call here.
@@ -77,8 +114,8 @@ impl RegionClient {
     /// All regions that the account has enabled. None where the credentials are known, and do not allow that question.
     pub(crate) async fn regions(&self) -> Result<Option<BTreeSet<String>>, SourceError> {
         let what = self.call("EC2 DescribeRegions");
-        self.turn().await;
-        match Box::pin(self.ec2.describe_regions().send()).await {
+        let sdk = self.acquire().await;
+        match Box::pin(sdk.ec2.describe_regions().send()).await {
             Ok(answer) => {
                 let regions = answer.regions.unwrap_or_default().into_iter();
                 let regions: BTreeSet<_> =
@@ -91,7 +128,7 @@ impl RegionClient {
             Err(SdkError::ServiceError(refusal)) if refusal.raw().status().as_u16() == 403 => {
                 Ok(None)
             }
-            Err(error) => Err(SourceError::of_call(&what, &error)),
+            Err(error) => Err(self.failure(&what, &error)),
         }
     }
 }

@@ -11,8 +11,9 @@ use crate::region_client::RegionClient;
 /// The words of a request whose instance is about to go (Amazon EC2 User Guide, "Spot request status codes").
 const MARKED: [&str; 2] = ["marked-for-termination", "marked-for-stop"];
 
-/// Gives those of `instances` the request's word as their lifecycle that are `spot` and about to go. Who may not ask learns
-/// nothing of it, and gets all others.
+/// Sets the lifecycle of the `spot` instances that EC2 is about to interrupt.
+///
+/// The permission is optional: without it, the instances get a warning and stay in service.
 pub(crate) async fn fill_in(
     client: &RegionClient,
     spot: &BTreeSet<String>,
@@ -23,7 +24,14 @@ pub(crate) async fn fill_in(
     }
     let marked = match marked(client).await {
         Err(SourceError::Refused { what, why }) => {
-            tracing::debug!(what, why, "Spot Instances stay until they are gone");
+            let warning = format!(
+                "Spot Instances get traffic until they are interrupted; grant ec2:DescribeSpotInstanceRequests ({what}: {why})"
+            );
+            for id in spot {
+                if let Some(instance) = instances.get_mut(id) {
+                    instance.warning = Some(warning.clone());
+                }
+            }
             return Ok(());
         }
         marked => marked?,
@@ -46,8 +54,8 @@ async fn marked(client: &RegionClient) -> Result<Vec<(String, String)>, SourceEr
     let mut found = Vec::new();
     let mut pages = Pages::default();
     loop {
-        client.turn().await;
-        let page = client
+        let sdk = client.acquire().await;
+        let page = sdk
             .ec2
             .describe_spot_instance_requests()
             .filters(marked.clone())

@@ -112,6 +112,7 @@ mod tests {
             security_groups: Vec::new(),
             tags: BTreeMap::new(),
             lifecycle: None,
+            warning: None,
         }
     }
 

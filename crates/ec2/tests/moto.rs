@@ -30,7 +30,7 @@ fn settings(cloud: &Cloud) -> Ec2Settings {
             secret: "nobody checks it".into(),
         }),
         page_size: 5,
-        attempts: 1,
+        attempts: Some(1),
         ..Ec2Settings::default()
     }
 }
@@ -193,7 +193,7 @@ async fn each_kind_of_failure_is_told_apart() {
 async fn a_call_is_tried_again_with_pauses() {
     let cloud = Cloud::start();
     let ec2 = connect(Ec2Settings {
-        attempts: 3,
+        attempts: Some(3),
         ..settings(&cloud)
     });
     cloud.gate().set(Fault::Throttled);
@@ -277,7 +277,7 @@ async fn credentials_that_have_expired_are_asked_for_anew() {
 async fn a_clock_that_is_off_keeps_nobody_from_asking() {
     let cloud = Cloud::start();
     let ec2 = connect(Ec2Settings {
-        attempts: 2,
+        attempts: Some(2),
         ..settings(&cloud)
     });
     let one = cloud.add(&cloud.add_group("web"), &[]);
@@ -353,6 +353,15 @@ async fn who_waits_in_a_warm_pool_or_is_about_to_go_is_not_in_service() {
     assert_eq!(serving(&query).await.len(), 2);
     cloud.interrupt(&goes);
     assert_eq!(serving(&query).await, [stays]);
+
+    cloud.gate().set(Fault::SpotDenied);
+    let unwatched = ec2.instances(&query).await.unwrap();
+    assert_eq!(unwatched.len(), 2);
+    let warning = unwatched[0].warning.as_deref().unwrap();
+    assert!(
+        warning.contains("grant ec2:DescribeSpotInstanceRequests"),
+        "{warning}"
+    );
 }
 
 #[tokio::test]
@@ -371,4 +380,19 @@ async fn who_stops_waiting_leaves_nothing_half_done() {
     assert!(begun.elapsed() < Duration::from_secs(5));
     cloud.mend();
     assert_eq!(ids(&ec2, &query).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn call_times_out_with_its_name_however_many_attempts_are_allowed() {
+    let cloud = Cloud::start();
+    let ec2 = connect(Ec2Settings {
+        timeout: Duration::from_millis(400),
+        attempts: Some(100),
+        ..settings(&cloud)
+    });
+    cloud.gate().set(Fault::Slow);
+    let query = in_groups(&["web"]);
+    let result = tokio::time::timeout(Duration::from_secs(10), ec2.instances(&query)).await;
+    let error = result.unwrap().unwrap_err().to_string();
+    assert!(error.contains("DescribeInstances in eu-west-1"), "{error}");
 }

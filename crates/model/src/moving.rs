@@ -3,10 +3,14 @@
 //! All nodes work: each gets as many addresses as the others, within one. What a node has it keeps while it is in service, so a single
 //! address never moves back by itself.
 
+mod fence;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::name::NodeId;
+
+pub use fence::{Fence, Hold};
 
 /// How well a node is fit to have addresses, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -55,6 +55,9 @@ pub struct NodeReport {
     pub sealing_key: Option<String>,
     /// Why it cannot lead; none when it can.
     pub unfit: Option<String>,
+    /// Whether it can access each resource that the leader cannot, by a digest of the resource. Absent before 0.4.0.
+    #[serde(default)]
+    pub access: Option<BTreeMap<String, bool>>,
     /// It is looking around, since it has just started or was stalled, and would not replace a leader that is gone.
     #[serde(default)]
     pub is_settling: bool,
@@ -311,6 +314,9 @@ impl CertificateState {
 }
 
 impl NodeReport {
+    /// The number of entries of `access` that fit into one gossip value.
+    pub const MAX_ACCESS: usize = 32;
+
     /// The weight of a node that was told none.
     pub fn default_weight() -> u8 {
         100

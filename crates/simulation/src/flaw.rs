@@ -53,6 +53,10 @@ pub enum Flaw {
     NobodyCounted,
     /// A leader without a majority takes a name in DNS without waiting for the lease to lapse.
     LeaseNotAwaited,
+    /// A leader trusts its failure detector instead of asking a quorum to confirm its term.
+    TermNotConfirmed,
+    /// A leader without a quorum moves the Elastic IP immediately.
+    AddressNotFenced,
     /// A batch of records is written whoever has written since they were read.
     FenceNotCompared,
     /// Old records are deleted in one batch, and the new ones left to the next.
@@ -99,7 +103,8 @@ impl Flaw {
             Self::ClaimsNotHeard => &["I2"],
             Self::OthersNotHeard => &["I20"],
             Self::NothingRepaired => &["I3"],
-            Self::LeaseNotAwaited | Self::FenceNotCompared => &["I9"],
+            Self::FenceNotCompared => &["I9"],
+            Self::LeaseNotAwaited | Self::TermNotConfirmed | Self::AddressNotFenced => &["I21"],
             Self::FarTermsBelieved => &["I12"],
             Self::NobodyCounted => &["I13"],
             Self::OriginNotSettled => &["I14"],
@@ -265,6 +270,16 @@ impl Keeping {
     /// Whether a leader takes itself for one with a majority.
     pub(crate) fn has_majority(self, has_majority: bool) -> bool {
         has_majority || self.is_without(Flaw::LeaseNotAwaited)
+    }
+
+    /// Returns whether a leader asks a quorum to confirm its term.
+    pub(crate) fn confirms_terms(self) -> bool {
+        !self.is_without(Flaw::TermNotConfirmed)
+    }
+
+    /// Returns whether a leader without a quorum waits before it moves the Elastic IP.
+    pub(crate) fn fences_addresses(self) -> bool {
+        !self.is_without(Flaw::AddressNotFenced)
     }
 
     /// The batch that is sent to Route53, where `read` is what was there.

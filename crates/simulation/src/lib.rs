@@ -11,6 +11,7 @@
 //! The same seed gives the same simulation on any machine: nothing is read from the outside, and chance is `rng`'s.
 
 pub mod disk;
+mod elastic_ip;
 pub mod flaw;
 mod gossip;
 mod hard_days;

@@ -50,7 +50,8 @@ impl Network {
         }
     }
 
-    fn cut(&mut self, from: u16, to: u16) {
+    /// Drops all packets from the nodes in `from` to the nodes in `to`; both are bit sets.
+    pub(crate) fn cut(&mut self, from: u16, to: u16) {
         for (sender, deaf) in self.deaf.iter_mut().enumerate() {
             if from & (1 << sender) != 0 {
                 *deaf |= to & !(1 << sender);

@@ -7,6 +7,9 @@ use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
 use hafleet_model::{Document, DocumentKind, NodeId, Origin, Stamp, Term};
 
+use crate::elastic_ip::Association;
+use crate::plan::Millis;
+
 /// What gossip carries of one run of a node.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
@@ -84,25 +87,41 @@ pub(crate) fn refused(refusal: Refusal) -> AskError {
     }
 }
 
-/// What is asked of Route53.
+/// A call to Route 53 or EC2.
 #[derive(Debug, Clone)]
-pub(crate) enum ZoneRequest {
+pub(crate) enum CloudRequest {
     Read,
-    Change(Batch),
+    Change {
+        changes: Vec<Change>,
+        basis: Basis,
+    },
+    Move {
+        from: Option<Association>,
+        to: usize,
+        basis: Basis,
+    },
 }
 
-/// A batch of changes.
-#[derive(Debug, Clone)]
-pub(crate) struct Batch {
-    pub(crate) changes: Vec<Change>,
-    /// Whether its leader had a majority when it decided upon it.
-    pub(crate) has_majority: bool,
+/// The facts that the checker needs to decide whether the author of a change could have had a quorum.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Basis {
+    /// The start of the period in which a quorum had to confirm the term.
+    pub(crate) since: Millis,
+    /// The size of the fleet as the author knows it.
+    pub(crate) members: usize,
 }
 
-/// What Route53 answers; nothing at all comes as a call that timed out.
+/// A response from Route 53 or EC2. A lost response appears as a timeout.
 #[derive(Debug, Clone)]
-pub(crate) enum ZoneReply {
-    Records(Vec<RecordSet>),
-    /// The batch was applied, or refused: the next round reads which.
-    Changed,
+pub(crate) enum CloudReply {
+    State {
+        records: Vec<RecordSet>,
+        association: Option<Association>,
+    },
+    Moved {
+        from: Option<Association>,
+        to: Association,
+    },
+    /// The next round reads the outcome.
+    Done,
 }

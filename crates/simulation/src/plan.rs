@@ -36,6 +36,13 @@ pub enum Action {
         /// Whether neither hears the other.
         is_both_ways: bool,
     },
+    /// The current leader is partitioned from all other nodes. It still reaches AWS.
+    IsolateLeader {
+        /// Whether the leader's packets are dropped.
+        drops_outgoing: bool,
+        /// Whether packets to the leader are dropped.
+        drops_incoming: bool,
+    },
     /// All cuts are mended.
     Mend,
     /// How bad the network is from now on.
@@ -166,6 +173,17 @@ impl fmt::Display for Action {
                 let arrow = if *is_both_ways { "<->" } else { "->" };
                 write!(f, "cut {} {arrow} {}", set(*from), set(*to))
             }
+            Self::IsolateLeader {
+                drops_outgoing,
+                drops_incoming,
+            } => {
+                let arrow = match (drops_outgoing, drops_incoming) {
+                    (true, true) => "<->",
+                    (true, false) => "->",
+                    (false, _) => "<-",
+                };
+                write!(f, "cut the leader {arrow} all other nodes")
+            }
             Self::Mend => f.write_str("all cuts are mended"),
             Self::Weather(weather) => write!(
                 f,
@@ -293,6 +311,7 @@ impl Plan {
         actions.extend(hard_days::of(seed, nodes, begins, calm_from));
         actions.extend(trials::of(seed, nodes, begins, calm_from));
         actions.extend(blocks_of(seed, nodes, begins, calm_from));
+        let calm_from = isolate_leader(seed, calm_from, &mut actions);
         actions.sort_by_key(|(at, _)| *at);
         Self {
             seed,
@@ -335,6 +354,22 @@ impl Plan {
             )
         })
     }
+}
+
+/// In one seed of eight, appends a partition of the leader that lasts up to three leases. Returns the end of the last fault.
+fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>) -> Millis {
+    if seed % 8 != 6 {
+        return after;
+    }
+    let mut rng = Rng::new(seed ^ 0x150);
+    let at = after + rng.between(1_000, 15_000);
+    let direction = rng.between(0, 3);
+    let action = Action::IsolateLeader {
+        drops_outgoing: direction != 0,
+        drops_incoming: direction != 1,
+    };
+    actions.push((at, action));
+    at + rng.between(5_000, 45_000)
 }
 
 /// When a newcomer starts, in the seeds that have one.

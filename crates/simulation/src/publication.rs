@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hafleet_cluster::View;
-use hafleet_dns::lease::{Claimant, Lease, lease};
+use hafleet_dns::lease::{Claimant, Lease, lease, renewal_interval};
 use hafleet_dns::plan::{difference, fenced, present};
 use hafleet_dns::provider::Change;
 use hafleet_dns::service::{NodeEvidence, Probe, service};
@@ -46,10 +46,19 @@ pub(crate) struct Leading<'a> {
 /// What a leader remembers of the name, for as long as its term lasts.
 #[derive(Debug, Default)]
 pub(crate) struct Publication {
+    /// The ownership record that was read last, and when it was first read.
     seen: Option<(Ownership, Millis)>,
+    /// When this leader last sent a batch.
+    written: Millis,
+    is_held: bool,
 }
 
 impl Publication {
+    /// Returns whether the last read showed this leader's own ownership record.
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
     /// What to do, when `records` were read and `nonce` was drawn. `probe` is the leader's own look at a node's listeners.
     pub(crate) fn decide(
         &mut self,
@@ -87,6 +96,7 @@ impl Publication {
         };
         let unchanged = Duration::from_millis(unchanged);
         let lease = lease(&claimant, there.ownership.as_ref(), unchanged, LEASE);
+        self.is_held = lease == Lease::Held;
         if let Some(term) = rival(&lease, term) {
             return Verdict::Superseded(term);
         }
@@ -104,9 +114,11 @@ impl Publication {
         let Ok(changes) = difference(NAME, &there, sets, fleet) else {
             return Verdict::Nothing;
         };
-        if changes.is_empty() && matches!(lease, Lease::Held) {
+        let age = unchanged.max(Duration::from_millis(now - self.written));
+        if changes.is_empty() && self.is_held && age < renewal_interval(LEASE) {
             return Verdict::Nothing;
         }
+        self.written = now;
         let next = match &there.ownership {
             Some(found) => found.successor(term, &me, nonce),
             None => Ownership {

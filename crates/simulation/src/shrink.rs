@@ -95,6 +95,7 @@ fn of_node(action: &Action) -> usize {
         | Action::Ask { node, .. }
         | Action::CutRoute53 { node, .. } => *node,
         Action::Cut { .. }
+        | Action::IsolateLeader { .. }
         | Action::Mend
         | Action::Weather(_)
         | Action::ClosePorts { .. }

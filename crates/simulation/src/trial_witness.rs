@@ -15,6 +15,9 @@ use crate::witness::Seen;
 /// How long a leader may take to take out of the overrides what is over.
 const LATE: Millis = 10_000;
 
+/// How long a node may keep running a canary that has ended, while no fault is in effect (invariant I16).
+const PROPAGATION_LIMIT: Millis = 10_000;
+
 /// A trial, as the overrides of all nodes together have it.
 #[derive(Debug, Default)]
 struct Trial {
@@ -32,9 +35,11 @@ pub(crate) struct Trials {
     known: BTreeMap<u64, Trial>,
     /// What leaders were asked, by the writes that follow, and during which trial.
     asked: BTreeMap<u64, (Wish, Option<u64>)>,
-    /// Those that were taken back, replaced or promoted for good.
-    over: BTreeSet<u64>,
-    /// The spec and the overrides that the leader had when the last write was committed.
+    /// When each canary was rolled back, replaced or promoted.
+    over: BTreeMap<u64, Millis>,
+    /// The end of the last fault.
+    calm_from: Millis,
+    /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
     settled: Newest,
 }
 
@@ -48,6 +53,13 @@ fn newest(run: &Run) -> Newest {
 }
 
 impl Trials {
+    pub(crate) fn new(calm_from: Millis) -> Self {
+        Self {
+            calm_from,
+            ..Self::default()
+        }
+    }
+
     /// A leader is asked something.
     pub(crate) fn asked(&mut self, id: u64, wish: &Wish, run: &mut Run) {
         let spec = run.documents.newest(DocumentKind::Spec);
@@ -76,8 +88,10 @@ impl Trials {
         if let (Some(before), Some(after)) = (before, after) {
             self.is_promotion_in_order((before.body(), after.body()), now)?;
         }
-        if written.committed {
-            self.settled = newest(run);
+        // A leader that was stalled acknowledges its write late, when it holds outdated revisions.
+        if let Some((spec, overrides)) = newest(run).filter(|_| written.committed) {
+            let settled = self.settled.get_or_insert((spec, overrides));
+            *settled = (settled.0.max(spec), settled.1.max(overrides));
         }
         let Some((wish, trial)) = self.asked.get(&id) else {
             return Ok(());
@@ -89,7 +103,7 @@ impl Trials {
             Wish::Begin { .. } | Wish::Edit | Wish::Force => false,
         };
         let trial = trial.filter(|_| ends && written.committed);
-        self.over.extend(trial);
+        self.over.extend(trial.map(|trial| (trial, now)));
         Ok(())
     }
 
@@ -148,7 +162,9 @@ impl Trials {
         }
         let both = newest(run).zip(self.settled);
         let has_all = both.is_some_and(|(has, settled)| has.0 >= settled.0 && has.1 >= settled.1);
-        if has_all && self.over.contains(&trial) {
+        let is_overdue = |ended: &Millis| now > self.calm_from.max(*ended) + PROPAGATION_LIMIT;
+        let ended = self.over.get(&trial);
+        if ended.is_some_and(|ended| has_all || is_overdue(ended)) {
             return Err(("I16", format!("{id} runs trial {trial}, which is over")));
         }
         let ends = rollout.provenance.until_ms;
@@ -168,13 +184,8 @@ impl Trials {
     }
 
     /// The end, long after all faults.
-    pub(crate) fn ended<'r>(&self, runs: impl Iterator<Item = &'r mut Run>, now: Millis) -> Seen {
+    pub(crate) fn ended<'r>(runs: impl Iterator<Item = &'r mut Run>, now: Millis) -> Seen {
         for run in runs {
-            let tried = run.tried(now).map(|tried| tried.trial);
-            if let Some(trial) = tried.filter(|trial| self.over.contains(trial)) {
-                let what = format!("{} runs trial {trial}, which is over", run.id);
-                return Err(("I16", what));
-            }
             let spec = run.documents.newest(DocumentKind::Spec);
             let spec = spec.map(|spec| spec.stamp().digest);
             let overrides = run.overrides();

@@ -7,7 +7,7 @@ use hafleet_cluster::machines::{Documents, is_far_above};
 use hafleet_model::{DocumentKind, Stamp, Term};
 
 use crate::node::{KINDS, Run};
-use crate::plan::Millis;
+use crate::plan::{Millis, Plan};
 use crate::trial_witness::Trials;
 use crate::world::outcast;
 
@@ -62,10 +62,11 @@ pub(crate) struct Witness {
 pub(crate) type Seen = Result<(), (&'static str, String)>;
 
 impl Witness {
-    pub(crate) fn new(has_force: bool, has_trials: bool) -> Self {
+    pub(crate) fn new(plan: &Plan) -> Self {
         Self {
-            has_force,
-            has_trials,
+            has_force: plan.has_force(),
+            has_trials: plan.has_trials(),
+            trials: Trials::new(plan.calm_from),
             ..Self::default()
         }
     }
@@ -140,7 +141,7 @@ impl Witness {
     /// A node takes over at `now`, in a fleet of `nodes`, since a majority has said that it hears nobody lead.
     pub(crate) fn elected(&self, node: usize, nodes: usize, now: Millis) -> Seen {
         let deaf = self.deaf.values().filter(|at| **at + ELECTION >= now);
-        let hearing = nodes - deaf.count();
+        let hearing = nodes.saturating_sub(deaf.count());
         match hearing * 2 > nodes {
             true => Err((
                 "I20",

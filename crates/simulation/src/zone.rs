@@ -1,5 +1,6 @@
-//! Route53 as it documents itself: a zone whose batches are applied wholly or not at all, and whose deletes are exact.
-//! It watches what is applied (invariants I8 and I9).
+//! A Route 53 zone as documented: batches are atomic, and a deletion must match the record exactly.
+//!
+//! The zone also checks every batch that it applies against invariants I8, I9 and I21.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,39 +8,45 @@ use std::time::Duration;
 use hafleet_dns::provider::Change;
 use hafleet_dns::record::RecordKey;
 use hafleet_dns::{Ownership, RecordSet};
-use hafleet_model::{NodeId, Term};
+use hafleet_model::NodeId;
 
-use crate::packet::Batch;
 use crate::plan::Millis;
-use crate::publication::LEASE;
+use crate::publication::{LEASE, NAME};
+use crate::witness::Seen;
 
-/// A zone and the witness of its writes.
 #[derive(Debug, Default)]
 pub(crate) struct Zone {
     records: BTreeMap<RecordKey, RecordSet>,
-    owners: BTreeSet<String>,
-    highest: Term,
-    /// Who wrote last, in which term, and when.
-    last: Option<(NodeId, Term, Millis)>,
+    /// Every ownership value that was ever written.
+    history: BTreeSet<String>,
+    holder: Option<Holder>,
     was_published: bool,
-    wrong: Option<String>,
+}
+
+/// The leader that wrote last.
+#[derive(Debug)]
+struct Holder {
+    ownership: Ownership,
+    /// When this node took the name over.
+    since: Millis,
+    renewed: Millis,
+}
+
+impl Holder {
+    fn has_lease(&self, now: Millis) -> bool {
+        Duration::from_millis(now.saturating_sub(self.renewed)) < LEASE
+    }
 }
 
 impl Zone {
-    /// All that is there.
     pub(crate) fn records(&self) -> Vec<RecordSet> {
         self.records.values().cloned().collect()
     }
 
-    /// What was applied that never should be.
-    pub(crate) fn take_wrong(&mut self) -> Option<String> {
-        self.wrong.take()
-    }
-
-    /// Makes the changes, all or none; false when it refused.
-    pub(crate) fn apply(&mut self, name: &str, batch: &Batch, now: Millis) -> bool {
+    /// Applies all changes or none, and returns whether they were applied.
+    pub(crate) fn apply(&mut self, changes: &[Change]) -> bool {
         let mut records = self.records.clone();
-        for change in &batch.changes {
+        for change in changes {
             let set = change.record();
             match change {
                 Change::Delete(set) if records.get(&set.key) != Some(set) => return false,
@@ -51,47 +58,55 @@ impl Zone {
             }
         }
         self.records = records;
-        self.watch(name, batch, now);
         true
     }
 
-    fn watch(&mut self, name: &str, batch: &Batch, now: Millis) {
-        let is_published = self.records.keys().any(|key| key.name == name);
+    /// Checks a batch that was just applied. `has_quorum` is whether the network let its writer reach a quorum in its term.
+    pub(crate) fn check(&mut self, changes: &[Change], has_quorum: bool, now: Millis) -> Seen {
+        let is_published = self.records.keys().any(|key| key.name == NAME);
         if self.was_published && !is_published {
-            self.wrong = Some(format!("I8: {name} was left without any address"));
+            return Err(("I8", format!("{NAME} was left without any address")));
         }
         self.was_published |= is_published;
-        let mut writes = batch
-            .changes
+        let mut writes = changes
             .iter()
             .filter(|change| !matches!(change, Change::Delete(_)));
-        let owner = writes.find_map(|change| Ownership::read(change.record()).ok());
-        let Some(owner) = owner else {
-            self.wrong = Some(format!("I9: {name} was changed without its fence"));
-            return;
+        let Some(ownership) = writes.find_map(|change| Ownership::read(change.record()).ok())
+        else {
+            return Err(("I9", format!("{NAME} was changed without its fence")));
         };
-        if owner.term < self.highest {
-            let highest = self.highest;
-            self.wrong = Some(format!("I9: {owner} was written after term {highest}"));
+        if !self.history.insert(ownership.to_string()) {
+            return Err(("I9", format!("{ownership} was written twice")));
         }
-        self.highest = self.highest.max(owner.term);
-        self.watch_lease(&owner, batch.has_majority, now);
-        if !self.owners.insert(owner.to_string()) {
-            self.wrong = Some(format!("I9: {owner} was written twice"));
-        }
-    }
-
-    /// Without a majority a name is taken over only when it was left alone for the length of a lease.
-    fn watch_lease(&mut self, owner: &Ownership, has_majority: bool, now: Millis) {
-        let written = (owner.leader.clone(), owner.term, now);
-        if let Some((leader, term, at)) = self.last.replace(written) {
-            let is_other = leader != owner.leader || term != owner.term;
-            let since = now.saturating_sub(at);
-            if is_other && !has_majority && Duration::from_millis(since) < LEASE {
-                self.wrong = Some(format!(
-                    "I9: {owner} was written without a majority, {since} ms after {leader} of term {term}"
-                ));
+        let mut since = now;
+        if let Some(holder) = &self.holder {
+            let Ownership { leader, term, .. } = &holder.ownership;
+            if ownership.term < *term {
+                return Err(("I9", format!("{ownership} was written after term {term}")));
+            }
+            let is_takeover = (leader, *term) != (&ownership.leader, ownership.term);
+            if is_takeover && !has_quorum && holder.has_lease(now) {
+                let age = now - holder.renewed;
+                let what = format!(
+                    "{ownership} was written without a quorum, {age} ms after {leader} of term {term}"
+                );
+                return Err(("I21", what));
+            }
+            if *leader == ownership.leader {
+                since = holder.since;
             }
         }
+        self.holder = Some(Holder {
+            ownership,
+            since,
+            renewed: now,
+        });
+        Ok(())
+    }
+
+    /// Returns the node that has held the name since before `since`, if its lease has not expired.
+    pub(crate) fn lease_holder(&self, since: Millis, now: Millis) -> Option<&NodeId> {
+        let holder = self.holder.as_ref()?;
+        (holder.since < since && holder.has_lease(now)).then_some(&holder.ownership.leader)
     }
 }

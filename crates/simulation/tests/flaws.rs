@@ -14,22 +14,24 @@ const SEEN: &[(Flaw, u64)] = &[
     (Flaw::TermNotDurable, 10),
     (Flaw::RevisionNotDurable, 9),
     (Flaw::GenerationForgotten, 27),
-    (Flaw::MajorityOfLive, 281),
-    (Flaw::HeadsNotAsked, 199),
+    (Flaw::MajorityOfLive, 154),
+    (Flaw::HeadsNotAsked, 243),
     (Flaw::LoserDropped, 12),
     (Flaw::AncestryNotFetched, 0),
     (Flaw::GapsLeft, 0),
     (Flaw::NewcomerNotVetted, 13),
     (Flaw::NothingRepaired, 0),
-    (Flaw::OthersNotHeard, 8),
+    (Flaw::OthersNotHeard, 6),
     (Flaw::ClaimsNotHeard, 0),
     (Flaw::OldestRunBelieved, 2),
     (Flaw::FarTermsBelieved, 5),
     (Flaw::NobodyCounted, 1),
     (Flaw::OriginNotSettled, 12),
-    (Flaw::LeaseNotAwaited, 67),
-    (Flaw::FenceNotCompared, 2421),
-    (Flaw::BatchSplit, 6),
+    (Flaw::LeaseNotAwaited, 15),
+    (Flaw::TermNotConfirmed, 10),
+    (Flaw::AddressNotFenced, 15),
+    (Flaw::FenceNotCompared, 138),
+    (Flaw::BatchSplit, 0),
     (Flaw::TrialNodesNotRead, 4),
     (Flaw::TrialSpecNotCompared, 4),
     (Flaw::TrialEndNotKept, 14),
@@ -63,8 +65,8 @@ fn no_flaw_is_left_out() {
     assert_eq!(
         broken.into_iter().copied().collect::<Vec<_>>(),
         [
-            "I1", "I11", "I12", "I13", "I14", "I15", "I16", "I17", "I18", "I19", "I2", "I20", "I3",
-            "I4", "I5", "I8", "I9"
+            "I1", "I11", "I12", "I13", "I14", "I15", "I16", "I17", "I18", "I19", "I2", "I20",
+            "I21", "I3", "I4", "I5", "I8", "I9"
         ]
     );
 }

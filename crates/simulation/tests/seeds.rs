@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use hafleet_simulation::plan::Plan;
+use hafleet_model::DocumentKind;
+use hafleet_simulation::plan::{Action, CALM, Last, Plan};
 use hafleet_simulation::{explain, run, search};
 
 /// So many seeds in each run of the tests; `make simulate` runs as many as wanted.
@@ -43,6 +44,34 @@ const KEPT: &[(u64, &str)] = &[
         7504,
         "only a leader that had been cut off knew that a trial was over; nodes began it anew when an earlier spec came back",
     ),
+    (
+        3103917866,
+        "two new nodes gave the minority side of a partition a quorum",
+    ),
+    (
+        3103927444,
+        "the checker took the outdated documents of a stalled leader for the newest",
+    ),
+    (
+        3103937589,
+        "the same, after the stalled leader acknowledged a write late",
+    ),
+    (
+        2333731554,
+        "an earlier spec was written before a quorum had stored the rollback of its canary",
+    ),
+    (
+        2333737583,
+        "a node that had not learned the fleet's identity yet fetched the spec of another fleet",
+    ),
+    (
+        2333761150,
+        "the same, in a fleet whose only write was forced",
+    ),
+    (
+        573002346,
+        "both sides of a partition had seen one seed for a moment while the fleet formed",
+    ),
 ];
 
 fn check(seed: u64) -> Option<String> {
@@ -81,4 +110,39 @@ fn the_same_seed_gives_the_same_simulation() {
         let quiet = run(&plan, false);
         assert_eq!(quiet.digest, first.digest, "telling changes nothing");
     }
+}
+
+/// Two nodes join the leader at the moment when it is partitioned from the other two.
+///
+/// A seed stops reproducing its fault when the simulation changes; this plan does not.
+#[test]
+fn nodes_that_join_a_minority_do_not_let_it_commit() {
+    let (majority, joining) = (0b00110, 0b11000);
+    let cut = |from, to| Action::Cut {
+        from,
+        to,
+        is_both_ways: true,
+    };
+    let write = |node| Action::Write {
+        node,
+        kind: DocumentKind::Spec,
+        is_forced: false,
+    };
+    let plan = Plan {
+        nodes: 5,
+        newcomer: None,
+        last: Last::Usual,
+        actions: vec![
+            (0, cut(joining, !joining)),
+            (25_000, Action::Mend),
+            (25_000, cut(majority, !majority)),
+            (45_000, write(1)),
+            (46_000, write(0)),
+        ],
+        calm_from: 50_000,
+        ends: 50_000 + CALM,
+        ..Plan::of(0)
+    };
+    let report = run(&plan, false);
+    assert_eq!((report.violation, report.acknowledged), (None, (1, 1)));
 }

@@ -51,8 +51,26 @@ pub enum Fault {
     OtherPage,
     /// `ExpiredToken` of Auto Scaling, until somebody assumes a role.
     AutoScalingExpired,
+    /// The access key `OLDSESSION` has expired. EC2 reports that as `RequestExpired`, and other services as `ExpiredToken`.
+    OldSessionExpired,
+    /// `UnauthorizedOperation` for `DescribeSpotInstanceRequests` only.
+    SpotDenied,
     /// It is the year 2099 there, and whoever signs for another day is refused.
     OtherClock,
+}
+
+impl Fault {
+    /// Returns whether EC2 responds with `UnauthorizedOperation`. The `authorization` header contains the region.
+    fn denies(self, action: &str, authorization: &str) -> bool {
+        match self {
+            Self::Denied => true,
+            Self::AsiaDenied => authorization.contains("/ap-"),
+            Self::ReleaseDenied => action == "DisassociateAddress",
+            Self::RegionsDenied => action == "DescribeRegions",
+            Self::SpotDenied => action == "DescribeSpotInstanceRequests",
+            _ => false,
+        }
+    }
 }
 
 /// One call that came through, or did not.
@@ -252,19 +270,19 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
         let action = parameter("Action").unwrap_or_default();
         let is_auto_scaling = action.contains("AutoScaling");
         let is_assume_role = action == "AssumeRole";
-        // The region is in what a request is signed for.
-        let is_asia = request.headers.iter().any(|header| header.contains("/ap-"));
-        let is_regions = action == "DescribeRegions";
-        let is_release = action == "DisassociateAddress";
         let is_association = action == "AssociateAddress";
         let signed_at = request.header("x-amz-date").unwrap_or_default();
         let is_of_today = signed_at.starts_with("20990101T");
-        let call = shared.note(action);
+        let authorization = request.header("authorization").unwrap_or_default();
+        let is_old_session = authorization.contains("OLDSESSION");
+        let is_ec2 = authorization.contains("/ec2/");
+        let call = shared.note(action.clone());
         let is_later_page = parameter("NextToken").is_some();
         let pass = || http::exchange(shared.behind, &request);
         let Some(fault) = shared.fault(is_association) else {
             break;
         };
+        let is_denied = fault.denies(&action, &authorization);
         match fault {
             Fault::Down => break,
             Fault::HalfPage if is_later_page => {
@@ -282,19 +300,14 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
                 failure(500, "InternalError").write(&mut connection)?;
             }
             Fault::Throttled => failure(503, "RequestLimitExceeded").write(&mut connection)?,
-            Fault::Denied => failure(403, "UnauthorizedOperation").write(&mut connection)?,
+            _ if is_denied => failure(403, "UnauthorizedOperation").write(&mut connection)?,
             Fault::AutoScalingDenied if is_auto_scaling => {
                 other_failure(403, "AccessDenied").write(&mut connection)?;
             }
-            Fault::AsiaDenied if is_asia => {
-                failure(403, "UnauthorizedOperation").write(&mut connection)?;
-            }
-            Fault::ReleaseDenied if is_release => {
-                failure(403, "UnauthorizedOperation").write(&mut connection)?;
-            }
-            Fault::RegionsDenied if is_regions => {
-                failure(403, "UnauthorizedOperation").write(&mut connection)?;
-            }
+            Fault::OldSessionExpired if is_old_session => match is_ec2 {
+                true => failure(400, "RequestExpired").write(&mut connection)?,
+                false => other_failure(403, "ExpiredToken").write(&mut connection)?,
+            },
             Fault::RoleDenied if is_assume_role => {
                 other_failure(403, "AccessDenied").write(&mut connection)?;
             }

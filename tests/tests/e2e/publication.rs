@@ -5,7 +5,7 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_api::v1::dns_node::Standing;
 use hafleet_tests::certificate::Certificate;
-use hafleet_tests::published::{NAME, PATIENCE, Published, Service};
+use hafleet_tests::published::{NAME, PATIENCE, Published, Service, ZONE};
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::wait_for;
 use rustix::process::Signal;
@@ -240,4 +240,35 @@ fn a_drain_outlasts_what_resolvers_keep_of_a_name_and_of_a_weight() {
     wait_weight(|weight| weight == 0);
     assert_eq!(published.addresses().len(), 3);
     assert_drain_outlasts_resolvers(&published, follower);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn status_commands_send_no_requests_and_plans_share_a_read() {
+    let published = Published::prepare("shop", 1, Service::start());
+    let fleet = &published.fleet;
+    let record = format!("{{zone: {ZONE}, name: {NAME}}}");
+    let dns = format!("dns: {{requests_per_second: 1, records: [{record}]}}\n");
+    fleet.apply(1, &(fleet.spec("first") + &dns));
+    published.wait_list(1, |list| {
+        list.names
+            .iter()
+            .any(|name| name.in_sync_at.is_some() && name.read_at.is_some())
+    });
+
+    let before = published.witness().calls();
+    let check = fleet.client().run(&["check", "dns"]).expect_code(0);
+    for words in ["1 of 1 names had the desired records", "read_age="] {
+        assert!(check.stdout.contains(words), "{check}");
+    }
+    fleet.client().run(&["dns"]).expect_code(0);
+    assert_eq!(published.witness().calls(), before);
+
+    std::thread::scope(|scope| {
+        for _ in 0..16 {
+            scope.spawn(|| fleet.client().run(&["dns", "plan"]).expect_code(0));
+        }
+    });
+    let reads = published.witness().calls() - before;
+    assert!(reads <= 8, "16 plans took {reads} requests");
 }

@@ -132,11 +132,7 @@ impl<'a> Scene<'a> {
             .counted()
             .filter(|member| !member.liveness.is_live())
             .collect();
-        let known = self.view.known_count();
-        let live = self
-            .counted()
-            .filter(|member| member.liveness.is_live())
-            .count();
+        let (live, known) = self.view.quorum_counts();
         let needed = majority(known);
         let mut missing = ids(&dead);
         missing.extend(self.view.unmet_seeds.iter().cloned());
@@ -150,6 +146,10 @@ impl<'a> Scene<'a> {
                     format!(
                         "hafleet node token {own} on another node, then `hafleet init --join HOST` here"
                     ),
+                ),
+                None if self.view.lacks_admitted_members() => (
+                    format!("Missing: {}. New nodes count only after a quorum has admitted them", named(&missing)),
+                    "hafleet node remove NODE --force-without-majority, for each node that is permanently lost".to_owned(),
                 ),
                 None => (
                     format!("Missing: {}. Load balancers serve on", named(&missing)),

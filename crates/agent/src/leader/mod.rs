@@ -45,7 +45,7 @@ use certificates::CertificateWriter;
 use discovery::{ContainersLoop, DiscoveryHandle, DiscoveryLoop, Launcher};
 use dns::{DnsHandle, PublicationLoop};
 use elastic::ElasticLoop;
-use fitness::{FeatureCheck, Fitness, FitnessLoop, Machine};
+use fitness::{AccessLoop, FeatureCheck, Fitness, FitnessLoop, Machine, RequiredResources};
 use members::MembersLoop;
 use overrides::expiry::{self, ExpiryLoop};
 
@@ -82,7 +82,7 @@ impl LeadersWork<'_> {
             self.certificates.clone(),
             self.acme.clone(),
             self.credentials,
-            zones,
+            Arc::clone(&zones),
         );
         tasks.reconcile(orders, acme::PACE);
         let expiry = ExpiryLoop::new(node(), cluster, overrides.clone());
@@ -96,7 +96,13 @@ impl LeadersWork<'_> {
             credentials: Arc::clone(self.credentials),
         };
         let features = FeatureCheck::new(self.features, self.certificates.documents.clone());
-        let fitness = FitnessLoop::new(cluster.clone(), &fitness, machine, features);
+        let required = RequiredResources::new(
+            self.config.fleet.clone(),
+            self.certificates.documents.clone(),
+        );
+        let access = AccessLoop::new(cluster.clone(), &fitness, required.clone(), ec2, zones);
+        tasks.reconcile(access, fitness::PACE);
+        let fitness = FitnessLoop::new(cluster.clone(), &fitness, machine, features, required);
         tasks.reconcile(fitness, fitness::PACE);
     }
 

@@ -100,10 +100,15 @@ impl Troubles {
 
 /// What of a round somebody should know.
 pub(crate) fn of_names(round: &Round) -> BTreeMap<MachineTrouble, String> {
-    let held = round.names.iter().filter(|name| !name.held_back.is_empty());
+    let names = round.names.iter();
+    let held = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());
     let (missing, others): (Vec<_>, Vec<_>) = held.partition(|name| name.published.is_empty());
     let told = |names: Vec<&NameStatus>| {
-        let why = names.first()?.held_back.first()?;
+        let why = names.first()?.held_back.first();
+        let why = why.map_or(
+            "the provider has other records than the leader wrote",
+            String::as_str,
+        );
         Some(format!(
             "{}: {why}",
             named(names.iter().map(|name| name.name.as_str()))

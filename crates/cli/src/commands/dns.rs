@@ -1,6 +1,7 @@
 //! `hafleet dns` and what belongs to it: the names through which clients find the fleet.
 
 use hafleet_api::v1;
+use hafleet_query::{Answer, Datum, Standing};
 use jiff::Timestamp;
 
 use super::dns_args::DnsCommand;
@@ -53,6 +54,50 @@ pub(crate) async fn run(
             printer.answer(&released, what_went)
         }
     }
+}
+
+/// Adds what the leader last read from the DNS provider, and its age, to the result of `check dns`.
+pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
+    let request = client.request(v1::ListDnsRequest {});
+    let names = match answer(client.admin.list_dns(request).await) {
+        Ok(list) => list.names,
+        Err(failure) => {
+            result.set_standing(result.standing().and(Standing::Unknown));
+            result.summary = format!("the leader did not report the DNS records: {failure}");
+            return;
+        }
+    };
+    let oldest = names
+        .iter()
+        .filter_map(|name| name.read_at)
+        .min_by_key(|at| at.seconds);
+    let Some(oldest) = oldest else {
+        // The spec has no names, or the leader has read none yet, or it is too old to report the time.
+        if names.iter().any(|name| name.published.is_empty()) && result.standing() == Standing::Ok {
+            result.set_standing(Standing::Unknown);
+            "the leader has not read the DNS records yet".clone_into(&mut result.summary);
+        }
+        return;
+    };
+    let now = Timestamp::now();
+    let in_sync = names
+        .iter()
+        .filter(|name| name.read_at.is_some() && same(&name.wanted, &name.published));
+    let in_sync = in_sync.count();
+    let read = format!(
+        "{in_sync} of {} names had the desired records when read {}",
+        names.len(),
+        ago(&oldest, now)
+    );
+    // The leader reports a problem only after it has lasted for some seconds.
+    if in_sync < names.len() && result.standing() == Standing::Ok {
+        result.set_standing(Standing::Warning);
+        result.summary = read;
+    } else {
+        result.summary = format!("{}; {read}", result.summary);
+    }
+    let age = now.as_second().saturating_sub(oldest.seconds).max(0);
+    result.performance.push(Datum::count("read_age", age));
 }
 
 /// The records of others at `name`, which the fleet replaces; none where there are none.
@@ -111,7 +156,15 @@ fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
         return "the spec publishes nothing in DNS".to_owned();
     }
     let names = list.names.iter().map(|name| row(name, now)).collect();
-    let header = ["name", "zone", "published", "changed", "held by", "state"];
+    let header = [
+        "name",
+        "zone",
+        "published",
+        "read",
+        "changed",
+        "held by",
+        "state",
+    ];
     let mut parts = vec![print::table(&header, names)];
     let nodes = list.nodes.iter().map(node).collect();
     parts.push(print::table(&["node", "in dns", "why"], nodes));
@@ -152,6 +205,11 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
         plain(&name.name),
         plain(&name.zone),
         plain(values(&name.published)),
+        plain(
+            name.read_at
+                .as_ref()
+                .map_or_else(|| "unknown".to_owned(), |at| ago(at, now)),
+        ),
         plain(changed),
         plain(holder),
         state,
@@ -304,7 +362,7 @@ mod tests {
             ..v1::DnsName::default()
         };
         let row = row(&name, Timestamp::from_second(100).unwrap());
-        assert_eq!(row[5], ("not published".to_owned(), Tone::Bad));
+        assert_eq!(row[6], ("not published".to_owned(), Tone::Bad));
     }
 
     #[test]

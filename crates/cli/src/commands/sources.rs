@@ -149,6 +149,8 @@ fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
         let query = &source.query;
         format!("{query}: left out: {what}: {why}")
     }));
+    let warnings = source.warnings.iter();
+    lines.extend(warnings.map(|warning| format!("{}: warning: {warning}", source.query)));
     lines
 }
 

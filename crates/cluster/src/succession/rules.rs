@@ -6,9 +6,10 @@ use std::sync::Arc;
 use hafleet_model::{NodeId, Term};
 
 use crate::documents::Documents;
-use crate::exchange::answer::{self, Refusal};
+use crate::exchange::answer::Refusal;
 use crate::exchange::client::AskError;
 use crate::view::{LinkState, View};
+use crate::vote::TermVote;
 
 /// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,14 +39,13 @@ pub enum Outcome {
 pub struct Succession {
     me: NodeId,
     view: Arc<View>,
-    /// The answers that are still to come, to the question that was asked last.
+    /// The peers that have not reported their leader yet.
     missing: BTreeSet<NodeId>,
     /// Who hears nobody lead.
     deaf: BTreeSet<NodeId>,
     heard: Option<NodeId>,
-    /// The term that is asked for, once a majority hears nobody, and who has promised it.
-    term: Option<Term>,
-    promised: BTreeSet<NodeId>,
+    /// The vote on the next term, which starts once a majority hears no leader.
+    vote: Option<TermVote>,
 }
 
 impl Succession {
@@ -57,8 +57,7 @@ impl Succession {
             missing: connected(view),
             deaf: BTreeSet::from([me.clone()]),
             heard: None,
-            term: None,
-            promised: BTreeSet::new(),
+            vote: None,
         }
     }
 
@@ -69,12 +68,12 @@ impl Succession {
 
     /// The term that is asked for; none before a majority was found to hear nobody.
     pub fn term(&self) -> Option<Term> {
-        self.term
+        self.vote.as_ref().map(TermVote::term)
     }
 
     /// Whom a peer hears lead, if it answered.
     pub fn heard(&mut self, from: &NodeId, answer: Result<Option<NodeId>, AskError>) -> Next {
-        if self.term.is_some() || !self.missing.remove(from) {
+        if self.vote.is_some() || !self.missing.remove(from) {
             return Next::Wait;
         }
         match answer {
@@ -99,28 +98,22 @@ impl Succession {
     /// When it has promised another node a later one, or the promise cannot be made durable.
     pub fn promise(&mut self, documents: &Documents) -> Result<Term, Refusal> {
         let term = documents.highest_term()?.next();
-        answer::heads(documents, &self.me, term)?;
-        self.missing.clone_from(&self.deaf);
-        self.missing.remove(&self.me);
-        self.promised.insert(self.me.clone());
-        self.term = Some(term);
+        let peers = self.deaf.iter().cloned();
+        self.vote = Some(TermVote::start(
+            &self.me, &self.view, term, peers, documents,
+        )?);
         Ok(term)
     }
 
     /// Whether a peer has promised [`Succession::term`] to this node.
     pub fn promised(&mut self, from: &NodeId, has_promised: bool) -> Next {
-        let Some(term) = self.term.filter(|_| self.missing.remove(from)) else {
+        let Some(vote) = &mut self.vote else {
             return Next::Wait;
         };
-        if has_promised {
-            self.promised.insert(from.clone());
-        }
-        if self.view.is_majority(&self.promised) {
-            return Next::End(Outcome::Elected(term));
-        }
-        match self.missing.is_empty() {
-            true => Next::End(Outcome::Missed),
-            false => Next::Wait,
+        match vote.record(from, has_promised).then(|| vote.outcome()) {
+            Some(Some(true)) => Next::End(Outcome::Elected(vote.term())),
+            Some(Some(false)) => Next::End(Outcome::Missed),
+            Some(None) | None => Next::Wait,
         }
     }
 }

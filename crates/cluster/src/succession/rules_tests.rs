@@ -4,6 +4,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::clock::Clock;
+use crate::exchange::answer;
 use crate::facts::blank_report;
 use crate::leadership::Role;
 use crate::store::Store;

@@ -11,7 +11,7 @@ use hafleet_model::{Document, DocumentKind, Header, NodeId, Origin, Revision, St
 
 use super::{Expect, Holding, WriteError, WriteRequest, Written};
 use crate::absent::Absent;
-use crate::documents::{Documents, is_another};
+use crate::documents::Documents;
 use crate::exchange::client::{AskError, PushOutcome};
 use crate::leadership::Role;
 use crate::limits::{MAX_BODY_LEN, MAX_COMMENT_LEN, MAX_TEXTS};
@@ -132,7 +132,7 @@ impl Write {
         let origin = documents.named_origin();
         let is_of_others = |id: &NodeId| {
             let holder = self.view.member(id);
-            holder.is_some_and(|holder| is_another(origin, holder.report.origin))
+            holder.is_some_and(|holder| self.view.is_foreign(origin, holder))
         };
         let ours = answers.iter().filter(|(id, _)| !is_of_others(id));
         let heads = ours.flat_map(|(id, answer)| {
@@ -381,12 +381,7 @@ fn refuse(error: WriteError) -> Step {
 }
 
 fn no_majority(view: &View, now_ms: i64) -> WriteError {
-    let (live, known) = (view.live_count(), view.known_count());
-    // Of the nodes there may be enough, and too few of those that are named as seeds.
-    let (live, known) = match &view.seeds_short {
-        Some(short) if live * 2 > known => (short.of - short.silent.len(), short.of),
-        _ => (live, known),
-    };
+    let (live, known) = view.quorum_counts();
     WriteError::NoMajority {
         live,
         known,

@@ -13,12 +13,15 @@ use super::rules::{Answer, Push, Pushed, Step, Write, holding, live_peers};
 use super::{Holding, WriteError, WriteRequest, Written};
 use crate::clock::now_ms;
 use crate::documents::Documents;
+use crate::exchange::answer::Refusal;
 use crate::exchange::client::{AskError, Peer};
 use crate::leadership::Role;
 use crate::links::Links;
 use crate::repair::{self, RepairError};
 use crate::storage::offload;
+use crate::terms::is_far_above;
 use crate::view::View;
+use crate::vote::TermVote;
 
 /// How long after a peer could not answer yet it is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
@@ -116,31 +119,32 @@ impl Writer {
         if view.leadership.role != Role::Leader(term) || !view.has_majority() {
             return false;
         }
-        // This node's own vote counts only if it has not promised the term to another candidate.
         let (documents, me) = (Arc::clone(&self.documents), self.me.clone());
-        match offload(move || documents.promised((&me, term), || ())).await {
-            Some(Ok(Ok(()))) => {}
-            Some(Ok(Err(later))) => {
+        let start = move || TermVote::start(&me, &view, term, live_peers(&view), &documents);
+        let mut vote = match offload(start).await {
+            Some(Ok(vote)) => vote,
+            Some(Err(Refusal::LaterTerm(later))) => {
                 self.learn(later).await;
                 return false;
             }
             Some(Err(_)) | None => return false,
-        }
-        let requests = live_peers(&view).into_iter().filter_map(|id| {
+        };
+        let requests = vote.pending().into_iter().filter_map(|id| {
             let mut peer = self.peer(&id)?;
             Some(async move { (id, peer.heads(term).await) })
         });
         let mut responses: FuturesUnordered<_> = requests.collect();
-        let mut promised = vec![self.me.clone()];
-        while !view.is_majority(&promised) {
-            match responses.next().await {
-                Some((id, Ok(_))) => promised.push(id),
-                Some((_, Err(AskError::LaterTerm(later)))) => self.learn(later).await,
-                Some((_, Err(_))) => {}
-                None => return false,
+        while vote.outcome().is_none()
+            && let Some((id, response)) = responses.next().await
+        {
+            vote.record(&id, response.is_ok());
+            if let Err(AskError::LaterTerm(later)) = response
+                && !is_far_above(later, term)
+            {
+                self.learn(later).await;
             }
         }
-        true
+        vote.outcome() == Some(true)
     }
 
     /// Waits for the writes that are under way; no other begins until what is returned is dropped.

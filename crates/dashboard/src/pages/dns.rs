@@ -36,6 +36,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     th scope="row" { (name.name) }
                     td.minor { (name.zone) }
                     td.less { (words::names(values)) }
+                    td.less { (words::time(name.read_at.as_ref())) }
                     td.less { (words::time(name.changed_at.as_ref())) }
                     td { @if name.held_back.is_empty() { "as wanted" } @else { span.state.is-warn { "held back" } " " (name.held_back.join("; ")) } }
                 }
@@ -46,6 +47,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         ("Name", ""),
         ("Zone", "minor"),
         ("Published", "less"),
+        ("Read", "less"),
         ("Changed", "less"),
         ("State", ""),
     ];

@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use super::before::{checks_now, published_now};
 use super::memory::{NameMemory, is_same};
-use super::words::{are, contested, drifted, not_taken, why_not};
+use super::words::{are, contested, delegated, drifted, not_taken, why_not};
 use super::{PublicationInput, SpecZone};
 use crate::checks::{CheckKey, WantedCheck, checks_of, uncheckable, wanted_checks};
 use crate::fence::Ownership;
-use crate::lease::{Lease, lease};
+use crate::lease::{Lease, lease, renewal_interval};
 use crate::plan::{self, Present, Staying};
 use crate::provider::Change;
 use crate::record::{RecordData, RecordSet};
@@ -35,6 +35,8 @@ pub(super) struct Facts<'a> {
     pub(super) records: &'a [RecordSet],
     /// The fleet's ownership of the highest term in the zone.
     pub(super) highest: Option<&'a Ownership>,
+    /// The remaining time of another leader's lease on any name of the fleet.
+    pub(super) rival_lease: Option<Duration>,
     pub(super) names: &'a BTreeMap<String, NameMemory>,
     /// Names that were given up by hand.
     pub(super) given_up: &'a BTreeSet<String>,
@@ -84,6 +86,11 @@ impl Decision {
         }
     }
 
+    /// Returns whether the write only extends this leader's lease.
+    pub(super) fn is_renewal(&self) -> bool {
+        self.lease == Lease::Held && self.action != Action::Release && self.changes().is_empty()
+    }
+
     pub(super) fn is_removal(&self) -> bool {
         matches!(self.action, Action::Write { is_removal, .. } if is_removal)
     }
@@ -104,11 +111,6 @@ pub(super) struct Decisions {
     pub(super) names: Vec<Decision>,
     /// The health checks of the names that this leader may write.
     pub(super) checks: Vec<WantedCheck>,
-}
-
-/// How long after the own last write the ownership record is written anew, so that who watches it sees that somebody lives.
-pub(super) fn renewal(lease_ttl: Duration) -> Duration {
-    lease_ttl * 2 / 3
 }
 
 impl Facts<'_> {
@@ -261,6 +263,7 @@ impl Facts<'_> {
         let present = plan::present(&name, self.records);
         let lease = self.lease(&present, memory);
         let mut held_back: Vec<_> = why_not(&lease).into_iter().collect();
+        held_back.extend(plan::delegation(&name, self.records).map(delegated));
         let has_vanished = present.ownership_record.is_none() && memory.was_ours();
         let may_write = lease.may_write() && (self.input.claimant.has_majority || !has_vanished);
         if lease.may_write() && !may_write {
@@ -417,7 +420,7 @@ impl Facts<'_> {
     }
 
     fn is_renewal_due(&self, memory: &NameMemory) -> bool {
-        let renewal = renewal(self.input.publication.lease_ttl.duration());
+        let renewal = renewal_interval(self.input.publication.lease_ttl.duration());
         memory
             .written()
             .is_none_or(|written| self.now.saturating_duration_since(written) >= renewal)
@@ -439,6 +442,10 @@ impl Facts<'_> {
                     term: highest.term,
                     leader: highest.leader.clone(),
                 }
+            }
+            // A leader without a quorum acquires no name while another leader is active at any name (invariant I21).
+            _ if matches!(lease, Lease::Free | Lease::Take) => {
+                self.rival_lease.map_or(lease, Lease::Wait)
             }
             _ => lease,
         }

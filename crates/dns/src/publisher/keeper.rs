@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use hafleet_model::spec::PublishedName;
 use rand::rngs::StdRng;
@@ -15,7 +15,8 @@ use super::clients::ZoneClients;
 use super::decide::{Action, Decisions, Facts};
 use super::memory::NameMemory;
 use super::pause::Pause;
-use crate::lease::Lease;
+use super::read_back::LastRead;
+use crate::lease::{Lease, renewal_interval};
 use crate::plan;
 use crate::provider::{ChangeId, ChangeStatus, Provider, ProviderError};
 use crate::record::RecordSet;
@@ -34,7 +35,13 @@ pub(super) struct ZoneKeeper {
     pub(super) clients: ZoneClients,
     /// The zone's record sets, as last read, with the own writes since. None while that is not known.
     pub(super) records: Option<Vec<RecordSet>>,
+    /// When the whole zone was last read.
     read_at: Option<Instant>,
+    pub(super) last_read: Option<LastRead>,
+    /// Since when a member has been unreachable.
+    pub(super) degraded_since: Option<Instant>,
+    /// The remaining time of another leader's lease on any of the fleet's names, in any zone, while this leader has no quorum.
+    pub(super) rival_lease: Option<Duration>,
     pub(super) names: BTreeMap<String, NameMemory>,
     pub(super) given_up: BTreeSet<String>,
     pub(super) pause: Pause,
@@ -54,6 +61,9 @@ impl ZoneKeeper {
             clients: ZoneClients::new(provider),
             records: None,
             read_at: None,
+            last_read: None,
+            degraded_since: None,
+            rival_lease: None,
             names: BTreeMap::new(),
             given_up: BTreeSet::new(),
             pause: Pause::default(),
@@ -82,11 +92,52 @@ impl ZoneKeeper {
                 let provider = Arc::clone(self.provider());
                 self.progress.ask(&*provider, &mut self.names).await;
             }
-            Err(error) => {
-                tracing::warn!(zone = self.provider().zone(), %error, "publication pauses");
-                self.pause(&error);
-            }
+            Err(error) => self.pause(&error),
         }
+    }
+
+    /// Reads the zone if that is due, and returns the longest remaining lease of another leader. Writes nothing.
+    pub(super) async fn longest_lease(
+        &mut self,
+        input: &PublicationInput,
+        goals: &[PublishedName],
+        are_goals_whole: bool,
+    ) -> Option<Duration> {
+        if !self.pause.lasts(Instant::now())
+            && self.is_read_due(input)
+            && let Err(error) = self.read().await
+        {
+            self.pause(&error);
+        }
+        self.rival_lease = None;
+        self.decide(input, goals, are_goals_whole);
+        let leases = self
+            .decisions
+            .names
+            .iter()
+            .filter_map(|decision| match decision.lease {
+                Lease::Wait(remaining) => Some(remaining),
+                Lease::Tied { .. } | Lease::Superseded { .. } => {
+                    Some(input.publication.lease_ttl.duration())
+                }
+                Lease::Held | Lease::Free | Lease::Take | Lease::Foreign { .. } => None,
+            });
+        leases.max()
+    }
+
+    /// Returns whether the provider last reported that the zone does not exist.
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(self.pause.until(), Some((_, ProviderError::Zone { .. })))
+    }
+
+    /// Returns whether the fleet owned a name in the zone at the last decision.
+    pub(super) fn has_owned_names(&self, input: &PublicationInput) -> bool {
+        let mut owners = self
+            .decisions
+            .names
+            .iter()
+            .filter_map(|name| name.present.ownership.as_ref());
+        owners.any(|ownership| input.claimant.owns(ownership))
     }
 
     /// The client that reads the zone as a whole.
@@ -95,6 +146,7 @@ impl ZoneKeeper {
     }
 
     pub(super) fn pause(&mut self, error: &ProviderError) {
+        tracing::warn!(zone = self.provider().zone(), %error, "DNS updates are paused");
         let chance = self.chance();
         self.pause.begin(error, chance);
     }
@@ -116,6 +168,8 @@ impl ZoneKeeper {
         are_goals_whole: bool,
     ) -> Result<(), ProviderError> {
         self.allowed.clear();
+        let is_degraded = input.nodes.values().any(|node| !node.is_live);
+        self.degraded_since = is_degraded.then(|| self.degraded_since.unwrap_or_else(Instant::now));
         self.is_unfinished = false;
         let is_fresh = self.is_read_due(input);
         if is_fresh {
@@ -140,6 +194,16 @@ impl ZoneKeeper {
             // Statuses speak of what is there now; and what waited for removals can follow them.
             self.decide(input, goals, are_goals_whole);
         }
+        // This comes after the writes, which are more urgent.
+        if self
+            .read_back_due(input)
+            .is_some_and(|at| at <= Instant::now())
+        {
+            self.read_back().await?;
+            self.decide(input, goals, are_goals_whole);
+            let mut decisions = self.decisions.names.iter();
+            self.is_unfinished |= decisions.any(|decision| decision.action != Action::Rest);
+        }
         let provider = Arc::clone(self.provider());
         let fleet = &input.claimant.fleet;
         self.checks.go_on(&provider, fleet, &self.decisions);
@@ -148,18 +212,29 @@ impl ZoneKeeper {
 
     /// Reads the zone anew, and what became of writes whose answers were lost.
     pub(super) async fn read(&mut self) -> Result<(), ProviderError> {
-        self.records = None;
-        let begun = Instant::now();
-        let records = self.clients.records().await?;
-        self.read_at = Some(begun);
+        let started = Instant::now();
+        let records = self.clients.records().await;
+        let records = records.inspect_err(|_| self.records = None)?;
+        self.read_at = Some(started);
+        self.record_read(records, started);
+        Ok(())
+    }
+
+    /// Records the result of a read that began at `started`.
+    pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
         for (name, memory) in &mut self.names {
             let present = plan::present(name, &records);
-            if memory.saw(present.ownership.as_ref(), begun) {
+            if memory.saw(present.ownership.as_ref(), started) {
                 memory.changed(None);
             }
         }
+        self.last_read = Some(LastRead {
+            records: records.clone(),
+            at: started,
+            wall_time: SystemTime::now(),
+            is_outdated: false,
+        });
         self.records = Some(records);
-        Ok(())
     }
 
     pub(super) fn decide(
@@ -180,6 +255,7 @@ impl ZoneKeeper {
             room: self.provider().room(),
             records,
             highest: highest.as_ref(),
+            rival_lease: self.rival_lease,
             names: &self.names,
             given_up: &self.given_up,
             checks: self.checks.ids(),
@@ -261,7 +337,7 @@ impl ZoneKeeper {
         if self.is_unfinished {
             return now + SOON;
         }
-        let renewal = super::decide::renewal(input.publication.lease_ttl.duration());
+        let renewal = renewal_interval(input.publication.lease_ttl.duration());
         let held = self
             .decisions
             .names
@@ -275,6 +351,7 @@ impl ZoneKeeper {
         let all = renewals
             .chain(self.checks.due(now))
             .chain(self.read_due(input))
+            .chain(self.read_back_due(input))
             .chain(self.progress.due());
         all.min().map_or(now + SOON, |at| at.max(now + SOON))
     }

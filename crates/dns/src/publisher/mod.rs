@@ -12,6 +12,7 @@ mod keeper;
 mod memory;
 mod operate;
 mod pause;
+mod read_back;
 mod status;
 mod words;
 mod write;
@@ -109,8 +110,16 @@ impl Publisher {
         let goals = self.prepare(input).await;
         let is_whole = self.is_whole();
         let nothing = Vec::new();
+        let mut rival_lease = None;
+        if !input.claimant.has_majority {
+            let leases = self.keepers.iter_mut().map(|(zone, keeper)| {
+                keeper.longest_lease(input, goals.get(zone).unwrap_or(&nothing), is_whole)
+            });
+            rival_lease = join_all(leases).await.into_iter().flatten().max();
+        }
         let rounds = self.keepers.iter_mut().map(|(zone, keeper)| {
             let goals = goals.get(zone).unwrap_or(&nothing);
+            keeper.rival_lease = rival_lease;
             keeper.round(input, goals, is_whole)
         });
         join_all(rounds).await;
@@ -144,6 +153,12 @@ impl Publisher {
         for index in 0..self.spec_zones.len() {
             self.open(index).await;
         }
+        // A zone that has left the spec is kept only until the fleet's names there are released.
+        self.keepers.retain(|zone, keeper| {
+            let mut known = self.spec_zones.iter();
+            known.any(|known| known.zone.as_ref() == Some(zone))
+                || (keeper.has_owned_names(input) && !keeper.is_deleted())
+        });
         for keeper in self.keepers.values_mut() {
             keeper.clients.close_unless(is_wanted);
         }
@@ -165,13 +180,18 @@ impl Publisher {
         let Some(known) = self.spec_zones.get_mut(index) else {
             return;
         };
-        if known.zone.is_some() || known.pause.lasts(Instant::now()) {
+        let now = Instant::now();
+        // A hosted zone that was deleted and created again has a new ID, so the name is looked up again before each retry.
+        let keeper = known.zone.as_ref().and_then(|zone| self.keepers.get(zone));
+        let is_stale = keeper.is_some_and(|keeper| keeper.is_deleted() && !keeper.pause.lasts(now));
+        if (known.zone.is_some() && !is_stale) || known.pause.lasts(now) {
             return;
         }
         let opened = self
             .zones
             .open(&known.spec_zone.provider, &known.spec_zone.zone);
         match opened.await {
+            Ok(provider) if known.zone.as_deref() == Some(provider.zone()) => {}
             Ok(provider) => {
                 let zone = provider.zone().to_owned();
                 known.zone = Some(zone.clone());

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use hafleet_model::spec::PublishedName;
 
 use super::decide::Action;
+use super::memory::NameMemory;
 use super::status::NamePlan;
 use super::{PublicationInput, Publisher, SpecZone, ZoneKeeper};
+use crate::lease::lease;
 use crate::plan::{self, Present, Refusal};
 use crate::provider::{Change, ProviderError};
 use crate::record::normal;
@@ -157,6 +159,13 @@ impl ZoneKeeper {
                 ),
             });
         }
+        if self.rival_lease.is_some() {
+            return Err(OperateError::NotOurs {
+                name: name.to_owned(),
+                why: "this leader has no quorum, and another leader holds the fleet's records"
+                    .to_owned(),
+            });
+        }
         let next = self.successor(None, &input.claimant);
         let as_ours = Present {
             ownership: Some(next.clone()),
@@ -194,7 +203,18 @@ impl ZoneKeeper {
         {
             let present = plan::present(&name, &records);
             let holder = present.ownership.as_ref();
-            if let Some(holder) = holder.filter(|holder| holder.term > input.claimant.term) {
+            let unchanged = self
+                .names
+                .get(&name)
+                .map(NameMemory::unchanged)
+                .unwrap_or_default();
+            let lease = lease(
+                &input.claimant,
+                holder,
+                unchanged,
+                input.publication.lease_ttl.duration(),
+            );
+            if let Some(holder) = holder.filter(|_| !lease.may_write()) {
                 return Err(OperateError::NotOurs {
                     name,
                     why: format!("{} has it in term {}", holder.leader, holder.term.0),

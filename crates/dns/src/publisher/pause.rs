@@ -7,14 +7,11 @@ use tokio::time::Instant;
 
 use crate::provider::ProviderError;
 
-/// The first pause after a provider was throttled or did not answer; each next one may be twice as long.
+/// The first pause after an error. It is short even after a denial, because reloaded credentials may succeed.
 const FIRST: Duration = Duration::from_secs(1);
 
 /// The longest pause.
 const LONGEST: Duration = Duration::from_secs(30);
-
-/// The pause where somebody has to act first.
-const UNTIL_SOMEBODY_ACTS: Duration = Duration::from_secs(60);
 
 /// The pause of one zone.
 #[derive(Debug, Clone)]
@@ -36,15 +33,7 @@ impl Pause {
     /// Something went wrong. `chance` is from 0 to 1: half of the pause is left to it, so that leaders and zones do not return
     /// together.
     pub(super) fn begin(&mut self, error: &ProviderError, chance: f64) {
-        let growing = self.backoff.failed();
-        let whole = match error {
-            ProviderError::Refused { .. } | ProviderError::Zone { .. } => UNTIL_SOMEBODY_ACTS,
-            ProviderError::Rejected { .. }
-            | ProviderError::Throttled { .. }
-            | ProviderError::Unknown { .. }
-            | ProviderError::Broken { .. } => growing,
-        };
-        let pause = spread(whole, chance);
+        let pause = spread(self.backoff.failed(), chance);
         self.ends = Some((Instant::now() + pause, error.clone()));
     }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::before::published_now;
 use super::decide::Decision;
 use super::keeper::ZoneKeeper;
-use super::memory::NameMemory;
+use super::memory::{NameMemory, is_same};
 use super::{PublicationInput, Publisher, SpecZone};
 use crate::fence::Ownership;
 use crate::lease::Lease;
@@ -26,7 +26,7 @@ pub struct Round {
     /// The leader of the highest term that holds a name, where that is not this one. Whoever sees it leads no more, or has to
     /// claim above its term.
     pub rival: Option<Rival>,
-    /// Errors that keep whole zones from being read or written, by zone. A leader that is refused everywhere
+    /// Errors that keep whole zones from being read or written, by the zone's name in the spec. A leader that is refused everywhere
     /// ([`ProviderError::Refused`]) cannot publish, and another may be able to.
     pub troubles: BTreeMap<String, ProviderError>,
     /// When the next round is due if nothing changes until then.
@@ -51,8 +51,10 @@ pub struct NameStatus {
     pub name: String,
     /// The sets that should be there.
     pub wanted: Vec<RecordSet>,
-    /// The sets that are there, as far as is known.
+    /// The record sets that were last read from the provider.
     pub published: Vec<RecordSet>,
+    /// The time of that read.
+    pub read_at: Option<SystemTime>,
     /// The nodes that are published there with a weight above 0; for aliases none.
     pub nodes: BTreeSet<NodeId>,
     /// The write that changed it last, by this leader.
@@ -61,6 +63,13 @@ pub struct NameStatus {
     pub holder: Option<Ownership>,
     /// What is held back, and why. Empty: it is as it should be, or becomes so with the next write.
     pub held_back: Vec<String>,
+}
+
+impl NameStatus {
+    /// Returns whether the records that were last read are the desired ones.
+    pub fn is_in_sync(&self) -> bool {
+        is_same(&self.wanted, &self.published)
+    }
 }
 
 /// A write that was accepted. The times are for people to read.
@@ -98,9 +107,16 @@ impl Publisher {
             let trouble = keeper.pause.until().map(|(_, error)| error.clone());
             let paused = trouble.as_ref().map(ToString::to_string);
             let trouble = trouble.or_else(|| keeper.clients.trouble(now));
-            round
-                .troubles
-                .extend(trouble.map(|error| (zone.clone(), error)));
+            for known in self
+                .spec_zones
+                .iter()
+                .filter(|known| known.zone.as_ref() == Some(zone))
+            {
+                let name = &known.spec_zone.zone;
+                round
+                    .troubles
+                    .extend(trouble.clone().map(|error| (name.clone(), error)));
+            }
             let names = keeper.names_of(input, zone);
             let unread = goals.get(zone).into_iter().flatten();
             let unread = unread
@@ -150,6 +166,7 @@ fn unknown(zone: &str, record: &PublishedName) -> NameStatus {
         name: normal(&record.name),
         wanted: Vec::new(),
         published: Vec::new(),
+        read_at: None,
         nodes: Default::default(),
         last_change: None,
         holder: None,
@@ -160,10 +177,9 @@ fn unknown(zone: &str, record: &PublishedName) -> NameStatus {
 impl ZoneKeeper {
     fn names_of(&self, input: &PublicationInput, zone: &str) -> Vec<NameStatus> {
         let status = |decision: &Decision| {
-            let present = match &self.records {
-                Some(records) => present(&decision.name, records),
-                None => decision.present.clone(),
-            };
+            let last_read = self.last_read.as_ref();
+            let present = last_read.map(|read| present(&decision.name, &read.records));
+            let present = present.unwrap_or_default();
             let memory = self.names.get(&decision.name);
             NameStatus {
                 zone: zone.to_owned(),
@@ -171,6 +187,7 @@ impl ZoneKeeper {
                 wanted: decision.wanted.clone(),
                 nodes: published_now(&present.sets, &input.claimant.fleet, &input.nodes),
                 published: present.sets,
+                read_at: last_read.map(|read| read.wall_time),
                 last_change: memory.and_then(NameMemory::last_change),
                 holder: present.ownership,
                 held_back: decision.held_back.clone(),

@@ -14,6 +14,13 @@ pub(super) fn drifted(drift: Drift) -> String {
     format!("somebody else changed its records: {then}")
 }
 
+/// Describes a name that is hidden by the NS records of `subzone`.
+pub(super) fn delegated(subzone: &str) -> String {
+    format!(
+        "resolvers do not see this record, because the zone delegates {subzone} to other name servers; set `zone` to {subzone}, or delete the NS record"
+    )
+}
+
 /// That this happens again and again.
 pub(super) fn contested(times: usize) -> String {
     format!(

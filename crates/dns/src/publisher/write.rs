@@ -180,6 +180,9 @@ impl ZoneKeeper {
         match provider.change(&changes).await {
             Ok(id) => {
                 self.records = records.map(|records| plan::after(records, &changes));
+                if let Some(last_read) = &mut self.last_read {
+                    last_read.is_outdated |= !batch.iter().all(|one| one.decision.is_renewal());
+                }
                 let mut are_records_changed = false;
                 for one in batch {
                     are_records_changed |= self.applied(one, Some(&id), sent);

@@ -2,24 +2,37 @@
 
 use std::error::Error;
 use std::future::Future;
+use std::sync::Arc;
 
 use aws_sdk_route53::Client;
+use aws_sdk_route53::config::retry::RetryConfig;
 use aws_sdk_route53::error::{ProvideErrorMetadata, SdkError};
-use hafleet_aws::SourceError;
+use hafleet_aws::connect::{loader, own_region};
+use hafleet_aws::{Reloadable, SourceError, Watch};
 
+use super::Route53Settings;
 use crate::budget::Budget;
 use crate::provider::ProviderError;
+
+/// The default region. Its endpoint serves the whole `aws` partition (AWS General Reference, "Amazon Route 53 endpoints").
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// The client of one zone, with its budget.
 #[derive(Debug, Clone)]
 pub(super) struct Api {
-    pub(super) client: Client,
+    pub(super) settings: Route53Settings,
+    pub(super) client: Arc<Reloadable<Client>>,
     pub(super) budget: Budget,
     /// The zone, as the spec names it.
     pub(super) zone: String,
 }
 
 impl Api {
+    /// Returns the SDK client, which is rebuilt after Route 53 has rejected its credentials.
+    pub(super) async fn client(&self) -> Client {
+        self.client.get(connect(&self.settings)).await
+    }
+
     /// Makes the request `action` when it is its turn.
     pub(super) async fn ask<T, E>(
         &self,
@@ -32,11 +45,29 @@ impl Api {
         self.budget.turn().await;
         let answer = Box::pin(request).await;
         let answer = answer.map_err(|error| of_call(&format!("{action} of {}", self.zone), &error));
-        if matches!(answer, Err(ProviderError::Throttled { .. })) {
-            self.budget.throttled();
+        match answer {
+            Err(ProviderError::Throttled { .. }) => self.budget.throttled(),
+            Err(ProviderError::Refused { .. }) => self.client.reject(),
+            _ => {}
         }
         answer
     }
+}
+
+async fn connect(settings: &Route53Settings) -> Client {
+    let region = match &settings.region {
+        Some(region) => Some(region.clone()),
+        None => own_region().await,
+    };
+    let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
+    let endpoint = settings.endpoint.as_deref();
+    let loader = loader(region, settings.timeout, endpoint, settings.key.as_ref()).await;
+    let base = Box::pin(loader.load()).await;
+    // Credential providers keep the retry settings of `base`.
+    let config = aws_sdk_route53::config::Builder::from(&base)
+        .retry_config(RetryConfig::disabled())
+        .interceptor(Watch);
+    Client::from_conf(config.build())
 }
 
 /// The error of the request `what`.

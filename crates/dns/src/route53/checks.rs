@@ -105,7 +105,7 @@ impl Route53Zone {
         gone.retain(|check| !keep.contains(check.id()));
         gone.sort_by_key(|check| check_type(check) != Some(&HealthCheckType::Calculated));
         for check in gone {
-            let request = self.checks.api.client.delete_health_check();
+            let request = self.checks.api.client().await.delete_health_check();
             let request = request.health_check_id(check.id());
             self.checks
                 .api
@@ -119,7 +119,7 @@ impl Route53Zone {
         let prefix = self.reference(fleet);
         let (mut checks, mut marker) = (Vec::new(), None);
         loop {
-            let request = self.checks.api.client.list_health_checks();
+            let request = self.checks.api.client().await.list_health_checks();
             let request = request.max_items(PAGE).set_marker(marker.clone());
             let answer = self
                 .checks
@@ -157,7 +157,8 @@ impl Route53Zone {
         let request = self
             .checks
             .api
-            .client
+            .client()
+            .await
             .create_health_check()
             .caller_reference(reference)
             .health_check_config(config);
@@ -179,7 +180,8 @@ impl Route53Zone {
         let mut request = self
             .checks
             .api
-            .client
+            .client()
+            .await
             .change_tags_for_resource()
             .resource_type(TagResourceType::Healthcheck)
             .resource_id(&id);
@@ -207,7 +209,8 @@ impl Route53Zone {
         let request = self
             .checks
             .api
-            .client
+            .client()
+            .await
             .update_health_check()
             .health_check_id(found.id())
             .health_check_version(found.health_check_version())

@@ -12,12 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_sdk_route53::Client;
-use aws_sdk_route53::config::retry::RetryConfig;
 use aws_sdk_route53::types::HostedZoneConfig;
-use hafleet_aws::connect::{loader, own_region};
-use hafleet_aws::{StaticKey, Watch};
+use hafleet_aws::{Reloadable, StaticKey};
 use hafleet_model::spec::DnsProvider;
-use tokio::sync::OnceCell;
 
 use crate::budget::Budget;
 use crate::provider::ProviderError;
@@ -25,10 +22,6 @@ use crate::record::normal;
 use call::Api;
 use checks::Checks;
 use zone::Route53Zone;
-
-/// The region where none is given: its endpoint answers for all of the `aws` partition (AWS General Reference, "Amazon Route 53
-/// endpoints").
-const REGION: &str = "us-east-1";
 
 /// Health checks can be made each two seconds, and 50 in one stroke, in the whole account (Amazon Route 53 Developer Guide, "API
 /// request throttling"). Half of the stroke is left to others.
@@ -73,7 +66,7 @@ pub struct Route53 {
     budget: Budget,
     /// For requests about health checks, and for new ones.
     checks: (Budget, Budget),
-    client: Arc<OnceCell<Client>>,
+    client: Arc<Reloadable<Client>>,
 }
 
 impl Route53 {
@@ -100,7 +93,7 @@ impl Route53 {
             Some(id) => id.to_owned(),
             None => self.zone_named(zone).await?,
         };
-        let api = self.api(zone).await;
+        let api = self.api(zone);
         let (budget, creations) = self.checks.clone();
         let checks = Checks {
             api: Api {
@@ -113,9 +106,10 @@ impl Route53 {
     }
 
     async fn zone_named(&self, name: &str) -> Result<String, ProviderError> {
-        let api = self.api(name).await;
+        let api = self.api(name);
         let request = api
-            .client
+            .client()
+            .await
             .list_hosted_zones_by_name()
             .dns_name(normal(name));
         let found = api.ask("ListHostedZonesByName", request.send()).await?;
@@ -152,29 +146,12 @@ impl Route53 {
         }
     }
 
-    async fn api(&self, zone: &str) -> Api {
-        let client = self.client.get_or_init(|| Box::pin(self.connect())).await;
+    fn api(&self, zone: &str) -> Api {
         Api {
-            client: client.clone(),
+            settings: self.settings.clone(),
+            client: Arc::clone(&self.client),
             budget: self.budget.clone(),
             zone: zone.to_owned(),
         }
-    }
-
-    async fn connect(&self) -> Client {
-        let settings = &self.settings;
-        let region = match &settings.region {
-            Some(region) => Some(region.clone()),
-            None => own_region().await,
-        };
-        let region = region.unwrap_or_else(|| REGION.to_owned());
-        let endpoint = settings.endpoint.as_deref();
-        let loader = loader(region, settings.timeout, endpoint, settings.key.as_ref());
-        let base = Box::pin(loader.load()).await;
-        // Those who give credentials go on trying: they have the retries of `base`.
-        let config = aws_sdk_route53::config::Builder::from(&base)
-            .retry_config(RetryConfig::disabled())
-            .interceptor(Watch);
-        Client::from_conf(config.build())
     }
 }

@@ -50,7 +50,8 @@ impl Route53Zone {
     async fn page(&self, page: &Page) -> Result<(Vec<RecordSet>, Option<Page>), ProviderError> {
         let request = self
             .api
-            .client
+            .client()
+            .await
             .list_resource_record_sets()
             .hosted_zone_id(&self.id)
             .max_items(i32::from(self.page_size.clamp(1, 300)))
@@ -135,7 +136,8 @@ impl Provider for Route53Zone {
         })?;
         let request = self
             .api
-            .client
+            .client()
+            .await
             .change_resource_record_sets()
             .hosted_zone_id(&self.id)
             .change_batch(built);
@@ -149,7 +151,7 @@ impl Provider for Route53Zone {
     }
 
     async fn status(&self, change: &ChangeId) -> Result<ChangeStatus, ProviderError> {
-        let request = self.api.client.get_change().id(&change.0);
+        let request = self.api.client().await.get_change().id(&change.0);
         let answer = self.api.ask("GetChange", request.send()).await?;
         let status = answer.change_info().map(|info| info.status().clone());
         Ok(match status {

@@ -43,7 +43,7 @@ async fn health_checks_never_hold_records_up() {
     let gone = with_checks(without(scene("a", 1), "n1"));
     old.access.calls();
     old.round(&gone).await;
-    assert_eq!(old.access.calls(), ["change"]);
+    assert_eq!(old.access.calls(), ["change", "records"]);
     assert_eq!(checks(&zone), ["id of each.test n2", "id of each.test n3"]);
     old.run(&gone, A_MOMENT).await;
     assert!(old.access.calls().contains(&"drop_checks"));
@@ -88,7 +88,7 @@ async fn a_leader_whose_spec_has_no_health_checks_removes_those_of_the_one_befor
     new.run(&scene("b", 2), A_MOMENT).await;
     let mut calls = new.access.calls();
     calls.retain(|call| *call != "status");
-    assert_eq!(calls, ["records", "change", "drop_checks"]);
+    assert_eq!(calls, ["records", "change", "records", "drop_checks"]);
     assert_eq!(checks(&zone), [""; 0]);
     new.run(&scene("b", 2), A_MOMENT).await;
     assert!(!new.access.calls().contains(&"drop_checks"));

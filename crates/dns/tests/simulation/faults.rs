@@ -190,6 +190,7 @@ impl Leader {
     fn befall(&mut self, is_over: bool) {
         let mut percent = |most: u8| self.rng.random_range(0..=most);
         let faults = Faults {
+            are_reads_down: false,
             is_down: percent(100) < 8,
             are_checks_refused: false,
             lost: percent(25),

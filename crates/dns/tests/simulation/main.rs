@@ -4,6 +4,7 @@
 
 mod checks;
 mod faults;
+mod read_back;
 mod removals;
 mod rounds;
 mod scene;

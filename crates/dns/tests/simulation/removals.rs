@@ -34,7 +34,9 @@ async fn assert_leaves(stage: &mut Stage, scene: PublicationInput, last: u8, mos
     stage.access.calls();
     stage.round(&dead(scene, last)).await;
     assert!(!is_there(stage), "it is there after a round");
-    let calls = stage.access.calls();
+    let mut calls = stage.access.calls();
+    // The read that verifies the result delays nothing.
+    calls.pop_if(|call| *call == "records");
     assert!(calls.len() <= most_calls, "{calls:?}");
     assert_eq!(stage.zone.wrongs(), [""; 0]);
 }
@@ -218,7 +220,7 @@ async fn a_cname_beside_other_records_is_refused_by_name() {
         "{why}"
     );
     assert_eq!(stage.zone.values("www.test").len(), 3);
-    assert_eq!(stage.access.calls(), ["records", "change"]);
+    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -84,7 +84,7 @@ async fn all_names_come_with_one_write_and_stay_without_more() {
     let mut stage = Stage::new();
     let scene = scene("a", 1);
     let round = stage.round(&scene).await;
-    assert_eq!(stage.access.calls(), ["records", "change"]);
+    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
     let all = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     assert_eq!(stage.zone.values("www.test"), all);
     assert_eq!(stage.zone.values("shop.test"), ["www.test"]);
@@ -96,7 +96,7 @@ async fn all_names_come_with_one_write_and_stay_without_more() {
 
     // A node that dies costs one write, and no read before it.
     stage.round(&without(scene.clone(), "n3")).await;
-    assert_eq!(stage.access.calls(), ["change"]);
+    assert_eq!(stage.access.calls(), ["change", "records"]);
     assert_eq!(stage.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
     let round = stage.round(&without(scene, "n3")).await;
@@ -173,7 +173,7 @@ async fn a_bad_record_is_found_and_the_others_go_on() {
     }
     assert!(of(&round, "w4.test").held_back[0].contains("w4.test A is not a value"));
     let calls = stage.access.calls();
-    assert!(calls.len() <= 12, "{calls:?}");
+    assert!(calls.len() <= 13, "{calls:?}");
     // It is left alone from now on, but its ownership is renewed with the others'.
     stage.run(&scene, Duration::from_secs(100)).await;
     let mut calls = stage.access.calls();
@@ -191,7 +191,7 @@ async fn a_throttled_provider_is_left_alone_and_what_gathers_goes_in_one() {
         ..Faults::default()
     });
     let round = stage.round(&scene).await;
-    assert!(held_back(&round).contains("asked later"));
+    assert!(held_back(&round).contains("is throttled"));
     assert!(round.next > Duration::ZERO && round.next <= Duration::from_secs(1));
     stage.round(&without(scene.clone(), "n1")).await;
     stage.round(&without(scene.clone(), "n2")).await;
@@ -199,7 +199,7 @@ async fn a_throttled_provider_is_left_alone_and_what_gathers_goes_in_one() {
     stage.access.set(Faults::default());
     advance(round.next).await;
     stage.round(&without(scene, "n2")).await;
-    assert_eq!(stage.access.calls(), ["records", "change"]);
+    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
     assert_eq!(stage.zone.values("www.test"), ["192.0.2.1", "192.0.2.3"]);
 }
 
@@ -210,7 +210,7 @@ async fn a_leader_that_was_replaced_writes_nothing_and_learns_the_term() {
     old.round(&scene("a", 1)).await;
     new.round(&without(scene("b", 2), "n1")).await;
     let round = old.round(&without(scene("a", 1), "n2")).await;
-    assert_eq!(old.access.calls()[2..], ["change", "records"]);
+    assert_eq!(old.access.calls()[3..], ["change", "records"]);
     let rival = round.rival.clone().unwrap();
     assert_eq!((rival.term, rival.leader), (Term(2), id("b")));
     assert!(held_back(&round).contains("b publishes in term 2"));
@@ -397,7 +397,7 @@ async fn what_is_dropped_in_the_middle_is_read_by_the_next() {
     stage.access.set(Faults::default());
     stage.access.calls();
     stage.round(&dead).await;
-    assert_eq!(stage.access.calls(), ["records", "change"]);
+    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -413,7 +413,10 @@ async fn many_names_of_many_nodes_are_one_read_and_as_few_writes_as_limits_allow
     };
     stage.round(&scene).await;
     // 20 names with 50 addresses each, and their ownership, are more than the 1,000 records of one batch.
-    assert_eq!(stage.access.calls(), ["records", "change", "change"]);
+    assert_eq!(
+        stage.access.calls(),
+        ["records", "change", "change", "records"]
+    );
     let begun = std::time::Instant::now();
     stage.publisher.plan(&scene).await.unwrap();
     println!("a plan of 20 names and 50 nodes: {:?}", begun.elapsed());

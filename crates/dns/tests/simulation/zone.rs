@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hafleet_dns::checks::{Kept, WantedCheck};
-use hafleet_dns::provider::{Change, ChangeId, ChangeStatus};
+use hafleet_dns::provider::{Change, ChangeId, ChangeStatus, Excerpt};
 use hafleet_dns::record::{Policy, RecordKey};
 use hafleet_dns::{Ownership, Provider, ProviderError, RecordData, RecordSet, RecordType, Zones};
 use hafleet_model::spec::DnsProvider;
@@ -228,6 +228,8 @@ fn fits(changed: &RecordSet, work: &BTreeMap<RecordKey, RecordSet>) -> Result<()
 pub(crate) struct Faults {
     /// Nothing is reached.
     pub(crate) is_down: bool,
+    /// Reads fail, but changes succeed.
+    pub(crate) are_reads_down: bool,
     /// The answer to a change is lost, after it was applied or without.
     pub(crate) lost: u8,
     /// A change without an answer is applied later.
@@ -321,9 +323,22 @@ impl Provider for Access {
         if self.happens(self.faults().throttled) {
             return Err(throttled("rate exceeded"));
         }
+        if self.faults().are_reads_down {
+            return Err(unknown("reads are down"));
+        }
         let records = self.zone.records();
         self.way().await?;
         Ok(records)
+    }
+
+    async fn records_at(&self, names: &BTreeSet<String>) -> Result<Excerpt, ProviderError> {
+        self.calls.lock().unwrap().push("records_at");
+        let mut sets = self.zone.records();
+        sets.retain(|set| names.contains(&set.key.name));
+        Ok(Excerpt {
+            sets,
+            is_whole: false,
+        })
     }
 
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {

@@ -70,7 +70,7 @@ async fn what_may_not_be_done_is_named_by_its_permission_and_tried_once() {
     let node = cloud.add(&cloud.add_group("web"), &[]);
     let id = cloud.add_elastic_ip();
     let ec2 = connect(Ec2Settings {
-        attempts: 3,
+        attempts: Some(3),
         ..settings(&cloud)
     });
     let place = places(&ec2, &node).await.remove(0);

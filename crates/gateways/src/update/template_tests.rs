@@ -20,6 +20,7 @@ fn instance(number: u8, tags: &[(&str, &str)]) -> Instance {
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect(),
         lifecycle: None,
+        warning: None,
     }
 }
 

@@ -1,7 +1,7 @@
 //! One run of a node: the real machines, and what they wait for. What they want done comes out as effects.
 
 mod catching_up;
-mod naming;
+mod publisher;
 mod succeeding;
 pub(crate) mod trying;
 mod writing;
@@ -29,10 +29,10 @@ use hafleet_model::{DocumentKind, FleetName, NodeId, Term};
 
 use crate::flaw::Keeping;
 use crate::gossip::Gossip;
-use crate::packet::{Answer, Packet, Reply, Request, ZoneRequest, refused};
+use crate::packet::{Answer, CloudRequest, Packet, Reply, Request, refused};
 use crate::plan::Millis;
-use crate::publication::Publication;
 
+use publisher::Publisher;
 use writing::Writing;
 
 /// The kinds of document that the simulation writes: one that needs a majority, one that is observed, one that says who tries
@@ -62,9 +62,9 @@ pub(crate) enum Effect {
         call: u64,
         after: Millis,
     },
-    Zone {
+    Cloud {
         call: u64,
-        request: ZoneRequest,
+        request: CloudRequest,
     },
     /// Look around soon.
     Look,
@@ -89,7 +89,9 @@ enum Purpose {
     List,
     Gather,
     Vet(NodeId),
-    Zone(Term),
+    Cloud,
+    /// A promise that confirms the term.
+    Vote(NodeId),
     /// An attempt to take over, by its number.
     Succession(u64, NodeId),
 }
@@ -130,7 +132,7 @@ pub(crate) struct Run {
     fetches: [Option<Fetch>; KINDS.len()],
     gathering: Gathering,
     visit: Option<Visit>,
-    publication: (Term, Publication),
+    publisher: Publisher,
     read: trying::Read,
     inquiry: Inquiry,
     succession: Option<Succession>,
@@ -224,7 +226,7 @@ impl Run {
             fetches: [const { None }; KINDS.len()],
             gathering: Gathering::new(interval * 2),
             visit: None,
-            publication: (Term(0), Publication::default()),
+            publisher: Publisher::default(),
             read: trying::Read::default(),
             inquiry: Inquiry::new(false, begun),
             succession: None,
@@ -383,11 +385,7 @@ impl Run {
 
     /// A call that is still waited for gets no answer any more.
     pub(crate) fn expire(&mut self, call: u64) {
-        if matches!(self.calls.get(&call), Some(Purpose::Zone(_))) {
-            self.calls.remove(&call);
-        } else {
-            self.reply(call, Err(AskError::TimedOut(seconds(FETCH_DEADLINE))));
-        }
+        self.reply(call, Err(AskError::TimedOut(seconds(FETCH_DEADLINE))));
     }
 
     /// The answer to a call, or what became of it.
@@ -432,7 +430,8 @@ impl Run {
             }
             Purpose::List | Purpose::Gather => self.visit_answered(reply),
             Purpose::Vet(id) => self.vetted(id, reply),
-            Purpose::Zone(_) => {}
+            Purpose::Cloud => {}
+            Purpose::Vote(peer) => self.on_vote_reply(&peer, &reply),
             Purpose::Succession(attempt, id) => self.succession_answered(attempt, &id, reply),
         }
     }

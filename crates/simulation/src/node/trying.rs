@@ -46,6 +46,8 @@ struct Next {
     id: u64,
     body: Arc<str>,
     expect: Expect,
+    /// Whether a quorum has to store the overrides first, because the spec could revive a canary.
+    needs_commit: bool,
 }
 
 /// What a node runs in place of the fleet's spec.
@@ -168,6 +170,7 @@ impl Run {
             id,
             body: body.into(),
             expect,
+            needs_commit: matches!(wish, Wish::Replace { .. }),
         });
         // Nodes that lack the end of a trial would begin it anew beside an earlier spec.
         let is_told = !matches!(wish, Wish::Replace { .. })
@@ -203,6 +206,16 @@ impl Run {
         let expect = newest.map_or(Expect::Absent, |newest| Expect::Revision(newest.revision));
         let kind = DocumentKind::Overrides;
         self.begin_write_over(id, (kind, expect), overrides.body(), false);
+    }
+
+    /// Continues the request `id` after its overrides were stored, by a quorum or by fewer nodes.
+    pub(crate) fn on_written(&mut self, id: u64, is_committed: bool) {
+        let needs_commit = self
+            .read
+            .next
+            .as_ref()
+            .is_some_and(|next| next.needs_commit);
+        self.write_next(id, is_committed || !needs_commit);
     }
 
     /// The overrides are written for `id`, or are not.

@@ -3,6 +3,7 @@
 use super::{Event, HANDOVER, RESTART, Step, TICK, World};
 use crate::disk::Trouble;
 use crate::flaw::Keeping;
+use crate::machine::Machine;
 use crate::node::{Run, Setting};
 use crate::plan::{Action, Last, Weather};
 
@@ -96,6 +97,10 @@ impl World<'_> {
             | Action::Weather(_)
             | Action::ClosePorts { .. }
             | Action::OpenPorts => {}
+            Action::IsolateLeader {
+                drops_outgoing,
+                drops_incoming,
+            } => self.isolate_leader(*drops_outgoing, *drops_incoming),
             Action::Write {
                 node,
                 kind,
@@ -183,6 +188,20 @@ impl World<'_> {
             }
         }
         Ok(())
+    }
+
+    fn isolate_leader(&mut self, drops_outgoing: bool, drops_incoming: bool) {
+        let leads = |machine: &Machine| machine.run.as_ref().is_some_and(Run::is_leader);
+        let Some(leader) = self.machines.iter().position(leads) else {
+            return;
+        };
+        let leader = 1 << leader;
+        if drops_outgoing {
+            self.network.cut(leader, !leader);
+        }
+        if drops_incoming {
+            self.network.cut(!leader, leader);
+        }
     }
 
     /// Nothing goes wrong from now on.

@@ -1,6 +1,7 @@
 //! The world in which a plan takes place: time, machines, network and Route53, one event after the other.
 
 mod alone;
+mod cloud;
 mod fate;
 mod hard_days;
 pub(crate) mod outcast;
@@ -15,14 +16,15 @@ use std::time::Instant;
 use hafleet_cluster::machines::AskError;
 use hafleet_model::FleetName;
 
+use crate::elastic_ip::ElasticIp;
 use crate::flaw::Keeping;
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::node::{Effect, Run};
-use crate::packet::{Packet, ZoneReply, ZoneRequest};
-use crate::plan::{Last, Millis, Plan};
-use crate::publication::NAME;
+use crate::packet::{CloudReply, CloudRequest, Packet};
+use crate::plan::{Last, MAX_NODES, Millis, Plan};
 use crate::rng::Rng;
+use crate::trial_witness::Trials;
 use crate::witness::{Violation, Witness};
 use crate::zone::Zone;
 use hard_days::Twin;
@@ -55,17 +57,17 @@ enum Event {
     /// The peer's machine says that nothing listens there.
     Reset(usize, u64),
     Expire(usize, u64, u64),
-    ZoneAsked {
+    CloudCall {
         node: usize,
         epoch: u64,
         call: u64,
-        request: ZoneRequest,
+        request: CloudRequest,
     },
-    ZoneAnswered {
+    CloudReply {
         node: usize,
         epoch: u64,
         call: u64,
-        reply: ZoneReply,
+        reply: CloudReply,
     },
     Calm,
     Start(usize),
@@ -114,6 +116,9 @@ struct World<'p> {
     machines: Vec<Machine>,
     network: Network,
     zone: Zone,
+    elastic_ip: ElasticIp,
+    /// When each node last had a working round trip with each peer.
+    last_contact: [[Millis; MAX_NODES]; MAX_NODES],
     /// The clones of nodes, by the generation of their run.
     clones: BTreeSet<(usize, u64)>,
     witness: Witness,
@@ -142,8 +147,10 @@ impl<'p> World<'p> {
                 .collect(),
             network: Network::new(rng.split()),
             zone: Zone::default(),
+            elastic_ip: ElasticIp::default(),
+            last_contact: [[0; MAX_NODES]; MAX_NODES],
             clones: BTreeSet::new(),
-            witness: Witness::new(plan.has_force(), plan.has_trials()),
+            witness: Witness::new(plan),
             rng,
             fleet: FleetName::new("shop").ok(),
             epochs: 0,
@@ -234,7 +241,7 @@ impl<'p> World<'p> {
         let now = self.now();
         let runs = self.machines.iter_mut();
         let runs = runs.filter_map(|machine| machine.run.as_mut());
-        let ended = self.witness.trials.ended(runs, now);
+        let ended = Trials::ended(runs, now);
         ended.map_err(|seen| self.broken(seen))
     }
 
@@ -295,7 +302,7 @@ impl<'p> World<'p> {
                 if self.is_run(node, epoch) {
                     let rest = self.rng.between(PUBLISH / 2, PUBLISH);
                     self.after(rest, Event::Publish(node, epoch));
-                    return self.step(node, Run::publish);
+                    return self.step(node, |run| run.publish(now));
                 }
             }
             Event::Expire(node, epoch, call) => {
@@ -308,23 +315,23 @@ impl<'p> World<'p> {
                 return self.step(node, |run| run.reply(call, reset()));
             }
             Event::Arrive { from, to, packet } => return self.arrive(from, to, packet),
-            Event::ZoneAsked {
+            Event::CloudCall {
                 node,
                 epoch,
                 call,
                 request,
-            } => return self.ask_zone(node, epoch, call, request),
-            Event::ZoneAnswered {
+            } => return self.call_cloud(node, epoch, call, request),
+            Event::CloudReply {
                 node,
                 epoch,
                 call,
                 reply,
             } => {
                 if self.is_run(node, epoch) {
-                    let down = self.down();
+                    let unreachable = self.unreachable_from(node);
                     let nonce = self.rng.draw();
                     return self.step(node, |run| {
-                        run.zone_answered(call, &reply, &down, now, nonce);
+                        run.on_cloud_reply(call, reply, &unreachable, now, nonce);
                     });
                 }
             }
@@ -335,13 +342,6 @@ impl<'p> World<'p> {
     fn is_run(&self, node: usize, epoch: u64) -> bool {
         let run = self.machines[node].run.as_ref();
         run.is_some_and(|run| run.epoch() == epoch)
-    }
-
-    /// The nodes whose listeners do not answer.
-    fn down(&self) -> BTreeSet<usize> {
-        let machines = self.machines.iter().enumerate();
-        let down = machines.filter(|(_, machine)| machine.run.is_none());
-        down.map(|(node, _)| node).collect()
     }
 
     /// Lets a node do something, and carries out what it wants. What it did in the moment in which its power failed is
@@ -375,10 +375,10 @@ impl<'p> World<'p> {
                 Effect::Expire { call, after } => {
                     self.after(after, Event::Expire(node, epoch, call));
                 }
-                Effect::Zone { call, request } => {
+                Effect::Cloud { call, request } => {
                     if self.machines[node].reaches_route53 {
                         let after = self.rng.between(20, 400);
-                        let asked = Event::ZoneAsked {
+                        let asked = Event::CloudCall {
                             node,
                             epoch,
                             call,
@@ -399,7 +399,7 @@ impl<'p> World<'p> {
                         .map_err(|seen| self.broken(seen))?;
                 }
                 Effect::Elected => {
-                    let (nodes, now) = (self.plan.nodes, self.now());
+                    let (nodes, now) = (run.view.known_count(), self.now());
                     self.witness
                         .elected(node, nodes, now)
                         .map_err(|seen| self.broken(seen))?;
@@ -424,7 +424,7 @@ impl<'p> World<'p> {
                         self.witness
                             .written((id, now), node, run, &written)
                             .map_err(|seen| self.broken(seen))?;
-                        run.write_next(id, true);
+                        run.on_written(id, written.committed);
                     }
                     Err(error) => {
                         self.tell(|| format!("write {id} is refused: {error}"));
@@ -440,36 +440,6 @@ impl<'p> World<'p> {
             more => self.carry_out(node, run, more),
         }
     }
-
-    fn ask_zone(&mut self, node: usize, epoch: u64, call: u64, request: ZoneRequest) -> Step {
-        let reply = match request {
-            ZoneRequest::Read => ZoneReply::Records(self.zone.records()),
-            ZoneRequest::Change(batch) => {
-                let is_applied = self.zone.apply(NAME, &batch, self.now());
-                self.tell(|| {
-                    let words = if is_applied { "takes" } else { "refuses" };
-                    format!("Route53 {words} the batch of n{node}")
-                });
-                ZoneReply::Changed
-            }
-        };
-        if let Some(wrong) = self.zone.take_wrong() {
-            let invariant = if wrong.starts_with("I8") { "I8" } else { "I9" };
-            return Err(self.broken((invariant, wrong)));
-        }
-        let is_heard = self.machines[node].reaches_route53 && !self.rng.happens(10);
-        if is_heard {
-            let after = self.rng.between(20, 400);
-            let answered = Event::ZoneAnswered {
-                node,
-                epoch,
-                call,
-                reply,
-            };
-            self.after(after, answered);
-        }
-        Ok(())
-    }
 }
 
 /// The node that has to be awake for an event.
@@ -482,13 +452,13 @@ fn on_node(event: &Event) -> Option<usize> {
         | Event::Leave(node, _)
         | Event::Reset(node, _)
         | Event::Expire(node, ..)
-        | Event::ZoneAnswered { node, .. }
+        | Event::CloudReply { node, .. }
         | Event::Arrive { to: node, .. } => Some(*node),
         Event::Act(_)
         | Event::Calm
         | Event::Start(_)
         | Event::Intrude
         | Event::Twin(_)
-        | Event::ZoneAsked { .. } => None,
+        | Event::CloudCall { .. } => None,
     }
 }

@@ -46,6 +46,9 @@ impl World<'_> {
 
     pub(super) fn arrive(&mut self, from: usize, to: usize, packet: Packet) -> Step {
         let now = self.now();
+        if matches!(packet, Packet::Reply { .. }) || self.network.carries(from, to) {
+            self.last_contact[to][from] = now;
+        }
         match packet {
             Packet::Gossip { entries, is_answer } => {
                 let mut later_run = None;

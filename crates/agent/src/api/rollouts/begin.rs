@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_api::Failure;
-use hafleet_cluster::Member;
+use hafleet_cluster::{Member, WriteError};
 use hafleet_gateways::elb;
 use hafleet_kit::{Stopwatch, occupy};
 use hafleet_model::overrides::Provenance;
@@ -16,6 +16,7 @@ use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, Revision,
 use super::{ended, words};
 use crate::api::AdminApi;
 use crate::leader::overrides::write::Rewrite;
+use crate::leader::written::unwritten;
 use crate::node::candidate::Origin;
 use crate::node::overrides::now_ms;
 
@@ -217,7 +218,11 @@ impl AdminApi {
             if let Some(overrides) = overrides.filter(|_| !force) {
                 // Nodes that lack the end of a trial would begin it anew beside an earlier spec.
                 let cluster = &self.cluster;
-                cluster.confirm(&overrides, author, Duration::ZERO).await;
+                let holding = cluster
+                    .confirm(&overrides, author, Duration::ZERO)
+                    .await
+                    .holding;
+                self.require_commit(holding.is_committed, holding.nodes.len())?;
             }
             return Ok(None);
         };
@@ -232,10 +237,14 @@ impl AdminApi {
                     files: Texts::default(),
                 }))
             };
-            self.documents
+            let written = self
+                .documents
                 .overrides
                 .rewrite(author, force, rewrite)
                 .await?;
+            if let Some(written) = written.filter(|_| !force) {
+                self.require_commit(written.committed, written.stored_by.len())?;
+            }
             return Ok(None);
         }
         let holding = self.documents.overrides.holding();
@@ -243,6 +252,20 @@ impl AdminApi {
             let rollout = holding.rollout_beside(current)?;
             let is_promoted = rollout.change_of(current)?.makes == digest;
             (!is_promoted).then(|| Finding::new("", ended(rollout)))
+        }))
+    }
+
+    /// Rejects a spec write while no quorum has stored the end of the last canary, which the spec could revive (invariant I16).
+    fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
+        let view = Arc::clone(&self.cluster.view().borrow());
+        // Without leadership or a quorum, the spec write itself fails with a more precise error.
+        if is_committed || !view.leadership.is_leader() || !view.has_majority() {
+            return Ok(());
+        }
+        Err(unwritten(WriteError::NoMajority {
+            live: stored_by,
+            known: view.known_count(),
+            missing: view.absent(now_ms()),
         }))
     }
 }

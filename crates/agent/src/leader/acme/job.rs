@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::issuers::Issuers;
 use super::progress::Manner;
-use super::zones::{ChallengeZones, by_name, prove};
+use super::zones::{ChallengeZones, by_name};
 use crate::leader::term_led;
 
 /// How often it is looked at once whether names lead here: HAProxies take a moment to answer for them.
@@ -204,9 +204,10 @@ impl Steps for Job {
         let (Some(zone), false) = (&self.zone, proofs.is_empty()) else {
             return Ok(());
         };
+        self.may_finish().await?;
         let proofs = by_name(proofs);
         self.proofs.lock().clone_from(&proofs);
-        prove(&*self.zones.of(zone).await?, &proofs).await
+        self.zones.prove(zone, &proofs).await
     }
 
     async fn may_finish(&self) -> Result<(), AcmeError> {

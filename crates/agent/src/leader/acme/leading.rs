@@ -37,6 +37,9 @@ pub(crate) const PACE: Pace = Pace {
 /// How long a newer spec gets to come here before it is looked for again.
 const CATCHING_UP: Duration = Duration::from_millis(200);
 
+/// The delay before a failed confirmation of the term is repeated.
+const CONFIRM_RETRY: Duration = Duration::from_millis(500);
+
 /// Orders of certificates, as the leader's work.
 pub(crate) struct AcmeLoop {
     /// In whose name certificates are stored.
@@ -51,6 +54,8 @@ pub(crate) struct AcmeLoop {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     /// The term that this node led when it last looked, and whether there was a majority.
     seen: Standing,
+    /// The last term of this node that a quorum confirmed.
+    confirmed: Option<Term>,
     lead: Option<Lead>,
     troubles: Troubles,
 }
@@ -78,6 +83,7 @@ impl AcmeLoop {
             spec: cluster.document(DocumentKind::Spec),
             secrets: cluster.document(DocumentKind::Secrets),
             seen: (None, false),
+            confirmed: None,
             lead: None,
             troubles: Troubles::of_certificates(&cluster),
             cluster,
@@ -238,6 +244,14 @@ impl Reconcile for AcmeLoop {
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let lead = self.lead.take().filter(|lead| lead.term == term);
+        // The first round of a term deletes the challenge records of earlier leaders (invariant I21).
+        let needs_quorum = !loaded.spec.certificates.is_empty();
+        if needs_quorum && self.confirmed != Some(term) {
+            if !self.cluster.confirm_term(term).await {
+                return Outcome::later(CONFIRM_RETRY, "a quorum has not confirmed the term yet");
+            }
+            self.confirmed = Some(term);
+        }
         let mut lead = lead.unwrap_or_else(|| {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
             Lead::new(term, zones)

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_acme::{AcmeError, Kind, Proof};
-use hafleet_dns::Zones;
-use hafleet_dns::challenge::{ChallengeZone, Owner, Proofs};
+use hafleet_dns::challenge::{ChallengeError, ChallengeZone, Owner, Proofs};
+use hafleet_dns::{ProviderError, Zones};
 use hafleet_model::spec::{CertificateOrder, DnsProvider};
 use hafleet_model::{Spec, with_causes};
 
@@ -62,18 +62,35 @@ impl ChallengeZones {
         open.insert(key, Arc::clone(&zone));
         Ok(zone)
     }
-}
 
-/// Has `zone` answer with `proofs`, and ends when all its name servers do.
-pub(super) async fn prove(zone: &ChallengeZone, proofs: &Proofs) -> Result<(), AcmeError> {
-    let written = zone.put(proofs).await.map_err(|error| failed(&error))?;
-    let ready = async {
-        while !zone.is_ready(&written).await {
-            tokio::time::sleep(BETWEEN_LOOKS).await;
+    /// Writes the challenge records `proofs`, and waits until all name servers of the zone have them.
+    pub(super) async fn prove(
+        &self,
+        spec_zone: &(DnsProvider, String),
+        proofs: &Proofs,
+    ) -> Result<(), AcmeError> {
+        let zone = self.of(spec_zone).await?;
+        let written = zone.put(proofs).await;
+        if matches!(
+            written,
+            Err(ChallengeError::Provider(ProviderError::Zone { .. }))
+        ) {
+            // The zone may have been created again with a new ID, so the next order looks it up.
+            self.open
+                .lock()
+                .await
+                .retain(|_, open| !open.is_same_zone(&zone));
         }
-    };
-    let ready = tokio::time::timeout(PATIENCE, ready).await;
-    ready.map_err(|_| AcmeError::new(Kind::Own, "the name servers do not take what was written"))
+        let written = written.map_err(|error| failed(&error))?;
+        let ready = async {
+            while !zone.is_ready(&written).await {
+                tokio::time::sleep(BETWEEN_LOOKS).await;
+            }
+        };
+        let ready = tokio::time::timeout(PATIENCE, ready).await;
+        ready
+            .map_err(|_| AcmeError::new(Kind::Own, "the name servers do not take what was written"))
+    }
 }
 
 /// What is to stand in DNS, by names.

@@ -1,9 +1,9 @@
 //! The leader's discovery engine, and the spec that it follows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hafleet_discovery::{Answer, BackendState, Engine, Launch, SourceError};
+use hafleet_discovery::{Answer, BackendState, Engine, Launch, SourceError, Status};
 use hafleet_gateways::elb;
 use hafleet_model::{Digest, Document, Endpoints, NodeId, Spec, Stamp, Term};
 
@@ -57,28 +57,6 @@ impl Lead {
         Ok(())
     }
 
-    /// Why EC2 cannot be asked from here, where another node may be able to: a refusal of any question, or silence to all. What is
-    /// broken there is broken for everybody.
-    pub(super) fn inability(&self) -> Option<Inability> {
-        let sources = self.engine.status().sources.into_iter();
-        let errors: Vec<_> = sources
-            .filter(|source| source.kind == EC2)
-            .map(|source| source.error.map(|(_, error)| error))
-            .collect();
-        let of = |wanted: fn(&SourceError) -> bool| {
-            let errors = errors.iter().map(Option::as_ref);
-            errors.map(move |error| error.filter(|error| wanted(error)))
-        };
-        let refused = of(|error| matches!(error, SourceError::Refused { .. }));
-        if let Some(refused) = refused.flatten().next() {
-            return Some(Inability::Refused(refused.to_string()));
-        }
-        let silent: Option<Vec<_>> =
-            of(|error| matches!(error, SourceError::Unreachable { .. })).collect();
-        let first = silent?.into_iter().next()?;
-        Some(Inability::Unreachable(first.to_string()))
-    }
-
     /// Takes what the engine of `node` has.
     pub(super) fn publish(&mut self, node: NodeId, result: Result<Answer, SourceError>) {
         self.forgotten.remove(&node);
@@ -123,6 +101,16 @@ impl Lead {
             }
         }
     }
+}
+
+/// Returns the EC2 sources that deny this node or do not respond to it. Another node may have access to them.
+pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, Inability> {
+    let sources = status.sources.iter().filter(|source| source.kind == EC2);
+    let inaccessible = sources.filter_map(|source| {
+        let (_, error) = source.error.as_ref()?;
+        Some((source.name.clone(), Inability::of_aws(error)?))
+    });
+    inaccessible.collect()
 }
 
 /// Has `spec` ask the sources of those backends of `candidate` that have none in it. Nodes that run `spec` leave their servers out.

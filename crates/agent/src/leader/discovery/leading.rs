@@ -18,12 +18,12 @@ use hafleet_model::{AgentPorts, Document, DocumentKind, FleetName, Header, NodeI
 use tokio::sync::{oneshot, watch};
 
 use super::difference::{is_same, without};
-use super::lead::Lead;
+use super::lead::{Lead, inaccessible_sources};
 use super::message::sources_of;
 use super::requests::{Confirmed, DiscoveryHandle, Request, Unconfirmed};
 use super::write::{ATTEMPTS, Unwritten, write};
 use crate::leader::certificates::{CertificateChange, CertificateWriter};
-use crate::leader::fitness::{Fitness, Job};
+use crate::leader::fitness::{Fitness, ResourceKind};
 use crate::leader::term_led;
 use crate::leader::troubles::{self, Troubles};
 use crate::node::endpoints::EndpointsCache;
@@ -101,7 +101,8 @@ impl DiscoveryLoop {
     /// Ends all sources, and tells those who wait that this is not the node to ask.
     fn rest(&mut self, reason: &'static str) -> Outcome {
         self.lead = None;
-        self.fitness.tell(Job::Discovery, None);
+        self.fitness
+            .set_inaccessible(ResourceKind::Source, BTreeMap::new());
         self.troubles.tell(&BTreeMap::new());
         self.handle.show(None);
         drop(self.handle.take());
@@ -225,10 +226,10 @@ impl DiscoveryLoop {
     }
 
     fn show(&mut self) {
-        let inability = self.lead.as_ref().and_then(Lead::inability);
-        self.fitness.tell(Job::Discovery, inability);
         let status = self.lead.as_ref().map(|lead| lead.engine.status());
         let status = status.unwrap_or_default();
+        self.fitness
+            .set_inaccessible(ResourceKind::Source, inaccessible_sources(&status));
         let mut found = troubles::of_sources(&status);
         found.extend(troubles::of_places(&status, &self.misplaced()));
         self.troubles.tell(&found);

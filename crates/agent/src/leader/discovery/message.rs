@@ -69,6 +69,7 @@ impl Clock {
             error: error.map(|error| error.to_string()).unwrap_or_default(),
             failing_since: failing_since.map(|since| self.at(since)),
             left_out: source.left_out.into_iter().map(left_out).collect(),
+            warnings: source.warnings.into_iter().collect(),
         }
     }
 }

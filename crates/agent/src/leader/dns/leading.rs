@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_dns::lease::Claimant;
-use hafleet_dns::publisher::{PublicationInput, Publisher, Rival, Round};
+use hafleet_dns::publisher::{NamePlan, PublicationInput, Publisher, Rival, Round};
 use hafleet_dns::service::Standing;
 use hafleet_dns::{Budget, ProviderError, Zones};
 use hafleet_identity::Credentials;
@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use super::fleet_state::{FleetState, drained};
 use super::listeners::Listeners;
 use super::message::list_of;
-use super::requests::{DnsHandle, Request, Undone};
+use super::requests::{DnsHandle, Reply, Request, Undone};
 use crate::leader::certificates::CertificateWriter;
 use crate::leader::discovery::is_behind;
-use crate::leader::fitness::{Fitness, Inability, Job};
+use crate::leader::fitness::{Fitness, Inability, ResourceKind};
 use crate::leader::troubles::{self, Troubles};
 use crate::node::documents::Documents;
 use crate::node::overrides::OverridesCache;
@@ -120,7 +120,8 @@ impl PublicationLoop {
     fn rest(&mut self, reason: &'static str) -> Outcome {
         self.lead = None;
         self.leases_held.send_replace(None);
-        self.fitness.tell(Job::Publication, None);
+        self.fitness
+            .set_inaccessible(ResourceKind::Zone, BTreeMap::new());
         self.troubles.tell(&BTreeMap::new());
         self.handle.show(None);
         drop(self.handle.take());
@@ -196,18 +197,21 @@ impl PublicationLoop {
         }
         let scene = self.scene(&lead, state).await;
         let is_unconfirmed = state.has_majority && !scene.claimant.has_majority;
+        let mut plans = Vec::new();
         for request in self.handle.take() {
-            serve(&mut lead.publisher, &scene, request).await;
+            serve(&mut lead.publisher, &scene, request, &mut plans).await;
         }
         let round = lead.publisher.round(&scene).await;
         let (rival, next) = (round.rival.clone(), round.next);
         let held = holds_all_leases(&round, &scene.claimant).then_some(lead.term);
         self.leases_held.send_replace(held);
-        self.fitness.tell(Job::Publication, inability(&round));
+        self.fitness
+            .set_inaccessible(ResourceKind::Zone, inaccessible_zones(&round));
         self.troubles.tell(&troubles::of_names(&round));
         self.handle
             .show(Some(list_of(&scene.claimant, &scene.nodes, round)));
         let is_told = self.tell(&mut lead, rival).await;
+        self.serve_plans(&mut lead.publisher, &scene, plans).await;
         let is_in_doubt = scene
             .nodes
             .values()
@@ -222,6 +226,41 @@ impl PublicationLoop {
             Ok(()) if is_idle => Outcome::Inert("the spec publishes nothing"),
             Ok(()) if until < PACE.interval => Outcome::later(until, reason),
             Ok(()) => Outcome::Done,
+        }
+    }
+
+    /// Responds to all waiting `dns plan` calls with one read. If the fleet changes meanwhile, the write goes first.
+    async fn serve_plans(
+        &mut self,
+        publisher: &mut Publisher,
+        input: &PublicationInput,
+        mut replies: Vec<Reply<Vec<NamePlan>>>,
+    ) {
+        replies.retain(|reply| !reply.is_closed());
+        if replies.is_empty() {
+            return;
+        }
+        let plan = tokio::select! {
+            plan = publisher.plan(input) => Some(plan),
+            () = self.input_changed() => None,
+        };
+        for reply in replies {
+            match plan.clone() {
+                Some(plan) => drop(reply.send(plan.map_err(|error| Undone::Refused(error.into())))),
+                None => self.handle.ask(Request::Plan(reply)),
+            }
+        }
+    }
+
+    /// Resolves when the nodes, the spec or the overrides change.
+    async fn input_changed(&mut self) {
+        let drained = drained(&self.overrides);
+        let seen = &self.seen;
+        let differs = |view: &Arc<View>| Some(FleetState::of(view, &drained)) != *seen;
+        tokio::select! {
+            () = watch_for(&mut self.view, differs) => {}
+            Ok(()) = self.spec.changed() => {}
+            Ok(()) = self.overridden.changed() => {}
         }
     }
 
@@ -258,39 +297,30 @@ fn holds_all_leases(round: &Round, claimant: &Claimant) -> bool {
         && holders.all(|holder| !claimant.owns(holder) || holder.leader == claimant.node)
 }
 
-/// Why the names cannot be kept from here, where another node may be able to: a refusal of any zone, or the silence of all. A
-/// provider with a fault of its own has it for everybody.
-fn inability(round: &Round) -> Option<Inability> {
-    let refused = round
-        .troubles
-        .values()
-        .find(|trouble| matches!(trouble, ProviderError::Refused { .. }));
-    if let Some(refused) = refused {
-        return Some(Inability::Refused(refused.to_string()));
-    }
-    let is_silent = |zone: &str| {
-        let trouble = round.troubles.get(zone);
-        trouble.filter(|trouble| matches!(trouble, ProviderError::Unknown { .. }))
-    };
-    let silent: Option<Vec<_>> = round
-        .names
-        .iter()
-        .map(|name| is_silent(&name.zone))
-        .collect();
-    let first = silent?.into_iter().next()?;
-    Some(Inability::Unreachable(first.to_string()))
+/// Returns the zones that deny this node or do not respond to it. Another node may have access to them.
+fn inaccessible_zones(round: &Round) -> BTreeMap<String, Inability> {
+    let zones = round.troubles.iter().filter_map(|(zone, error)| {
+        let inability = match error {
+            ProviderError::Refused { .. } => Inability::Refused(error.to_string()),
+            ProviderError::Unknown { .. } => Inability::Unreachable(error.to_string()),
+            _ => return None,
+        };
+        Some((zone.clone(), inability))
+    });
+    zones.collect()
 }
 
-/// Does what somebody asked for.
-async fn serve(publisher: &mut Publisher, scene: &PublicationInput, request: Request) {
-    // Who does not wait any more does not hear of it.
+/// Executes an operator's request, except that a request for a plan is queued in `plans`.
+async fn serve(
+    publisher: &mut Publisher,
+    scene: &PublicationInput,
+    request: Request,
+    plans: &mut Vec<Reply<Vec<NamePlan>>>,
+) {
+    // A send fails only if the caller has stopped waiting.
     match request {
         _ if scene.publication.records.is_empty() => refuse(request),
-        Request::Plan(reply) => {
-            let plan = publisher.plan(scene).await;
-            let plan = plan.map_err(|error| Undone::Refused(error.into()));
-            drop(reply.send(plan));
-        }
+        Request::Plan(reply) => plans.push(reply),
         Request::Adopt(name, reply) => {
             let adopted = publisher.adopt(scene, &name).await;
             drop(reply.send(adopted.map_err(Undone::Refused)));
@@ -315,15 +345,10 @@ impl Reconcile for PublicationLoop {
     const NAME: &'static str = "publication";
 
     async fn changed(&mut self) {
-        let drained = drained(&self.overrides);
-        let seen = &self.seen;
-        let looks_otherwise = |view: &Arc<View>| Some(FleetState::of(view, &drained)) != *seen;
+        let handle = Arc::clone(&self.handle);
         tokio::select! {
-            () = watch_for(&mut self.view, looks_otherwise) => {}
-            () = self.handle.asked() => {}
-            Ok(()) = self.spec.changed() => {}
-            Ok(()) = self.overridden.changed() => {}
-            else => std::future::pending().await,
+            () = self.input_changed() => {}
+            () = handle.asked() => {}
         }
     }
 

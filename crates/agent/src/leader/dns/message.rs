@@ -49,6 +49,7 @@ fn name_of(status: NameStatus) -> v1::DnsName {
         wanted: status.wanted.into_iter().map(record_of).collect(),
         published: status.published.into_iter().map(record_of).collect(),
         nodes: status.nodes.iter().map(ToString::to_string).collect(),
+        read_at: status.read_at.map(timestamp),
         changed_at: last.map(|last| timestamp(last.at)),
         in_sync_at: in_sync_at.map(timestamp),
         holder: status.holder.as_ref().map(holder_of),

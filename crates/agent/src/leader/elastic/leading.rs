@@ -7,21 +7,22 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join};
+use futures_util::future::join_all;
 use hafleet_aws::{Association, ConnectEc2, Ec2Settings, MoveElasticIps, SourceError};
 use hafleet_cluster::{Cluster, View};
 use hafleet_dns::service::Standing;
+use hafleet_model::moving::Fence;
 use hafleet_model::report::Placed;
 use hafleet_model::{Document, DocumentKind, NodeId, Stamp, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::fence::Fence;
 use super::plan::{Move, Node, Reading};
+use super::read::read;
 use crate::leader::certificates::CertificateWriter;
 use crate::leader::discovery::is_behind;
 use crate::leader::dns::{FleetState, Listeners, drained};
-use crate::leader::fitness::{Fitness, Inability, Job};
+use crate::leader::fitness::{Fitness, Inability, ResourceKind};
 use crate::leader::members::plan::Asked;
 use crate::leader::troubles::{self, Troubles};
 use crate::node::documents::Documents;
@@ -73,7 +74,7 @@ struct Lead {
     listeners: Listeners,
     reading: Reading,
     read_at: Option<Instant>,
-    fence: Fence,
+    fence: Fence<Association>,
     /// Why the last move failed, if it did.
     failed: Option<SourceError>,
     /// Why addresses move that may be nowhere yet, by their ids.
@@ -107,7 +108,6 @@ impl ElasticLoop {
     ) -> Self {
         let settings = Ec2Settings {
             timeout: TIMEOUT,
-            attempts: 2,
             ..Ec2Settings::default()
         };
         Self {
@@ -127,7 +127,8 @@ impl ElasticLoop {
 
     fn rest(&mut self, reason: &'static str) -> Outcome {
         self.lead = None;
-        self.fitness.tell(Job::Addresses, None);
+        self.fitness
+            .set_inaccessible(ResourceKind::ElasticIps, BTreeMap::new());
         self.troubles.tell(&BTreeMap::new());
         Outcome::Inert(reason)
     }
@@ -190,7 +191,8 @@ impl ElasticLoop {
             self.ask_permission(lead).await;
             is_settled = self.act(lead, &nodes, state.has_majority, &mut why).await;
         } else {
-            lead.fence.set_quorum(state.has_majority, Instant::now());
+            lead.fence
+                .set_quorum(state.has_majority, Instant::now().into_std());
         }
         self.tell(lead, view, &nodes, &why, error.as_ref());
         match error.as_ref().or(lead.failed.as_ref()) {
@@ -209,27 +211,12 @@ impl ElasticLoop {
         nodes: &BTreeMap<NodeId, Node>,
         has_majority: bool,
     ) -> Result<Reading, SourceError> {
-        let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
-        for asked in nodes.values().filter_map(|node| node.instance.clone()) {
-            regions.entry(asked.region).or_default().insert(asked.id);
-        }
-        let mut reading = Reading::default();
-        for (region, instances) in &regions {
-            let region = region.as_deref();
-            let (addresses, places) = try_join(
-                self.ec2.elastic_ips(region, &lead.wanted),
-                self.ec2.private_addresses(region, instances),
-            )
-            .await?;
-            let addresses = addresses.into_iter();
-            reading
-                .addresses
-                .extend(addresses.map(|address| (address.id.clone(), address)));
-            reading.places.extend(places);
-        }
-        let now = Instant::now();
-        for address in reading.addresses.values_mut() {
-            lead.fence.see(address, has_majority, now);
+        let instances = nodes.values().filter_map(|node| node.instance.clone());
+        let mut reading = read(&*self.ec2, instances.collect(), &lead.wanted).await?;
+        let now = Instant::now().into_std();
+        for (id, address) in &mut reading.addresses {
+            lead.fence
+                .observe(id, &mut address.association, has_majority, now);
         }
         Ok(reading)
     }
@@ -246,7 +233,7 @@ impl ElasticLoop {
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
         let has_quorum =
             has_majority && (due.is_empty() || self.cluster.confirm_term(lead.term).await);
-        let now = Instant::now();
+        let now = Instant::now().into_std();
         lead.fence.set_quorum(has_quorum, now);
         let holds_dns = *self.leases_held.borrow() == Some(lead.term);
         due.retain(|one| {
@@ -254,8 +241,8 @@ impl ElasticLoop {
             // Without the second of the two calls it would be nowhere.
             let refused = lead.refused().filter(|_| one.address.association.is_some());
             let refused = refused.map(ToString::to_string);
-            let fenced = || lead.fence.holds(id, holds_dns, lead.lease_ttl, now);
-            let held = refused.or_else(fenced);
+            let hold = lead.fence.hold(id, holds_dns, lead.lease_ttl, now);
+            let held = refused.or_else(|| hold.map(|hold| hold.to_string()));
             let may_move = held.is_none();
             why.extend(held.map(|held| (id.clone(), held)));
             may_move
@@ -277,7 +264,8 @@ impl ElasticLoop {
                     if let Some(known) = lead.reading.addresses.get_mut(&address.id) {
                         known.association = Some(association.clone());
                     }
-                    lead.fence.moved(address, association, Instant::now());
+                    let (previous, now) = (address.association.clone(), Instant::now().into_std());
+                    lead.fence.moved(&address.id, previous, association, now);
                     let cause = lead.begun.remove(&address.id).unwrap_or_default();
                     tracing::info!(address = %address.address, %node, cause, "an Elastic IP has moved");
                     let placed = Placed {
@@ -325,13 +313,7 @@ impl ElasticLoop {
         if is_recent {
             return;
         }
-        let Reading { addresses, places } = &lead.reading;
-        let pairs = addresses.values().filter_map(|address| {
-            let place = places.iter().find(|place| place.region == address.region);
-            Some((address, place?))
-        });
-        let pair = pairs.max_by_key(|(address, _)| address.association.is_some());
-        let Some((address, place)) = pair else {
+        let Some((address, place)) = lead.reading.sample_move() else {
             return;
         };
         let refused = self.ec2.may_move(address, place).await.err();
@@ -355,8 +337,10 @@ impl ElasticLoop {
         // What no address needs yet is no reason to have another node lead.
         let needed = lead.refused().filter(|_| !stranded.is_empty());
         let failed = error.or(lead.failed.as_ref()).or(needed);
+        let inability = failed.and_then(Inability::of_aws);
+        let inaccessible = inability.map(|inability| (String::new(), inability));
         self.fitness
-            .tell(Job::Addresses, failed.and_then(inability));
+            .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
         let error = failed.or(lead.refused());
         let stranded = stranded.into_iter().map(|(id, address)| {
             let why = why.get(&id).cloned().or(error.map(ToString::to_string));
@@ -405,15 +389,6 @@ fn placed(lead: &Lead, view: &View, address: Ipv4Addr, node: Option<NodeId>) -> 
         since_ms: now_ms(),
         cause: String::new(),
     })
-}
-
-/// Why addresses cannot be moved from here, where another node may be able to.
-fn inability(error: &SourceError) -> Option<Inability> {
-    match error {
-        SourceError::Refused { .. } => Some(Inability::Refused(error.to_string())),
-        SourceError::Unreachable { .. } => Some(Inability::Unreachable(error.to_string())),
-        _ => None,
-    }
 }
 
 impl Reconcile for ElasticLoop {

@@ -139,6 +139,18 @@ impl Reading {
         moves.collect()
     }
 
+    /// Returns an address and a target in its region, for a dry run that checks the permissions.
+    pub(super) fn sample_move(&self) -> Option<(&ElasticIp, &PrivateAddress)> {
+        let pairs = self.addresses.values().filter_map(|address| {
+            let place = self
+                .places
+                .iter()
+                .find(|place| place.region == address.region);
+            Some((address, place?))
+        });
+        pairs.max_by_key(|(address, _)| address.association.is_some())
+    }
+
     /// Addresses that are at no node in service.
     pub(super) fn stranded(&self, nodes: &Nodes) -> Vec<(String, Ipv4Addr)> {
         let stranded = self.addresses.values().filter(|address| {

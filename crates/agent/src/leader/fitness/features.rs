@@ -1,12 +1,8 @@
 //! Keeps a binary that lacks a feature from leading a fleet whose spec needs that feature.
 
-use hafleet_model::{DocumentKind, Stamp};
-
+use super::resources::{Revisions, active_specs, revisions};
 use crate::features::Features;
 use crate::node::documents::Documents;
-
-/// The revisions of the spec and of the overrides, which hold the canary spec.
-type Revisions = [Option<Stamp>; 2];
 
 /// Compares the fleet's spec and the canary spec with this binary's features.
 pub(crate) struct FeatureCheck {
@@ -30,12 +26,7 @@ impl FeatureCheck {
         if self.features.is_complete() {
             return None;
         }
-        let cluster = self.documents.overrides.cluster();
-        let revisions = [DocumentKind::Spec, DocumentKind::Overrides].map(|kind| {
-            let newest = cluster.document(kind);
-            let newest = newest.borrow();
-            newest.as_ref().map(|document| document.stamp())
-        });
+        let revisions = revisions(&self.documents);
         self.cached.take_if(|(cached, _)| *cached != revisions);
         if self.cached.is_none() {
             self.cached = Some((revisions, self.check()));
@@ -44,10 +35,7 @@ impl FeatureCheck {
     }
 
     fn check(&self) -> Option<String> {
-        let specs = &self.documents.specs;
-        let canary = self.documents.rollout();
-        let canary = canary.and_then(|(_, text)| specs.read_text(&text).ok());
-        let mut loaded = specs.newest().into_iter().chain(canary);
+        let mut loaded = active_specs(&self.documents);
         let findings = loaded.find_map(|loaded| self.features.check(&loaded).err())?;
         let first = findings.0.first()?;
         Some(format!("the spec {}", first.message))

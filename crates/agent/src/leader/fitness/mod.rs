@@ -1,11 +1,12 @@
 //! Whether this node can do what only a leader does: publish in DNS, ask EC2, write what is new to its disk, and tell a
 //! valid certificate from one that has expired.
 //!
-//! A node without credentials for AWS, or without a way there, leads as well as any other until there is something to ask.
-//! Then it yields, by saying that it is unfit, to one that may be able to. It does so only while there is such a one: a leader
-//! that cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs: it never leads.
+//! A leader that cannot do its work hands over by reporting itself as unfit, but only to a node that can do better: a leader that
+//! cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs: it never leads.
 
+mod access;
 mod features;
+mod resources;
 mod rule;
 
 use std::collections::BTreeMap;
@@ -24,9 +25,12 @@ use tokio::task::JoinHandle;
 
 use crate::node::machine::ROOM_BYTES;
 use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
+pub(crate) use access::AccessLoop;
 pub(crate) use features::FeatureCheck;
-use rule::Rule;
-pub(crate) use rule::{Inability, Job};
+use resources::Resource;
+pub(crate) use resources::{RequiredResources, ResourceKind};
+pub(crate) use rule::Inability;
+use rule::{Job, Rule};
 
 /// What the jobs say and what the view shows is seen as it comes.
 pub(crate) const PACE: Pace = Pace {
@@ -45,17 +49,37 @@ pub(crate) struct Fitness {
 }
 
 impl Fitness {
-    /// `job` cannot be done here for this reason; none: it can, or need not be.
-    pub(crate) fn tell(&self, job: Job, inability: Option<Inability>) {
+    /// Replaces the resources of `kind` that this node cannot access, given by name.
+    pub(crate) fn set_inaccessible(
+        &self,
+        kind: ResourceKind,
+        resources: BTreeMap<String, Inability>,
+    ) {
+        let jobs = resources.into_iter();
+        let jobs = jobs.map(|(name, inability)| (Job::Access(Resource { kind, name }), inability));
+        self.replace(
+            |job| job.resource().is_some_and(|resource| resource.kind == kind),
+            jobs,
+        );
+    }
+
+    fn set(&self, job: &Job, inability: Option<Inability>) {
+        self.replace(
+            |known| known == job,
+            inability.map(|inability| (job.clone(), inability)),
+        );
+    }
+
+    fn replace(
+        &self,
+        is_replaced: impl Fn(&Job) -> bool,
+        new: impl IntoIterator<Item = (Job, Inability)>,
+    ) {
         self.inabilities.send_if_modified(|known| {
-            if known.get(&job) == inability.as_ref() {
-                return false;
-            }
-            match inability {
-                Some(inability) => drop(known.insert(job, inability)),
-                None => drop(known.remove(&job)),
-            }
-            true
+            let before = known.clone();
+            known.retain(|job, _| !is_replaced(job));
+            known.extend(new);
+            *known != before
         });
     }
 }
@@ -68,6 +92,7 @@ pub(crate) struct FitnessLoop {
     fitness: Fitness,
     machine: Machine,
     features: FeatureCheck,
+    required: RequiredResources,
     rule: Rule,
     published: Option<String>,
 }
@@ -78,6 +103,7 @@ impl FitnessLoop {
         fitness: &Fitness,
         machine: Machine,
         features: FeatureCheck,
+        required: RequiredResources,
     ) -> Self {
         Self {
             view: cluster.view(),
@@ -85,6 +111,7 @@ impl FitnessLoop {
             fitness: fitness.clone(),
             machine,
             features,
+            required,
             cluster,
             rule: Rule::default(),
             published: None,
@@ -201,12 +228,19 @@ impl Reconcile for FitnessLoop {
                 None if standing.leads => self.machine.inability().await,
                 None => disk_trouble(&self.view.borrow()).map(Inability::Refused),
             };
-            self.fitness.tell(Job::Storage, failed);
+            self.fitness.set(&Job::Storage, failed);
             let machine = standing.leads.then_some(&self.machine);
             let out_of_time = machine.and_then(|machine| machine.out_of_time(Timestamp::now()));
-            self.fitness.tell(Job::Identity, out_of_time);
+            self.fitness.set(&Job::Identity, out_of_time);
         }
-        let inabilities = self.inabilities.borrow_and_update().clone();
+        let mut inabilities = self.inabilities.borrow_and_update().clone();
+        let view = Arc::clone(&self.view.borrow());
+        inabilities.retain(|job, _| {
+            job.resource()
+                .is_none_or(|resource| access::is_accessible_to_peer(&view, resource))
+        });
+        self.rule
+            .release_unless(|resource| self.required.current().contains_key(resource));
         let now = tokio::time::Instant::now();
         let unfit = self.rule.decide(now, standing, &inabilities);
         let unfit = self.features.missing().or(unfit);

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use hafleet_aws::SourceError;
 use hafleet_kit::Backoff;
 use tokio::time::Instant;
+
+use super::resources::Resource;
 
 /// How long a refusal has to last: credentials that are just being renewed are not missing.
 const REFUSED_FOR: Duration = Duration::from_secs(3);
@@ -21,18 +24,23 @@ const LONGEST_HOLD: Duration = Duration::from_secs(7_200);
 const ABLE_FOR: Duration = Duration::from_secs(60);
 
 /// What only the leader does, and needs something of its machine for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Job {
-    /// Names in DNS.
-    Publication,
-    /// Servers in EC2.
-    Discovery,
-    /// Elastic IPs at nodes in service.
-    Addresses,
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Job {
+    /// Calls to a discovery source, a DNS zone or Elastic IPs.
+    Access(Resource),
     /// What is written is checked and stored.
     Storage,
     /// Who calls is told from who may not any more.
     Identity,
+}
+
+impl Job {
+    pub(super) fn resource(&self) -> Option<&Resource> {
+        match self {
+            Self::Access(resource) => Some(resource),
+            Self::Storage | Self::Identity => None,
+        }
+    }
 }
 
 /// Why a job cannot be done here. The words are for people.
@@ -60,8 +68,8 @@ pub(super) struct Standing {
 pub(super) struct Rule {
     /// Since when each job cannot be done.
     since: BTreeMap<Job, Instant>,
-    /// Why this node is unfit, and until when.
-    unfit: Option<(String, Instant)>,
+    /// The job that made this node unfit, the reason, and the end of the hold.
+    unfit: Option<(Job, String, Instant)>,
     /// For how long it is unfit when it yields: longer each time, until it was able to do all for a while.
     holds: Backoff,
     /// Since when it leads and is able.
@@ -82,6 +90,15 @@ impl Default for Rule {
 }
 
 impl Inability {
+    /// Converts an error that may depend on this node's credentials or network. Other errors affect every node alike.
+    pub(crate) fn of_aws(error: &SourceError) -> Option<Self> {
+        match error {
+            SourceError::Refused { .. } => Some(Self::Refused(error.to_string())),
+            SourceError::Unreachable { .. } => Some(Self::Unreachable(error.to_string())),
+            _ => None,
+        }
+    }
+
     fn grace(&self) -> Duration {
         match self {
             Self::Refused(_) => REFUSED_FOR,
@@ -108,7 +125,7 @@ impl Rule {
         inabilities: &BTreeMap<Job, Inability>,
     ) -> Option<String> {
         self.due = None;
-        if let Some((reason, until)) = &self.unfit {
+        if let Some((_, reason, until)) = &self.unfit {
             if now < *until && standing.is_another_fit {
                 self.due = Some(*until);
                 return Some(reason.clone());
@@ -128,13 +145,13 @@ impl Rule {
         self.note_able(now, inabilities.is_empty());
         self.since.retain(|job, _| inabilities.contains_key(job));
         for job in inabilities.keys() {
-            self.since.entry(*job).or_insert(now);
+            self.since.entry(job.clone()).or_insert(now);
         }
         let ends = inabilities.iter().filter_map(|(job, inability)| {
             let since = self.since.get(job)?;
-            Some((*since + inability.grace(), inability))
+            Some((*since + inability.grace(), job, inability))
         });
-        let (end, inability) = ends.min_by_key(|(end, _)| *end)?;
+        let (end, job, inability) = ends.min_by_key(|(end, ..)| *end)?;
         if now < end {
             self.due = Some(end);
             return None;
@@ -144,9 +161,17 @@ impl Rule {
         }
         let until = now + self.holds.failed();
         let reason = inability.to_string();
-        self.unfit = Some((reason.clone(), until));
+        self.unfit = Some((job.clone(), reason.clone(), until));
         self.due = Some(until);
         Some(reason)
+    }
+
+    /// Ends the hold if the resource that caused it is no longer required.
+    pub(super) fn release_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
+        let cause = self.unfit.as_ref().and_then(|(job, ..)| job.resource());
+        if cause.is_some_and(|resource| !is_required(resource)) {
+            *self = Self::default();
+        }
     }
 
     fn note_able(&mut self, now: Instant, is_able: bool) {

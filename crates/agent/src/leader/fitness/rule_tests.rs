@@ -1,4 +1,12 @@
 use super::*;
+use crate::leader::fitness::ResourceKind;
+
+fn zone() -> Job {
+    Job::Access(Resource {
+        kind: ResourceKind::Zone,
+        name: "example.com".into(),
+    })
+}
 
 /// A node, and how it stands; time in seconds since the start.
 struct World {
@@ -19,7 +27,7 @@ impl World {
                 leads: true,
                 is_another_fit: true,
             },
-            inabilities: [(Job::Publication, refused)].into(),
+            inabilities: [(zone(), refused)].into(),
         }
     }
 
@@ -51,7 +59,7 @@ fn a_leader_that_is_refused_yields_and_stays_unfit_for_a_while() {
 fn silence_is_given_more_time_than_a_refusal() {
     let mut world = World::refused();
     let silent = Inability::Unreachable("no answer".into());
-    world.inabilities = [(Job::Discovery, silent)].into();
+    world.inabilities = [(zone(), silent)].into();
     assert_eq!((world.at(0), world.due()), (None, Some(30)));
     assert_eq!(world.at(29), None);
     assert!(world.at(30).is_some());
@@ -128,4 +136,17 @@ fn one_that_does_not_lead_is_unfit_while_its_store_fails_and_no_longer() {
     assert!(world.at(3).is_some());
     world.inabilities.clear();
     assert_eq!(world.at(4), None);
+}
+
+#[test]
+fn hold_ends_when_its_resource_leaves_the_spec() {
+    let mut world = World::refused();
+    world.at(0);
+    assert!(world.at(3).is_some());
+    world.standing.leads = false;
+    world.inabilities.clear();
+    world.rule.release_unless(|_| true);
+    assert!(world.at(4).is_some());
+    world.rule.release_unless(|_| false);
+    assert_eq!(world.at(5), None);
 }

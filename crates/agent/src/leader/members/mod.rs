@@ -1,7 +1,8 @@
 //! The loop by which the leader keeps the fleet to those who are in it: nodes that come back are taken in again, and those
 //! that will not return are removed.
 //!
-//! Nobody is removed without a majority, so that two halves of a fleet never both shrink to themselves.
+//! A removal needs a quorum, so that the two sides of a partition never both shrink to themselves. The exception is a fleet whose
+//! lost majority was replaced by new nodes: EC2 proves that a terminated instance is on no side of a partition.
 
 mod instances;
 pub(crate) mod plan;
@@ -84,11 +85,24 @@ impl MembersLoop {
         format!("{} (members)", self.node)
     }
 
-    async fn take(&self, step: &Step) -> Outcome {
+    /// Removes a terminated member without a quorum, if the fleet has a quorum without its terminated members.
+    async fn recover_quorum(&mut self) -> Outcome {
+        let view = Arc::clone(&self.view.borrow());
+        let terminated = self
+            .instances
+            .terminated(plan::missed_instances(&view))
+            .await;
+        match plan::recovery(&view, terminated) {
+            Some(step) => self.take(&step, true).await,
+            None => Outcome::Inert("the new nodes are not admitted, so there is no quorum"),
+        }
+    }
+
+    async fn take(&self, step: &Step, force: bool) -> Outcome {
         tracing::info!(?step, "who is in the fleet changes");
         let author = self.author();
         let rewrite = |stored: &Overrides| Ok(rewrite(stored, step, &author, now_ms()));
-        match self.cache.rewrite(&author, false, rewrite).await {
+        match self.cache.rewrite(&author, force, rewrite).await {
             // There may be another, which the next round finds.
             Ok(_) => Outcome::Deferred {
                 until: Instant::now(),
@@ -123,6 +137,9 @@ impl Reconcile for MembersLoop {
         if !leads {
             return Outcome::Inert("another node leads, or none");
         }
+        if self.view.borrow().lacks_admitted_members() {
+            return self.recover_quorum().await;
+        }
         if !has_majority {
             return Outcome::Inert("there is no majority, without which nobody is removed");
         }
@@ -135,7 +152,7 @@ impl Reconcile for MembersLoop {
         if !self.cache.is_settled(&self.author()).await {
             return Outcome::later(UNSETTLED, "no majority is known to have the last change");
         }
-        self.take(&step).await
+        self.take(&step, false).await
     }
 }
 

@@ -78,6 +78,20 @@ pub(crate) fn next(
     })
 }
 
+/// Returns the removal of one terminated member, if the fleet has a quorum once all terminated members are removed.
+pub(crate) fn recovery(view: &View, terminated: &BTreeSet<NodeId>) -> Option<Step> {
+    let is_terminated =
+        |member: &Member| is_missed(member) && terminated.contains(&member.report.id);
+    let first = view.members.iter().find(|member| is_terminated(member))?;
+    let mut remaining = view.clone();
+    remaining.members.retain(|member| !is_terminated(member));
+    remaining.has_majority().then(|| Step::Remove {
+        node: first.report.id.clone(),
+        generation: first.report.generation,
+        reason: RemovalReason::Terminated,
+    })
+}
+
 /// Whether it is in its place again. The same run has to answer for that: one that has died is heard of for some seconds more, and one
 /// that has left is still live while it says goodbye.
 fn is_back(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {

@@ -43,16 +43,23 @@ fn not_asked(printer: Printer, failure: &Failure) -> ExitCode {
 /// Runs `check`.
 pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) -> ExitCode {
     let part = part_of_health(&args.check);
+    let is_dns = matches!(args.check, CheckCommand::Dns);
     let check = question(args.check);
-    let answer = answered(&check, &args.question, target).await;
-    let answer = match (answer, part) {
-        (Ok(answer), None) => answer,
-        (Ok(answer), Some((name, prefix))) => answer.about(name, prefix),
-        (Err(failure), part) => {
-            let name = part.map_or(check.name(), |(name, _)| name);
-            Answer::unknown(name, failure.to_string())
+    let answered = async {
+        let mut asker = Asker::new(&args.question, target).await?;
+        let mut answer = asker.check(&check).await?;
+        if let Some((name, prefix)) = part {
+            answer = answer.about(name, prefix);
         }
+        if let (true, Asker::Fleet { client, .. }) = (is_dns, &mut asker) {
+            super::dns::add_last_read(client, &mut answer).await;
+        }
+        Ok::<_, Failure>(answer)
     };
+    let answer = answered.await.unwrap_or_else(|failure| {
+        let name = part.map_or(check.name(), |(name, _)| name);
+        Answer::unknown(name, failure.to_string())
+    });
     let printed = printer.answer(&shown(&answer), |_| {
         let lines = answer.lines();
         let lines = lines
@@ -68,15 +75,6 @@ pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) ->
         Ok(()) => ended(answer.standing()),
         Err(failure) => not_asked(printer, &failure),
     }
-}
-
-async fn answered(
-    check: &Check,
-    question: &QuestionArgs,
-    target: &Target,
-) -> Result<Answer, Failure> {
-    let mut asker = Asker::new(question, target).await?;
-    asker.check(check).await
 }
 
 /// The check's name and how the ids of its problems begin, where it is about a part of the fleet's health.

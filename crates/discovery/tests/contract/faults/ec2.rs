@@ -38,7 +38,7 @@ fn settings(cloud: &Cloud) -> Ec2Settings {
             id: KEY.into(),
             secret: "nobody checks it".into(),
         }),
-        attempts: 1,
+        attempts: Some(1),
         ..Ec2Settings::default()
     }
 }

@@ -40,7 +40,7 @@ impl Ec2World {
                 id: KEY.into(),
                 secret: "nobody checks it".into(),
             }),
-            attempts: 1,
+            attempts: Some(1),
             ..Ec2Settings::default()
         })
     }

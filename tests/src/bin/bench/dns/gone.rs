@@ -2,8 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use hafleet_tests::published::{self, LEASE, Service};
+
 use super::published::Published;
 use crate::figure::{Figure, percentile_ms, progress};
+
+/// The documented time until a node without a quorum leads.
+const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
 
 /// So many machines that do not lead are lost, and so many that lead; each is back before the next.
 pub(crate) fn machines(followers: u32, leaders: u32) -> Vec<Figure> {
@@ -20,6 +25,36 @@ pub(crate) fn machines(followers: u32, leaders: u32) -> Vec<Figure> {
         figures("leader's machine gone to DNS", &leader, 4.5),
     ]
     .concat()
+}
+
+/// Measures the failover when the machines of the leader and of all other nodes but one are lost, so that no quorum remains.
+pub(super) fn quorum(nodes: u8, times: u32) -> Vec<Figure> {
+    let what = format!(
+        "{} of {nodes} machines, with the leader's, gone to DNS",
+        nodes - 1
+    );
+    let published = published::Published::prepare("shop", nodes, Service::start());
+    let fleet = &published.fleet;
+    published.publish("");
+    let round = |number| {
+        fleet.wait_formed();
+        published.wait_published(&fleet.numbers());
+        published.wait_holder(&[fleet.leader()], 0);
+        let survivor = fleet.follower();
+        let (lost, begun) = (fleet.but(&[survivor]), Instant::now());
+        lost.iter().for_each(|node| fleet.unplug(*node));
+        published.wait_published(&[survivor]);
+        let took = begun.elapsed();
+        progress(&what, number, times, &format!("{took:.1?}"));
+        lost.iter().for_each(|node| fleet.plug(*node));
+        took
+    };
+    let durations: Vec<_> = (1..=times).map(round).collect();
+    figures(
+        &what,
+        &durations,
+        (LEASE + ELECTION_WITHOUT_QUORUM).as_secs_f64(),
+    )
 }
 
 /// So many HAProxies are killed; each is back before the next.

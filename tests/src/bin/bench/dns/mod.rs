@@ -15,6 +15,8 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
     [
         plan::measure(rounds(200)),
         gone::haproxies(rounds(12)),
+        gone::quorum(2, rounds(3)),
+        gone::quorum(3, rounds(3)),
         idle::measure(rounds(120)),
     ]
     .concat()

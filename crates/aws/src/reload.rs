@@ -1,0 +1,92 @@
+//! A cache for SDK clients that is rebuilt after AWS rejects their credentials.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hafleet_kit::Backoff;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// A lazily loaded value that is loaded again after a rejection, with exponential backoff.
+///
+/// The SDK parses the shared config and credentials files once per configuration, so only a new client sees a rotated file.
+#[derive(Debug)]
+pub struct Reloadable<T> {
+    loaded: Mutex<Option<Loaded<T>>>,
+    is_rejected: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Loaded<T> {
+    value: T,
+    not_before: Instant,
+    backoff: Backoff,
+}
+
+impl<T> Default for Reloadable<T> {
+    fn default() -> Self {
+        Self {
+            loaded: Mutex::new(None),
+            is_rejected: AtomicBool::new(false),
+        }
+    }
+}
+
+impl<T: Clone> Reloadable<T> {
+    /// Returns the cached value. Awaits `load` first if there is none, or if it was rejected and the backoff has passed.
+    pub async fn get(&self, load: impl Future<Output = T>) -> T {
+        let mut loaded = self.loaded.lock().await;
+        let now = Instant::now();
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut delay = Duration::ZERO;
+        if let Some(cached) = &*loaded {
+            if now < cached.not_before || !self.is_rejected.load(Ordering::Relaxed) {
+                return cached.value.clone();
+            }
+            // A rejection long after the previous one starts a new series.
+            if now < cached.not_before + MAX_BACKOFF * 2 {
+                backoff = cached.backoff.clone();
+            }
+            delay = backoff.failed();
+        }
+        let value = Box::pin(load).await;
+        self.is_rejected.store(false, Ordering::Relaxed);
+        *loaded = Some(Loaded {
+            value: value.clone(),
+            not_before: now + delay,
+            backoff,
+        });
+        value
+    }
+
+    /// Records that AWS rejected the cached value.
+    pub fn reject(&self) {
+        self.is_rejected.store(true, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reloads_only_after_a_rejection_and_backs_off() {
+        let (cache, start) = (Reloadable::default(), Instant::now());
+        let loaded_at = async || cache.get(async { start.elapsed().as_secs() }).await;
+        assert_eq!(loaded_at().await, 0);
+        tokio::time::advance(Duration::from_secs(1_000)).await;
+        assert_eq!(loaded_at().await, 0);
+
+        let mut loads = Vec::new();
+        for _ in 0..100 {
+            cache.reject();
+            loads.push(loaded_at().await - 1_000);
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        loads.dedup();
+        assert_eq!(loads, [0, 1, 3, 7, 15, 31, 61, 91]);
+    }
+}

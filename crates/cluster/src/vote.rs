@@ -1,0 +1,68 @@
+//! One round of promises for a term, as a state machine without I/O.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hafleet_model::{NodeId, Term};
+
+use crate::documents::Documents;
+use crate::exchange::answer::{self, Refusal};
+use crate::view::View;
+
+/// A vote in which a node asks its peers to promise it a term.
+///
+/// A candidate uses it to win an election, and a leader to confirm its term before it acts outside the fleet.
+#[derive(Debug, Clone)]
+pub struct TermVote {
+    view: Arc<View>,
+    term: Term,
+    pending: BTreeSet<NodeId>,
+    promised: BTreeSet<NodeId>,
+}
+
+impl TermVote {
+    /// Records the promise of the node `me` itself, and starts a vote among `peers`.
+    ///
+    /// # Errors
+    /// Fails if this node has promised the term, or a later one, to another node, or if the promise cannot be persisted.
+    pub fn start(
+        me: &NodeId,
+        view: &Arc<View>,
+        term: Term,
+        peers: impl IntoIterator<Item = NodeId>,
+        documents: &Documents,
+    ) -> Result<Self, Refusal> {
+        answer::heads(documents, me, term)?;
+        Ok(Self {
+            view: Arc::clone(view),
+            term,
+            pending: peers.into_iter().filter(|peer| peer != me).collect(),
+            promised: BTreeSet::from([me.clone()]),
+        })
+    }
+
+    /// Returns the term that is voted on.
+    pub fn term(&self) -> Term {
+        self.term
+    }
+
+    /// Returns the peers that have not responded yet.
+    pub fn pending(&self) -> Vec<NodeId> {
+        self.pending.iter().cloned().collect()
+    }
+
+    /// Records a peer's response. Returns `false` if none was expected from that peer.
+    pub fn record(&mut self, peer: &NodeId, has_promised: bool) -> bool {
+        let is_expected = self.pending.remove(peer);
+        if is_expected && has_promised {
+            self.promised.insert(peer.clone());
+        }
+        is_expected
+    }
+
+    /// Returns whether a quorum has promised the term, or `None` while responses that could decide it are pending.
+    pub fn outcome(&self) -> Option<bool> {
+        let is_won = self.view.is_majority(&self.promised);
+        (is_won || self.pending.is_empty()).then_some(is_won)
+    }
+}

@@ -1,0 +1,192 @@
+//! Status reflects what the provider has, and the publisher notices when the zone changes under it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hafleet_dns::provider::{Change, ChangeId, ChangeStatus};
+use hafleet_dns::{Budget, Provider, ProviderError, Publisher, RecordSet, RecordType, Zones};
+use hafleet_model::spec::DnsProvider;
+use tokio::time::advance;
+
+use crate::rounds::{Stage, held_back, of, without};
+use crate::scene::{name, scene};
+use crate::zone::{Access, Faults, Zone};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn address_record(name: &str, address: &str) -> RecordSet {
+    RecordSet::simple(name, RecordType::A, 30, [address.to_owned()])
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_shows_the_last_read_and_not_the_last_write() {
+    let mut stage = Stage::new();
+    let input = scene("a", 1);
+    stage.round(&input).await;
+    stage.access.set(Faults {
+        are_reads_down: true,
+        ..Faults::default()
+    });
+    let round = stage.round(&without(input, "n3")).await;
+    assert_eq!(stage.zone.values("www.test").len(), 2);
+    let status = of(&round, "www.test");
+    assert!(status.read_at.is_some() && !status.is_in_sync());
+}
+
+#[tokio::test(start_paused = true)]
+async fn names_are_reread_every_five_seconds_while_a_member_is_unreachable() {
+    let mut stage = Stage::new();
+    let input = without(scene("a", 1), "n3");
+    stage.run(&input, MINUTE).await;
+    stage.access.calls();
+    stage.run(&input, MINUTE).await;
+    let calls = stage.access.calls();
+    let reads = calls.iter().filter(|call| **call == "records").count();
+    assert!((11..=14).contains(&reads), "{calls:?}");
+
+    stage.zone.put(address_record("www.test", "198.51.100.1"));
+    stage.run(&input, Duration::from_secs(6)).await;
+    assert_eq!(stage.zone.values("www.test"), ["192.0.2.1", "192.0.2.2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_zone_is_reread_by_name_within_half_the_budget() {
+    let mut stage = Stage::new();
+    for number in 0..3_000 {
+        stage.zone.put(address_record(
+            &format!("host{number}.test"),
+            "198.51.100.1",
+        ));
+    }
+    let mut input = without(scene("a", 1), "n3");
+    input.publication.requests_per_second = 1;
+    stage.run(&input, MINUTE).await;
+    stage.access.calls();
+    let round = stage.run(&input, MINUTE).await;
+    let calls = stage.access.calls();
+    // Three names take seven requests, which is half the budget of 14 seconds.
+    let reads = calls.iter().filter(|call| **call == "records_at").count();
+    assert!((3..=5).contains(&reads), "{calls:?}");
+    assert!(round.names.iter().all(|name| name.is_in_sync()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn name_below_a_delegation_is_reported() {
+    let mut stage = Stage::new();
+    for cut in ["test", "eu.test"] {
+        let servers = ["ns.example.net.".to_owned()];
+        stage.zone.put(RecordSet::simple(
+            cut,
+            RecordType::Other("NS".into()),
+            300,
+            servers,
+        ));
+    }
+    let mut input = scene("a", 1);
+    input.publication.records = ["www.eu.test", "eu.test", "www.neu.test", "test"]
+        .map(name)
+        .into();
+    let round = stage.round(&input).await;
+    let is_reported = |name| {
+        of(&round, name)
+            .held_back
+            .iter()
+            .any(|why| why.contains("delegates eu.test"))
+    };
+    assert!(is_reported("www.eu.test") && is_reported("eu.test"));
+    assert!(!is_reported("www.neu.test") && !is_reported("test"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
+    let zone = Arc::new(Zone::default());
+    let (mut successor, mut isolated) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
+    let mut outdated = scene("b", 3);
+    outdated.claimant.has_majority = false;
+    outdated.publication.records.push(name("removed.test"));
+    for _ in 0..12 {
+        successor.round(&scene("a", 2)).await;
+        isolated.round(&outdated).await;
+        assert_eq!(zone.owner("removed.test"), None);
+        advance(MINUTE / 3).await;
+    }
+    let round = isolated.run(&outdated, MINUTE * 2).await;
+    assert_eq!(held_back(&round), "");
+    assert!(zone.owner("removed.test").is_some());
+}
+
+/// A hosted zone that is looked up by name, and whose ID changes when it is created again.
+#[derive(Clone)]
+struct HostedZone {
+    id: String,
+    current: Arc<Mutex<(String, Arc<Access>)>>,
+}
+
+impl HostedZone {
+    fn access(&self) -> Result<Arc<Access>, ProviderError> {
+        let (id, access) = self.current.lock().unwrap().clone();
+        (id == self.id)
+            .then_some(access)
+            .ok_or(ProviderError::Zone {
+                what: self.id.clone(),
+                why: "NoSuchHostedZone".into(),
+            })
+    }
+}
+
+#[async_trait]
+impl Zones for HostedZone {
+    async fn open(&self, _: &DnsProvider, _: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+        let id = self.current.lock().unwrap().0.clone();
+        Ok(Arc::new(Self { id, ..self.clone() }))
+    }
+}
+
+#[async_trait]
+impl Provider for HostedZone {
+    fn zone(&self) -> &str {
+        &self.id
+    }
+
+    async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
+        self.access()?.records().await
+    }
+
+    async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
+        self.access()?.change(batch).await
+    }
+
+    async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {
+        Ok(ChangeStatus::InSync)
+    }
+
+    fn max_changes(&self) -> usize {
+        1000
+    }
+
+    fn max_characters(&self) -> usize {
+        32_000
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recreated_zone_is_looked_up_again() {
+    let create = |id: &str, zone| (id.to_owned(), Access::new(zone, 1));
+    let (old, new) = (Arc::new(Zone::default()), Arc::new(Zone::default()));
+    let current = Arc::new(Mutex::new(create("Z1", &old)));
+    let zones = HostedZone {
+        id: String::new(),
+        current: Arc::clone(&current),
+    };
+    let mut publisher = Publisher::seeded(Arc::new(zones), Budget::new(100), 1);
+    let input = scene("a", 1);
+    let mut round = publisher.round(&input).await;
+    *current.lock().unwrap() = create("Z2", &new);
+    for _ in 0..5 {
+        advance(round.next).await;
+        round = publisher.round(&input).await;
+    }
+    assert_eq!(new.values("www.test").len(), 3);
+    assert!(round.troubles.is_empty() && round.names.iter().all(|name| name.zone == "Z2"));
+}

@@ -1,0 +1,91 @@
+//! Calls to Route 53 and EC2. Changes are checked against the real state of the network, not the caller's view of it.
+
+use std::collections::BTreeSet;
+
+use super::{Event, Step, World};
+use crate::node::index_of;
+use crate::packet::{Basis, CloudReply, CloudRequest};
+use crate::witness::Seen;
+
+/// The percentage of responses that are lost.
+const LOST_RESPONSES: u64 = 10;
+
+impl World<'_> {
+    pub(super) fn call_cloud(
+        &mut self,
+        node: usize,
+        epoch: u64,
+        call: u64,
+        request: CloudRequest,
+    ) -> Step {
+        let reply = match request {
+            CloudRequest::Read => CloudReply::State {
+                records: self.zone.records(),
+                association: self.elastic_ip.association(),
+            },
+            CloudRequest::Change { changes, basis } => {
+                let is_applied = self.zone.apply(&changes);
+                let verb = if is_applied { "applies" } else { "rejects" };
+                self.tell(|| format!("Route 53 {verb} the batch of n{node}"));
+                if is_applied {
+                    let (has_quorum, now) = (self.has_reached_quorum(node, basis), self.now());
+                    let checked = self.zone.check(&changes, has_quorum, now);
+                    checked.map_err(|seen| self.broken(seen))?;
+                }
+                CloudReply::Done
+            }
+            CloudRequest::Move { from, to, basis } => match self.elastic_ip.move_to(from, to) {
+                Some(association) => {
+                    self.tell(|| format!("n{node} moves the Elastic IP to n{to}"));
+                    self.check_move(node, basis)
+                        .map_err(|seen| self.broken(seen))?;
+                    CloudReply::Moved {
+                        from,
+                        to: association,
+                    }
+                }
+                None => CloudReply::Done,
+            },
+        };
+        if self.machines[node].reaches_route53 && !self.rng.happens(LOST_RESPONSES) {
+            let delay = self.rng.between(20, 400);
+            let event = Event::CloudReply {
+                node,
+                epoch,
+                call,
+                reply,
+            };
+            self.after(delay, event);
+        }
+        Ok(())
+    }
+
+    fn check_move(&self, node: usize, basis: Basis) -> Seen {
+        let holder = self.zone.lease_holder(basis.since, self.now());
+        match holder.filter(|holder| index_of(holder) != Some(node)) {
+            Some(holder) if !self.has_reached_quorum(node, basis) => Err((
+                "I21",
+                format!("n{node} moves the Elastic IP without a quorum while {holder} renews DNS"),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the network has connected `node` to a majority of the members at some time since `basis.since`.
+    fn has_reached_quorum(&self, node: usize, basis: Basis) -> bool {
+        let unreachable = self.unreachable_from(node);
+        let reached = (0..self.plan.nodes).filter(|peer| {
+            *peer == node
+                || !unreachable.contains(peer)
+                || self.last_contact[node][*peer] >= basis.since
+        });
+        reached.count() * 2 > basis.members
+    }
+
+    /// Returns the nodes that are down, or partitioned from `node`.
+    pub(super) fn unreachable_from(&self, node: usize) -> BTreeSet<usize> {
+        let is_unreachable =
+            |peer: &usize| self.machines[*peer].run.is_none() || !self.network.carries(node, *peer);
+        (0..self.plan.nodes).filter(is_unreachable).collect()
+    }
+}

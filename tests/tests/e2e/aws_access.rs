@@ -1,0 +1,139 @@
+//! Rejected credentials are reloaded, and a denial changes the leader only if another node has access.
+
+use std::time::{Duration, Instant};
+
+use hafleet_api::v1;
+use hafleet_tests::aws::{Cloud, Fault};
+use hafleet_tests::elastic::Elastic;
+use hafleet_tests::listed::spec_of;
+use hafleet_tests::published::{NAME, PATIENCE, ZONE};
+use hafleet_tests::{Fleet, wait_for, wait_until, while_it_lasts};
+
+fn spec(role: &str, dns_name: &str) -> String {
+    let source = format!("ec2: {{tags: {{role: {role}}}, port: 80}}");
+    spec_of(&source, &[]) + &format!("dns: {{records: [{{zone: {ZONE}, name: {dns_name}}}]}}\n")
+}
+
+fn has_error(words: &str) -> impl Fn(&v1::ListSourcesResponse) -> bool {
+    move |list| {
+        list.sources
+            .iter()
+            .any(|source| source.error.contains(words))
+    }
+}
+
+fn unfit_nodes(fleet: &Fleet) -> Vec<String> {
+    let nodes = fleet.status_of(1).unwrap().nodes.into_iter();
+    nodes
+        .filter(|node| !node.unfit.is_empty())
+        .map(|node| node.id)
+        .collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rotated_credentials_file_is_read_without_a_restart() {
+    let mut fleet = Fleet::builder().nodes(1).prepare();
+    let outside = fleet.outside_address();
+    let cloud = fleet.outside().run(|| Cloud::start_at(outside.into()));
+    let dns = fleet.outside().run(|| cloud.dns());
+    let zone = fleet.outside().run(|| dns.add_zone(ZONE));
+    let file = fleet.scratch().new_path("credentials");
+    let environment = &mut fleet.node_mut(1).settings_mut().environment;
+    environment.extend(cloud.environment());
+    environment.retain(|name, _| !name.contains("ACCESS_KEY"));
+    environment.insert(
+        "AWS_SHARED_CREDENTIALS_FILE".to_owned(),
+        file.display().to_string(),
+    );
+    let write_session = |key: &str| {
+        let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = x\n");
+        std::fs::write(&file, profile).unwrap();
+    };
+    let wait_working = |name: &str| {
+        fleet.wait_sources(1, "discovery works", |list| {
+            list.sources
+                .iter()
+                .any(|source| source.answered_at.is_some() && source.error.is_empty())
+        });
+        wait_until("the name is published", PATIENCE, || {
+            !fleet
+                .outside()
+                .run(|| dns.addresses(&zone, name))
+                .is_empty()
+        });
+    };
+    fleet.node(1).start_agent();
+    fleet.wait_formed();
+
+    fleet.apply(1, &spec("web", NAME));
+    fleet.wait_sources(1, "the file is missing", has_error("no credentials"));
+    write_session("OLDSESSION");
+    wait_working(NAME);
+
+    cloud.gate().set(Fault::OldSessionExpired);
+    let new_name = format!("new.{ZONE}");
+    fleet.apply(1, &spec("web", &new_name));
+    fleet.wait_sources(
+        1,
+        "the cause is named",
+        has_error("the session has expired"),
+    );
+    write_session("NEWSESSION");
+    wait_working(&new_name);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_hands_over_only_to_a_node_with_access() {
+    let elastic = Elastic::start(1);
+    let fleet = &elastic.fleet;
+    elastic.add_zone(ZONE);
+    let term = || fleet.status_of(1).unwrap().leadership.unwrap().term;
+    let (leader, first_term) = (fleet.leader(), term());
+
+    for node in fleet.numbers() {
+        elastic.set(node, Fault::Denied);
+    }
+    fleet.apply(1, &spec("web", NAME));
+    fleet.wait_sources(
+        1,
+        "the source is denied",
+        has_error("UnauthorizedOperation"),
+    );
+    while_it_lasts(Instant::now(), Duration::from_secs(7), || {});
+    assert_eq!((term(), unfit_nodes(fleet)), (first_term, Vec::new()));
+
+    for node in fleet.but(&[leader]) {
+        elastic.set(node, Fault::None);
+    }
+    fleet.apply(1, &spec_of("ec2: {tags: {role: api}, port: 80}", &[]));
+    wait_until("another node leads", PATIENCE, || fleet.leader() != leader);
+    assert_eq!(unfit_nodes(fleet), [fleet.node(leader).id()]);
+
+    fleet.apply(1, &fleet.spec("static"));
+    wait_for("the old leader is fit again", PATIENCE, || {
+        let unfit = unfit_nodes(fleet);
+        unfit.is_empty().then_some(()).ok_or(format!("{unfit:?}"))
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn sdk_retry_settings_come_from_the_environment() {
+    let builder = Fleet::builder().nodes(1).settings(|settings| {
+        // The AWS CLI accepts this mode, and the SDK panics on it.
+        settings
+            .environment
+            .insert("AWS_RETRY_MODE".to_owned(), "legacy".to_owned());
+        settings
+            .environment
+            .insert("AWS_MAX_ATTEMPTS".to_owned(), "1".to_owned());
+    });
+    let (fleet, cloud) = builder.start_beside_ec2();
+    cloud.gate().set(Fault::Throttled);
+    let spec = spec_of("ec2: {tags: {role: web}, port: 80}", &[]);
+    fleet.apply(1, &spec.replace("poll_interval: 1s", "poll_interval: 60s"));
+    fleet.wait_sources(1, "the poll is throttled", has_error("is throttled"));
+    assert_eq!(cloud.gate().count("DescribeInstances"), 1);
+}

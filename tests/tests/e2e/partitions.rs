@@ -1,0 +1,254 @@
+//! A partitioned leader that still reaches AWS takes nothing from its successor (invariant I21), and a minority gains no quorum.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use hafleet_tests::aws::{Cloud, REGION, Witness};
+use hafleet_tests::elastic::Elastic;
+use hafleet_tests::published::{LEASE, NAME, PATIENCE, ZONE};
+use hafleet_tests::{Fleet, is_long, wait_for, wait_until, while_it_lasts};
+
+/// How long a short partition is observed after the successor's first write. The isolated leader counts its peers as live, and
+/// rereads the zone, within this time.
+const SHORT_PARTITION: Duration = Duration::from_secs(8);
+
+/// The interval between queries for the holder of the Elastic IP.
+const EC2_POLL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Partition {
+    Symmetric,
+    OutgoingOnly,
+    IncomingOnly,
+    AfterFollowerRestart,
+    BeforeRenewal,
+}
+
+/// Returns the addresses that the last applied batch published.
+fn published(route53: &Witness) -> Vec<IpAddr> {
+    let batches = route53.batches().into_iter().rev();
+    let mut applied = batches.filter(|batch| batch.is_applied);
+    applied
+        .find_map(|batch| batch.addresses(NAME))
+        .unwrap_or_default()
+}
+
+fn address(fleet: &Fleet, number: usize) -> IpAddr {
+    fleet.node(number).address().into()
+}
+
+/// Waits until the leader holds the name and has published all nodes, and returns the leader.
+fn settle(fleet: &Fleet, route53: &Witness) -> usize {
+    fleet.wait_formed();
+    wait_for("the leader has published all nodes", PATIENCE, || {
+        let (leader, last) = (fleet.leader(), route53.last());
+        let is_holder = last
+            .as_ref()
+            .is_some_and(|batch| batch.from == address(fleet, leader));
+        (is_holder && published(route53).len() == 3)
+            .then_some(leader)
+            .ok_or(format!("{last:?}"))
+    })
+}
+
+fn isolate_leader(fleet: &Fleet, route53: &Witness, partition: Partition) -> usize {
+    let mut leader = settle(fleet, route53);
+    if partition == Partition::AfterFollowerRestart {
+        fleet.restart(fleet.follower());
+        leader = settle(fleet, route53);
+    }
+    if partition == Partition::BeforeRenewal {
+        // The renewal then falls between the election of the successor and the old leader's failure detection.
+        let written = route53.last().unwrap().answered;
+        while_it_lasts(
+            written,
+            (LEASE * 2 / 3).saturating_sub(Duration::from_secs(4)),
+            || {},
+        );
+    }
+    let own = fleet.node(leader).address();
+    for other in fleet.but(&[leader]) {
+        let other = fleet.node(other).address();
+        if partition != Partition::IncomingOnly {
+            fleet.network().cut_one_way(own, other);
+        }
+        if partition != Partition::OutgoingOnly {
+            fleet.network().cut_one_way(other, own);
+        }
+    }
+    leader
+}
+
+fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
+    let own = fleet.node(leader).address();
+    for other in fleet.but(&[leader]) {
+        let other = fleet.node(other).address();
+        if partition != Partition::IncomingOnly {
+            fleet.network().heal_one_way(own, other);
+        }
+        if partition != Partition::OutgoingOnly {
+            fleet.network().heal_one_way(other, own);
+        }
+    }
+}
+
+/// Partitions the leader once, or ten times in `make test-long`, where every fifth partition lasts three leases.
+fn partition_repeatedly(partition: Partition) {
+    let (elastic, route53) = Elastic::start_with_route53(1, ZONE);
+    let (fleet, elastic_ip) = (&elastic.fleet, &elastic.addresses[0]);
+    let lease = LEASE.as_secs();
+    let dns = format!("dns: {{lease_ttl: {lease}s, records: [{{zone: {ZONE}, name: {NAME}}}]}}\n");
+    fleet.apply_everywhere(1, &(elastic.spec() + &dns));
+    elastic.wait_at(elastic_ip, &fleet.numbers());
+
+    for round in 1..=if is_long() { 10 } else { 1 } {
+        let leader = isolate_leader(fleet, &route53, partition);
+        let isolated = address(fleet, leader);
+        let first_write = wait_for("the successor writes", PATIENCE, || {
+            let last = route53.last().filter(|batch| batch.from != isolated);
+            last.map(|batch| batch.answered).ok_or("it has not")
+        });
+
+        let duration = if round % 5 == 0 {
+            LEASE * 3
+        } else {
+            SHORT_PARTITION
+        };
+        let mut holders = Vec::new();
+        while_it_lasts(first_write, duration, || {
+            holders.extend(elastic.holder(elastic_ip));
+            while_it_lasts(Instant::now(), EC2_POLL, || {});
+        });
+        let mut later = holders.iter().skip_while(|holder| **holder == leader);
+        assert!(
+            later.all(|holder| *holder != leader),
+            "round {round}: n{leader} in {holders:?}"
+        );
+        let batches = route53.batches().into_iter();
+        for batch in batches.filter(|batch| batch.is_applied && batch.answered >= first_write) {
+            assert_ne!(batch.from, isolated, "round {round}: {batch:#?}");
+            for other in fleet.but(&[leader]) {
+                let is_kept = |published: Vec<IpAddr>| published.contains(&address(fleet, other));
+                assert!(
+                    batch.addresses(NAME).is_none_or(is_kept),
+                    "round {round}: {batch:#?}"
+                );
+            }
+        }
+        heal(fleet, leader, partition);
+    }
+    route53.assert_fenced();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn symmetric_partition_keeps_the_majority_in_service() {
+    partition_repeatedly(Partition::Symmetric);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_that_cannot_send_takes_nothing_back() {
+    if is_long() {
+        partition_repeatedly(Partition::OutgoingOnly);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leader_that_cannot_receive_takes_nothing_back() {
+    if is_long() {
+        partition_repeatedly(Partition::IncomingOnly);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn partition_after_a_follower_restart_keeps_the_majority_in_service() {
+    if is_long() {
+        partition_repeatedly(Partition::AfterFollowerRestart);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn partition_before_a_renewal_keeps_the_majority_in_service() {
+    if is_long() {
+        partition_repeatedly(Partition::BeforeRenewal);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
+    let mut fleet = Fleet::builder().nodes(5).prepare();
+    let outside = fleet.outside_address();
+    let (cloud, instances) = fleet.outside().run(|| {
+        let cloud = Cloud::start_at(outside.into());
+        let group = cloud.add_group("lb");
+        let instances: Vec<_> = (0..5).map(|_| cloud.add(&group, &[])).collect();
+        (cloud, instances)
+    });
+    for (number, instance) in fleet.numbers().into_iter().zip(&instances) {
+        let settings = fleet.node_mut(number).settings_mut();
+        // `hafleet init --join` writes a single seed.
+        settings.seeds.truncate(if number > 3 { 1 } else { 3 });
+        settings.environment.extend(cloud.environment());
+        settings.environment.insert(
+            "HAFLEET_AGENT_INSTANCE".to_owned(),
+            format!("{REGION}/{instance}"),
+        );
+    }
+    let wait_status = |what, condition: &dyn Fn(&hafleet_api::v1::FleetStatus) -> bool| {
+        wait_until(what, PATIENCE, || {
+            fleet.status_of(1).is_ok_and(|status| condition(&status))
+        });
+    };
+    let lacks_quorum = |status: &hafleet_api::v1::FleetStatus| {
+        status
+            .problems
+            .iter()
+            .any(|problem| problem.id == "no-majority")
+    };
+    (1..=3).for_each(|number| fleet.node(number).start_agent());
+    fleet.leader_among(&[1, 2, 3]);
+    wait_status("three nodes form the fleet", &|status| {
+        status.nodes.len() == 3 && status.nodes.iter().all(|node| !node.new)
+    });
+    let revision = fleet.apply(1, &fleet.spec("first"));
+    fleet.wait_applied(&[1, 2, 3], &revision);
+
+    for (minority, majority) in [1, 4, 5]
+        .into_iter()
+        .flat_map(|node| [(node, 2), (node, 3)])
+    {
+        fleet.network().cut(
+            fleet.node(minority).address(),
+            fleet.node(majority).address(),
+        );
+    }
+    // The new nodes join before n1 has detected the partition.
+    (4..=5).for_each(|number| fleet.node(number).start_agent());
+    wait_status("n1 knows the new nodes and has no quorum", &|status| {
+        status.nodes.len() == 5 && lacks_quorum(status)
+    });
+    fleet.leader_among(&[1, 4, 5]);
+    let rejected = fleet.client_of(1).apply(&fleet.spec("minority"), &[]);
+    rejected.expect_code(3).expect_complaint(&["1 of 3"]);
+    if !is_long() {
+        return;
+    }
+    while_it_lasts(Instant::now(), LEASE, || {
+        assert!(lacks_quorum(&fleet.status_of(1).unwrap()))
+    });
+
+    (2..=3).for_each(|number| fleet.kill_agent(number));
+    fleet
+        .outside()
+        .run(|| cloud.remove(&[&instances[1], &instances[2]]));
+    wait_status("the terminated nodes are removed", &|status| {
+        status.nodes.len() == 3
+    });
+    let revision = fleet.apply(1, &fleet.spec("recovered"));
+    fleet.wait_applied(&[1, 4, 5], &revision);
+}
