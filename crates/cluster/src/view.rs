@@ -329,8 +329,11 @@ impl View {
             reason: "a seed that this node has never met".to_owned(),
             unseen_for: None,
         });
-        let silent = self.seeds_short.iter().flat_map(|short| &short.silent);
-        let silent = silent
+        // Silent seeds are usually the dead members again, so they are listed only if most members are live.
+        let are_most_live = self.live_count() * 2 > self.known_count();
+        let short = self.seeds_short.iter().filter(|_| are_most_live);
+        let silent = short
+            .flat_map(|short| &short.silent)
             .filter(|seed| !self.unmet_seeds.contains(seed))
             .map(|seed| Absent {
                 name: seed.clone(),

@@ -53,7 +53,7 @@ impl RegionClient {
     /// Waits until the rate limit allows another call, and returns the SDK clients for that call.
     pub(crate) async fn acquire(&self) -> SdkClients {
         self.pace.turn().await;
-        self.clients.get(self.load()).await
+        self.clients.get(Box::pin(self.load())).await
     }
 
     async fn load(&self) -> SdkClients {

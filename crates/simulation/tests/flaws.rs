@@ -34,7 +34,7 @@ const SEEN: &[(Flaw, u64)] = &[
     (Flaw::BatchSplit, 0),
     (Flaw::TrialNodesNotRead, 4),
     (Flaw::TrialSpecNotCompared, 4),
-    (Flaw::TrialEndNotKept, 14),
+    (Flaw::TrialEndNotKept, 24),
     (Flaw::TrialWayNotMade, 529),
     (Flaw::TrialPromotedOverAny, 4),
     (Flaw::TrialNotWatched, 14),

@@ -282,7 +282,7 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
         let Some(fault) = shared.fault(is_association) else {
             break;
         };
-        let is_denied = fault.denies(&action, &authorization);
+        let is_denied = fault.denies(&action, authorization);
         match fault {
             Fault::Down => break,
             Fault::HalfPage if is_later_page => {

@@ -180,6 +180,42 @@ fn partition_before_a_renewal_keeps_the_majority_in_service() {
 
 #[test]
 #[ignore = "needs root"]
+fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
+    let (elastic, route53) = Elastic::start_with_route53(1, ZONE);
+    let fleet = &elastic.fleet;
+    let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {NAME}}}]}}\n");
+    fleet.apply_everywhere(1, &(elastic.spec() + &dns));
+    let leader = settle(fleet, &route53);
+    let [first, second] = fleet.but(&[leader])[..] else {
+        panic!("the fleet has three nodes");
+    };
+
+    // The leader notices a closed connection at once, and dropped packets only after a timeout.
+    fleet
+        .network()
+        .cut(fleet.node(leader).address(), fleet.node(second).address());
+    let cut_at = Instant::now();
+    fleet.kill_agent(first);
+    fleet
+        .network()
+        .cut(fleet.node(leader).address(), fleet.node(first).address());
+    fleet.node(first).start_agent();
+
+    let isolated = address(fleet, leader);
+    wait_until("the successor writes", PATIENCE, || {
+        route53.last().is_some_and(|batch| batch.from != isolated)
+    });
+    let batches = route53.batches().into_iter();
+    for batch in batches.filter(|batch| batch.from == isolated && batch.answered >= cut_at) {
+        // Once the failure detector reports both peers, the leader cannot tell a partition from their failure.
+        let published = batch.addresses(NAME).unwrap_or_default();
+        let is_kept = |number| published.contains(&address(fleet, number));
+        assert!(is_kept(first) || !is_kept(second), "{batch:#?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     let mut fleet = Fleet::builder().nodes(5).prepare();
     let outside = fleet.outside_address();
@@ -239,7 +275,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
         return;
     }
     while_it_lasts(Instant::now(), LEASE, || {
-        assert!(lacks_quorum(&fleet.status_of(1).unwrap()))
+        assert!(lacks_quorum(&fleet.status_of(1).unwrap()));
     });
 
     (2..=3).for_each(|number| fleet.kill_agent(number));

@@ -68,7 +68,12 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
     // Three names take seven requests, which is half the budget of 14 seconds.
     let reads = calls.iter().filter(|call| **call == "records_at").count();
     assert!((3..=5).contains(&reads), "{calls:?}");
-    assert!(round.names.iter().all(|name| name.is_in_sync()));
+    assert!(
+        round
+            .names
+            .iter()
+            .all(hafleet_dns::publisher::NameStatus::is_in_sync)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,6 +63,11 @@ impl FleetState {
             nodes: seen.collect(),
         }
     }
+
+    /// Returns whether the agent of any node does not respond.
+    pub(super) fn has_silent_node(&self) -> bool {
+        self.nodes.values().any(|seen| !seen.evidence.is_live)
+    }
 }
 
 /// To whom no client is to be sent: who is drained, and who was, has left, and still has its HAProxy. Its drain is over with the

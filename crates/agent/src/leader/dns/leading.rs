@@ -10,12 +10,13 @@ use std::time::Duration;
 use hafleet_cluster::{Cluster, View};
 use hafleet_dns::lease::Claimant;
 use hafleet_dns::publisher::{NamePlan, PublicationInput, Publisher, Rival, Round};
-use hafleet_dns::service::Standing;
+use hafleet_dns::service::{NodeEvidence, Probe, Standing};
 use hafleet_dns::{Budget, ProviderError, Zones};
 use hafleet_identity::Credentials;
 use hafleet_model::spec::{NodeAddress, Publication};
 use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Stamp, Term};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::fleet_state::{FleetState, drained};
 use super::listeners::Listeners;
@@ -38,6 +39,8 @@ pub(crate) const PACE: Pace = Pace {
 
 /// How soon a node in doubt is looked at again.
 const IN_DOUBT: Duration = Duration::from_millis(500);
+/// How long the leader waits for a quorum to respond before it removes a silent node.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a newer spec gets to come here before it is looked for again.
 const CATCHING_UP: Duration = Duration::from_millis(200);
 
@@ -168,9 +171,29 @@ impl PublicationLoop {
         Ok(())
     }
 
+    /// Probes the nodes whose agents are silent.
+    ///
+    /// An isolated leader detects the loss of its peers one at a time, and would blame the first for the partition. While the view
+    /// still shows a quorum, a failed probe therefore counts only if that quorum responds.
+    async fn evidence(&self, lead: &Lead, state: &FleetState) -> BTreeMap<NodeId, NodeEvidence> {
+        let is_view_stale = async {
+            let confirmation = timeout(QUORUM_TIMEOUT, self.cluster.confirm_term(lead.term));
+            let is_needed = !lead.publication.records.is_empty() && state.has_silent_node();
+            is_needed && state.has_majority && confirmation.await != Ok(true)
+        };
+        let (mut nodes, is_view_stale) =
+            tokio::join!(lead.listeners.evidence(&state.nodes), is_view_stale);
+        if is_view_stale {
+            for node in nodes.values_mut().filter(|node| !node.is_live) {
+                node.probe = Some(Probe::Unclear);
+            }
+        }
+        nodes
+    }
+
     /// All that the publisher has to know, as of now.
     async fn scene(&self, lead: &Lead, state: &FleetState) -> PublicationInput {
-        let nodes = lead.listeners.evidence(&state.nodes).await;
+        let nodes = self.evidence(lead, state).await;
         PublicationInput {
             claimant: Claimant {
                 fleet: self.fleet.clone(),

@@ -166,7 +166,7 @@ impl Rule {
         Some(reason)
     }
 
-    /// Ends the hold if the resource that caused it is no longer required.
+    /// Releases the hold if the resource that caused it is no longer required.
     pub(super) fn release_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self.unfit.as_ref().and_then(|(job, ..)| job.resource());
         if cause.is_some_and(|resource| !is_required(resource)) {
