@@ -256,7 +256,15 @@ pub struct Method {
 /// Methods that change nothing, and have HAProxy and templates read what the caller sends.
 const READING: [&str; 2] = ["CheckSpec", "PlanSpec"];
 
+/// Methods that evaluate either the stored spec or one that the caller sends.
+const OPTIONAL_SPEC: [&str; 2] = ["GetRoute", "RenderSpec"];
+
 impl Method {
+    /// Returns whether an allowed call is audited when its handler notes a subject, which is the caller's spec.
+    pub fn is_audited_with_subject(self) -> bool {
+        OPTIONAL_SPEC.contains(&self.name)
+    }
+
     /// Whether a call goes into the audit log even if it was allowed.
     pub fn is_audited(self) -> bool {
         self.needed.is_audited() || READING.contains(&self.name)

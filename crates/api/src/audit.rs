@@ -120,5 +120,5 @@ impl Attempt {
     }
 }
 
-const MAX_SUBJECT_LEN: usize = 200;
+pub(crate) const MAX_SUBJECT_LEN: usize = 200;
 const MAX_MESSAGE_LEN: usize = 400;

@@ -22,7 +22,7 @@ use tower::{Layer, Service};
 
 use crate::Failure;
 use crate::access::{self, Method};
-use crate::audit::{Attempt, Outcome, Recorder};
+use crate::audit::{Attempt, MAX_SUBJECT_LEN, Outcome, Recorder};
 use crate::vouching::{self, CALLER_ADDRESS, ON_BEHALF_OF, ON_BEHALF_OF_BIN};
 
 /// What makes the gate; a layer for tonic's server.
@@ -221,9 +221,9 @@ impl Note {
         self.0.lock().user = user.into();
     }
 
-    /// What a call is about, such as a node's name.
+    /// Records the subject of a call, such as a node's name. It is truncated, because relayed calls return it in a header.
     pub fn about(&self, subject: impl Into<String>) {
-        self.0.lock().subject = subject.into();
+        self.0.lock().subject = subject.into().chars().take(MAX_SUBJECT_LEN).collect();
     }
 
     /// The revision that it made.
@@ -295,7 +295,8 @@ where
                 return refuse(status);
             }
         };
-        let attempt = method.is_audited().then(|| attempt(&caller));
+        let may_be_audited = method.is_audited() || method.is_audited_with_subject();
+        let attempt = may_be_audited.then(|| attempt(&caller));
         let note = Note::default();
         let extensions = request.extensions_mut();
         extensions.insert(caller.clone());
@@ -310,6 +311,8 @@ where
             if let (true, Ok(answer)) = (was_handed_on, &mut answer) {
                 note.put(answer.headers_mut());
             }
+            let attempt =
+                attempt.filter(|_| method.is_audited() || !note.0.lock().subject.is_empty());
             if let (Some(mut attempt), Ok(answer)) = (attempt, &answer) {
                 let noted = note.0.lock().clone();
                 attempt.subject = noted.subject;

@@ -28,6 +28,8 @@ pub enum FileKind {
     Lua,
     /// An answer, or the body of one.
     Page,
+    /// A response body in log format (`lf-file`), whose expressions HAProxy evaluates.
+    FormatPage,
     /// What certificates and signatures are checked by: authorities, revocation lists, public keys. It may be a directory.
     Authority,
     /// Certificates with their keys, or one part of them. It may be a directory.
@@ -41,11 +43,11 @@ pub enum FileKind {
 impl FileKind {
     /// Whether a spec can have files of this kind: none of them has secrets.
     pub fn is_for_spec(self) -> bool {
-        matches!(self, Authority | List | Lua | Map | Page)
+        matches!(self, Authority | FormatPage | List | Lua | Map | Page)
     }
 }
 
-use FileKind::{Authority, Certificate, CertificateList, List, Lua, Map, Other, Page};
+use FileKind::{Authority, Certificate, CertificateList, FormatPage, List, Lua, Map, Other, Page};
 
 /// Lines that name a file: their first word, and which word behind it is the file.
 const LINES: [(&str, usize, FileKind); 9] = [
@@ -177,7 +179,8 @@ fn of_answer<'a, 't: 'a>(
             "if" | "unless" => return,
             "errorfile" | "file" | "lf-file" => {
                 if let Some(file) = words.next() {
-                    add(Page, file, note);
+                    let kind = if *word == "lf-file" { FormatPage } else { Page };
+                    add(kind, file, note);
                 }
             }
             // What stands behind these is no keyword, whatever it is called.
@@ -266,7 +269,7 @@ mod tests {
             ("errorloc 503 /503.http", &[]),
             (
                 "http-error status 503 content-type text/html lf-file 503.html hdr file x",
-                &[(Page, "503.html")],
+                &[(FormatPage, "503.html")],
             ),
             (
                 "http-error status 503 errorfile 503.http",

@@ -220,3 +220,28 @@ fn an_agent_of_an_earlier_version_comes_to_lead_a_fleet_with_blocks() {
     assert_served(&fleet, &attacker, &fleet.numbers());
     fleet.apply_everywhere(2, &fleet.spec("third"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn follower_relays_the_largest_block_request() {
+    let (fleet, _) = Fleet::serving();
+    let follower = fleet.client_of(fleet.follower());
+    let networks: Vec<_> = (0..10_000)
+        .map(|index| format!("100.64.{}.{}", index / 256, index % 256))
+        .collect();
+    let block = |more: &[&str]| {
+        let mut args = vec!["block"];
+        args.extend(
+            networks
+                .iter()
+                .map(String::as_str)
+                .chain(more.iter().copied()),
+        );
+        follower.run(&args)
+    };
+
+    block(&["-m", &"x".repeat(5_000)]).expect_complaint(&["comment", "4096"]);
+    block(&["100.65.0.1"]).expect_complaint(&["10001", "deny_file"]);
+    block(&[]).expect_code(0);
+    assert_eq!(blocks(&fleet).networks.len(), 10_000);
+}

@@ -226,3 +226,37 @@ fn a_fleet_with_an_agent_that_knows_no_files_refuses_them() {
     });
     fleet.wait_served("first");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn viewer_cannot_change_a_file_that_haproxy_evaluates() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let spec = |format_page: &str, static_page: &str| {
+        format!(
+            "version: 1
+files: {{format.txt: '{format_page}', static.txt: '{static_page}'}}
+frontends:
+  - name: web
+    binds: [{{port: 80}}]
+    raw:
+      - http-request return content-type text/plain file static.txt if {{ path /static }}
+      - http-request return content-type text/plain lf-file format.txt
+"
+        )
+    };
+    fleet.apply_everywhere(1, &spec("hello %[src]", "hello"));
+    fleet.authority().person("eve", "viewer");
+    let viewer = fleet.client_as("eve", &fleet.numbers());
+    let route = |spec: &str| {
+        let file = fleet.scratch().file("proposed.yaml", spec);
+        viewer.run(&["route", "http://a/", "--file", file.to_str().unwrap()])
+    };
+
+    route(&spec("%[env(PATH)]", "hello")).expect_refusal(2, &["files.format.txt", "role admin"]);
+    route(&spec("hello %[src]", "%[env(PATH)]")).expect_code(0);
+    viewer.run(&["route", "http://a/"]).expect_code(0);
+
+    // Only the two calls that carried a spec are audited.
+    let audit = fleet.client().run(&["audit"]).expect_code(0).stdout;
+    assert_eq!(audit.matches("GetRoute").count(), 2, "{audit}");
+}

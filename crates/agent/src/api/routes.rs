@@ -6,7 +6,7 @@ use hafleet_haproxy::dry_run::{Difference, End, Way};
 use hafleet_model::spec::{Finding, RouteTest};
 use tonic::{Code, Request, Response};
 
-use super::specs::no_haproxy;
+use super::specs::{audit_proposal, no_haproxy};
 use super::{AdminApi, this_node};
 use crate::node::candidate::Origin;
 
@@ -16,6 +16,7 @@ pub(super) async fn get(
 ) -> Answer<v1::GetRouteResponse> {
     let caller = caller(&request)?;
     let standing = access::standing(caller);
+    audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
     if api.is_witness {
         return elsewhere(api, request.into_inner()).await;

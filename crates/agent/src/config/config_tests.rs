@@ -197,6 +197,23 @@ fn keys_of_name_servers_are_read_and_never_printed() {
     let config = load(&text).unwrap();
     assert!(config.dns_keys.contains_key("update.example.com"));
     assert!(!format!("{config:?}").contains(secret));
+    assert!(
+        crate::daemon::machine::settings(&config)
+            .hidden
+            .contains(&file)
+    );
+}
+
+#[test]
+fn syntax_errors_from_copying_name_their_cause() {
+    for (text, cause) in [
+        (WHOLE.replacen(" = ", " =\u{a0}", 1), "no-break space"),
+        (format!("```toml\n{WHOLE}```\n"), "Markdown code fence"),
+        (WHOLE.replace('\n', "\r"), "carriage return"),
+    ] {
+        let error = load(&text).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
 }
 
 #[test]

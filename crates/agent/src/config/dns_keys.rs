@@ -11,7 +11,7 @@ use serde::Deserialize;
 pub(super) struct DnsKeySection {
     #[serde(default = "default_algorithm")]
     algorithm: String,
-    secret_file: PathBuf,
+    pub(super) secret_file: PathBuf,
 }
 
 fn default_algorithm() -> String {

@@ -38,6 +38,13 @@ pub(super) fn fault(path: &Path, given: &Figment, error: &figment::Error) -> Str
             );
         }
         Kind::MissingField(field) => return format!("{source}: `{field}` is missing"),
+        Kind::Message(words) if words.starts_with("TOML parse error") => {
+            let text = std::fs::read_to_string(path).unwrap_or_default();
+            match likely_cause(&text) {
+                Some(cause) => format!("{}\n{cause}", words.trim_end()),
+                None => words.clone(),
+            }
+        }
         // The words of the type that would not have it, which do not always name what they got.
         Kind::Message(words) => {
             let value = given.find_value(&key).ok();
@@ -58,6 +65,23 @@ pub(super) fn fault(path: &Path, given: &Figment, error: &figment::Error) -> Str
     } else {
         format!("{source}: {key}: {problem}")
     }
+}
+
+/// Looks for the usual causes of a syntax error that the parser's message does not reveal.
+fn likely_cause(text: &str) -> Option<String> {
+    text.lines().zip(1..).find_map(|(line, number)| {
+        let unquoted = line.split(['"', '\'', '#']).next().unwrap_or_default();
+        let cause = if line.contains('\r') {
+            "ends with a carriage return alone: save the file with LF or CRLF line endings"
+        } else if line.trim_start().starts_with("```") {
+            "is a Markdown code fence: remove it"
+        } else if unquoted.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
+            "contains a no-break space: replace it with an ordinary space"
+        } else {
+            return None;
+        };
+        Some(format!("line {number} {cause}"))
+    })
 }
 
 /// The section that has a key `found`; none where there is no such key. What the file's type takes is asked for each.

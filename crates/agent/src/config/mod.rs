@@ -197,6 +197,12 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns the files that hold the TSIG secrets.
+    pub(crate) fn dns_secret_files(&self) -> impl Iterator<Item = PathBuf> {
+        let keys = self.dns_keys_section.values();
+        keys.map(|key| key.secret_file.clone())
+    }
+
     /// Where others reach its gRPC port.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)

@@ -102,6 +102,7 @@ fn own_files(config: &Config) -> Vec<PathBuf> {
     files.extend(config.etcd.password_file.clone());
     files.extend(config.etcd.key.clone());
     files.extend(config.docker.key.clone());
+    files.extend(config.dns_secret_files());
     let tokens = config.lb_agent.iter().flat_map(|part| &part.tokens);
     files.extend(tokens.map(|token| token.file.clone()));
     files.extend(config.http.iter().flat_map(|part| part.tokens.clone()));

@@ -1,10 +1,12 @@
 //! A proposed spec, examined and rendered as this node would run it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_gateways::elb::places::misplaced;
 use hafleet_haproxy::dry_run::{self, Subject, Way};
+use hafleet_haproxy::render::GivenFile;
 use hafleet_haproxy::{CheckError, Inspector, Plan, Rendered};
 use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, RouteTest, Standing};
 use hafleet_model::{Endpoints, Spec, with_causes};
@@ -71,6 +73,10 @@ impl Documents {
         brought.map_err(|error| Failure::Internal(with_causes(&error)))?;
         let overrides = ServerOverrides::from(&self.overrides.holding());
         let mut candidate = occupy(|| self.rendered(loaded, origin.standing(), &overrides))?;
+        if origin.standing() == Standing::MayLook {
+            let newest = self.specs.newest();
+            candidate.check_evaluated_files(newest.as_ref().map(|newest| &newest.spec))?;
+        }
         candidate.is_tested = matches!(origin, Origin::Proposed(_));
         let advice = candidate.locate(advice);
         candidate.warnings.extend(advice);
@@ -141,6 +147,18 @@ impl Candidate {
     /// The configuration.
     pub(crate) fn rendered(&self) -> &Rendered {
         &self.rendered
+    }
+
+    /// Rejects the spec if it changes a file that HAProxy does not treat as plain data.
+    fn check_evaluated_files(&self, newest: Option<&Spec>) -> Result<(), Failure> {
+        let renderings = [&self.rendered].into_iter().chain(&self.alone);
+        let files = renderings.flat_map(Rendered::given);
+        let evaluated: BTreeSet<_> = files
+            .filter(|file| !file.is_data())
+            .map(GivenFile::name)
+            .collect();
+        spec::check_evaluated_files(&self.loaded, newest, |name| evaluated.contains(name))
+            .map_err(Failure::InvalidSpec)
     }
 
     /// Rejects the spec if it needs an integration that this binary lacks.

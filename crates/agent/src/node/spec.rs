@@ -25,6 +25,8 @@ type Offered = Vec<(Digest, Weak<str>)>;
 pub(crate) struct SpecCache {
     cluster: Cluster,
     read: Arc<Mutex<Remembered>>,
+    /// Held while a stored spec is parsed, so that all who need it share the result. Proposed specs never take it.
+    parsing: Arc<Mutex<()>>,
     /// Files that came with specs, as long as somebody holds them.
     offered: Arc<Mutex<Offered>>,
 }
@@ -34,6 +36,7 @@ impl SpecCache {
         Self {
             cluster,
             read: Arc::default(),
+            parsing: Arc::default(),
             offered: Arc::default(),
         }
     }
@@ -55,7 +58,10 @@ impl SpecCache {
     /// # Errors
     /// What is wrong with it.
     pub(crate) fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Findings> {
-        self.load(document.body(), document.texts())
+        occupy(|| {
+            let _parsing = self.parsing.lock();
+            self.load(document.body(), document.texts())
+        })
     }
 
     /// Has specs that name `texts` read with them, as long as somebody holds these.
@@ -94,30 +100,32 @@ impl SpecCache {
     /// # Errors
     /// What is wrong with it.
     pub(crate) fn read_text(&self, text: &str) -> Result<Arc<LoadedSpec>, Findings> {
-        self.load(text, &Texts::default())
+        match self.document().filter(|newest| newest.body() == text) {
+            Some(newest) => self.read(&newest),
+            None => occupy(|| self.load(text, &Texts::default())),
+        }
     }
 
-    /// One that is being read is waited for rather than read beside.
+    /// Returns the cached spec, or parses it. The cache stays unlocked meanwhile, because a hostile text can take seconds.
     fn load(&self, text: &str, texts: &Texts) -> Result<Arc<LoadedSpec>, Findings> {
-        occupy(|| {
-            let mut read = self.read.lock();
-            let known = read.iter().position(|known| known.text() == text);
-            let loaded = match known.and_then(|at| read.remove(at)) {
-                Some(loaded) => loaded,
-                None => {
-                    let loaded = match read.front() {
-                        Some(last) => spec::load_after(text, last)?,
-                        None => spec::load(text)?,
-                    };
-                    elb::examine(&loaded)?;
-                    Arc::new(loaded)
-                }
-            };
-            let loaded = self.filled(loaded, texts);
-            read.push_front(Arc::clone(&loaded));
-            read.truncate(REMEMBERED);
-            Ok(loaded)
-        })
+        let cached = self.read.lock().clone();
+        let loaded = match cached.iter().find(|known| known.text() == text) {
+            Some(loaded) => Arc::clone(loaded),
+            None => {
+                let loaded = match cached.front() {
+                    Some(last) => spec::load_after(text, last)?,
+                    None => spec::load(text)?,
+                };
+                elb::examine(&loaded)?;
+                Arc::new(loaded)
+            }
+        };
+        let loaded = self.filled(loaded, texts);
+        let mut read = self.read.lock();
+        read.retain(|known| !Arc::ptr_eq(known, &loaded) && known.text() != text);
+        read.push_front(Arc::clone(&loaded));
+        read.truncate(REMEMBERED);
+        Ok(loaded)
     }
 
     /// `loaded` with the contents of the files that it has beside its text: out of `texts`, or wherever this node has them.

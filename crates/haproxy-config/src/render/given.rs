@@ -38,8 +38,16 @@ pub(super) enum Purpose {
     Patterns(Usage),
     /// It reads the names of certificates when it starts.
     Certificates,
-    /// It reads it when it starts.
+    /// It reads it as data when it starts.
     Once,
+    /// It evaluates the content, which can therefore read other files and environment variables.
+    Code,
+}
+
+impl Purpose {
+    fn is_data(self) -> bool {
+        matches!(self, Self::Patterns(_) | Self::Once)
+    }
 }
 
 impl PartialEq for GivenFile {
@@ -89,8 +97,13 @@ impl GivenFile {
     pub fn usage(&self) -> Option<Usage> {
         match self.0.purpose {
             Purpose::Patterns(usage) => Some(usage),
-            Purpose::Certificates | Purpose::Once => None,
+            Purpose::Certificates | Purpose::Once | Purpose::Code => None,
         }
+    }
+
+    /// Returns whether it is a map, a list, a static page or a CA file. HAProxy evaluates nothing in those.
+    pub fn is_data(&self) -> bool {
+        self.0.purpose.is_data()
     }
 
     /// Whether it names certificates.
@@ -153,7 +166,8 @@ impl Names {
                 Purpose::Patterns(one.and(other))
             }
             (Some(known), purpose) if known == purpose => known,
-            _ => Purpose::Once,
+            (Some(known), purpose) if known.is_data() && purpose.is_data() => Purpose::Once,
+            _ => Purpose::Code,
         });
         true
     }
@@ -170,7 +184,8 @@ impl Names {
             let purpose = match file.kind {
                 FileKind::Map | FileKind::List => Purpose::Patterns(Usage::behind(line)),
                 FileKind::CertificateList => Purpose::Certificates,
-                _ => Purpose::Once,
+                FileKind::Page | FileKind::Authority => Purpose::Once,
+                _ => Purpose::Code,
             };
             if self.note(file.name, purpose) {
                 resolved.push_str(text.get(done..file.range.start).unwrap_or_default());
@@ -197,7 +212,7 @@ impl Names {
         last: Option<&Rendered>,
     ) -> Result<Vec<GivenFile>, Findings> {
         let has_programs = !self.purposes.is_empty() && may_run_lua(frame);
-        let unnamed = has_programs.then_some(Purpose::Once);
+        let unnamed = has_programs.then_some(Purpose::Code);
         let (mut files, mut faults) = (Vec::new(), Vec::new());
         for (name, purpose) in &self.purposes {
             let Some(purpose) = purpose.or(unnamed) else {
@@ -337,5 +352,21 @@ mod tests {
         assert_eq!(purposes[0], Some(Purpose::Once));
         assert!(matches!(purposes[1], Some(Purpose::Patterns(_))));
         assert_eq!(purposes[2], None);
+    }
+
+    #[test]
+    fn file_is_code_if_any_line_evaluates_it() {
+        for line in [
+            "http-request return status 200 lf-file a.map",
+            "lua-load a.map",
+            "filter spoe config a.map",
+            "bind :443 ssl crt-list a.map",
+        ] {
+            let mut names = names();
+            names.resolve(&format!(
+                "errorfile 503 a.map\n{line}\nacl a src -f a.map\n"
+            ));
+            assert_eq!(names.purposes["a.map"], Some(Purpose::Code), "{line}");
+        }
     }
 }

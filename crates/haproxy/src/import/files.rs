@@ -178,7 +178,7 @@ fn ending(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Map => "map",
         FileKind::Lua => "lua",
-        FileKind::Page => "http",
+        FileKind::Page | FileKind::FormatPage => "http",
         FileKind::Authority => "pem",
         _ => "lst",
     }

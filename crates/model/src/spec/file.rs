@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::revision::Digest;
 
+const PRIVATE_KEY_FAULT: &str = "it has a private key, which everybody who may read the spec could read: upload it with `hafleet certificate put`";
+
 /// The content of a file, or where it is.
 #[derive(Clone, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged, expecting = "a text, or `from:` with the path of a file")]
@@ -84,10 +86,19 @@ impl SpecFile {
         }
         let is_key = |line: &str| line.starts_with("-----BEGIN ") && line.contains("PRIVATE KEY");
         let has_key = content.contains("PRIVATE KEY") && content.lines().any(is_key);
-        has_key.then(|| {
-            "it has a private key, which would be readable to everybody who may read the spec: give it to the fleet by `hafleet certificate put`"
-                .to_owned()
-        })
+        has_key.then(|| PRIVATE_KEY_FAULT.to_owned())
+    }
+
+    /// Returns a message if `content` has both PEM boundaries of a private key anywhere, such as in a JSON string.
+    pub(super) fn embedded_key_fault(content: &str) -> Option<&'static str> {
+        let has_boundary = |boundary: &str| {
+            let mut labels = content.split(boundary).skip(1);
+            labels.any(|rest| {
+                let label = rest.split_once("-----");
+                label.is_some_and(|(label, _)| label.ends_with("PRIVATE KEY"))
+            })
+        };
+        (has_boundary("-----BEGIN ") && has_boundary("-----END ")).then_some(PRIVATE_KEY_FAULT)
     }
 }
 

@@ -182,3 +182,12 @@ fn a_text_says_the_same_with_and_without_its_positions() {
     let plain: Value = deserialize(text, 100).unwrap();
     assert_eq!(plain, parse(text, 100).unwrap().value.to_value());
 }
+
+#[test]
+fn names_beyond_the_limit_are_not_validated() {
+    let names = vec!["a.example.com"; 20_000].join(", ");
+    let finding = only(&format!(
+        "version: 1\ncertificates: [{{names: [{names}]}}]\n"
+    ));
+    assert!(finding.message.contains("20000 names"), "{finding:?}");
+}

@@ -64,7 +64,7 @@ pub use load_balancer::LoadBalancer;
 pub use loss::{losses, taken};
 pub use network::Network;
 pub use network_list::NetworkList;
-pub use proposal::{Standing, advice, examine};
+pub use proposal::{Standing, advice, check_evaluated_files, examine};
 pub use publication::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, Drift, NodeAddress, Publication,
     PublishedName, Rfc2136, Routing,

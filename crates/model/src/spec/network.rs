@@ -45,8 +45,17 @@ impl Network {
     }
 
     /// What a client has who has `self`: of one IPv6 address the network of 64 bits, out of which the client may take any other.
+    ///
+    /// An IPv4-mapped address (`::ffff:192.0.2.7`), as dual-stack programs log it, is an IPv4 client.
     #[must_use]
     pub fn of_client(self) -> Self {
+        if let IpNet::V6(net) = self.0
+            && let Some(address) = net.addr().to_ipv4_mapped()
+            && let Some(length) = net.prefix_len().checked_sub(96)
+            && let Ok(mapped) = IpNet::new(address.into(), length)
+        {
+            return Self(mapped);
+        }
         match self.0 {
             IpNet::V6(net) if net.prefix_len() > 64 => {
                 let whole = ipnet::Ipv6Net::new(net.addr(), 64);
@@ -98,6 +107,8 @@ mod tests {
         assert!(!network("2001:db8::/32").is_wider_than(8, 32));
         for (client, whole) in [
             ("192.0.2.7", "192.0.2.7"),
+            ("::ffff:192.0.2.7", "192.0.2.7"),
+            ("::ffff:192.0.2.0/120", "192.0.2.0/24"),
             ("2001:db8::7", "2001:db8::/64"),
             ("2001:db8::/32", "2001:db8::/32"),
         ] {

@@ -12,6 +12,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{
     Access, Backend, Finding, Findings, LoadedSpec, NodeAddress, PublishedName, Routing, Spec,
+    SpecFile,
 };
 
 /// What whoever proposes a spec may do with it.
@@ -37,6 +38,7 @@ pub fn examine(
     let mut findings = foreign_hosts(&loaded.spec, newest);
     findings.extend(blunders::blunders(&loaded.spec, newest));
     findings.extend(unreachable(&loaded.spec, newest));
+    findings.extend(embedded_keys(&loaded.spec, newest));
     if standing == Standing::MayLook {
         findings.extend(foreign_words(&loaded.spec, newest));
     }
@@ -155,6 +157,18 @@ pub(super) fn verbatim(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_
         .chain(whole)
 }
 
+/// Returns the sample expressions of `balance: hash …`, with their paths.
+fn hash_expressions(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
+    spec.backends
+        .iter()
+        .enumerate()
+        .filter_map(|(index, backend)| {
+            let balance = backend.balance.as_str();
+            let is_expression = balance.starts_with("hash");
+            is_expression.then(|| (format!("backends[{index}].balance"), ("balance", balance)))
+        })
+}
+
 /// The `raw` lines of the section at `path`.
 fn lines<'a>(
     path: String,
@@ -182,12 +196,13 @@ fn files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verba
 /// What to do about a part that its author may not have read.
 const REMEDY: &str = "leave it as the newest spec has it (`hafleet spec get`), ask somebody with the role admin, or check the file without a fleet (`hafleet spec check` without --endpoint)";
 
-fn foreign_words(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
-    let known = newest.into_iter().flat_map(verbatim);
+fn foreign_words<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Finding> {
+    let evaluated = |spec| verbatim(spec).chain(hash_expressions(spec));
+    let known = newest.into_iter().flat_map(evaluated);
     let known: BTreeSet<_> = known.map(|(_, verbatim)| verbatim).collect();
     let is_given =
         |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
-    let foreign = verbatim(spec);
+    let foreign = evaluated(spec);
     let foreign = foreign.filter(|(_, verbatim)| !known.contains(verbatim) && !is_given(verbatim));
     let mut findings: Vec<_> = foreign
         .map(|(path, (_, text))| {
@@ -212,15 +227,57 @@ fn foreign_programs(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
     if !verbatim(spec).any(|(_, (_, text))| text.contains("lua-load")) {
         return Vec::new();
     }
-    let known = |name: &str| newest.and_then(|newest| newest.files.get(name));
-    let files = spec.files.iter();
-    let foreign = files.filter(|(name, file)| known(name.as_str()) != Some(*file));
     let message = format!(
         "it is not as in the newest spec, whose programs in Lua HAProxy runs while it checks, and only who may apply a spec may have others run: {REMEDY}"
     );
-    foreign
+    changed_files(spec, newest)
         .map(|(name, _)| Finding::new(format!("files.{name}"), message.clone()))
         .collect()
+}
+
+/// Rejects changes to the files that HAProxy evaluates, for a caller who is not an admin.
+///
+/// Only the rendered configuration shows how a file is used, so the caller supplies `is_evaluated`.
+///
+/// # Errors
+/// Returns a finding for each such file that differs from the `newest` spec.
+pub fn check_evaluated_files(
+    loaded: &LoadedSpec,
+    newest: Option<&Spec>,
+    is_evaluated: impl Fn(&str) -> bool,
+) -> Result<(), Findings> {
+    let message = format!(
+        "HAProxy evaluates this file, and it differs from the newest spec. Without the role admin, you can change only maps, lists, static pages and CA files: {REMEDY}"
+    );
+    let findings: Vec<_> = changed_files(&loaded.spec, newest)
+        .filter(|(name, _)| is_evaluated(name))
+        .map(|(name, _)| loaded.locate(Finding::new(format!("files.{name}"), message.clone())))
+        .collect();
+    match findings.is_empty() {
+        true => Ok(()),
+        false => Err(Findings(findings)),
+    }
+}
+
+/// Finds private keys that are indented or quoted in a new or changed file. Stored specs may contain those, and must still load.
+fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
+    changed_files(spec, newest)
+        .filter_map(|(name, file)| {
+            let fault = SpecFile::embedded_key_fault(file.text()?)?;
+            Some(Finding::new(format!("files.{name}"), fault))
+        })
+        .collect()
+}
+
+/// Returns the files of `spec` that are new or differ from the `newest` spec.
+fn changed_files<'a>(
+    spec: &'a Spec,
+    newest: Option<&'a Spec>,
+) -> impl Iterator<Item = (&'a String, &'a SpecFile)> {
+    let stored = move |name: &str| newest.and_then(|newest| newest.files.get(name));
+    spec.files
+        .iter()
+        .filter(move |(name, file)| stored(name) != Some(*file))
 }
 
 /// How much of a text is shown, in characters.

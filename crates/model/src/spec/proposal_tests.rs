@@ -175,3 +175,31 @@ fn what_a_fleet_has_may_stay() {
     assert_eq!(unreachable(&spec.spec, None).len(), 1);
     assert_eq!(unreachable(&spec.spec, Some(&spec.spec)), []);
 }
+
+#[test]
+fn viewer_cannot_introduce_a_hash_expression() {
+    let text = "version: 1\nbackends: [{name: app, balance: 'hash env(SECRET)'}]\n";
+    let found = refused(text, Standing::MayLook, None);
+    assert_eq!(found[0].path, "backends[0].balance");
+    assert_eq!(refused(text, Standing::MayLook, Some(&spec(text))), []);
+    assert_eq!(refused(text, Standing::MayApply, None), []);
+}
+
+#[test]
+fn embedded_private_key_is_rejected_unless_already_stored() {
+    let with_file = |content: &str| {
+        let content = serde_json::to_string(content).unwrap();
+        format!("version: 1\nfiles: {{a.txt: {content}}}\n")
+    };
+    for content in [
+        "  -----BEGIN EC PRIVATE KEY-----\n  x\n  -----END EC PRIVATE KEY-----\n",
+        r#"{"key": "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----\n"}"#,
+    ] {
+        let text = with_file(content);
+        let found = refused(&text, Standing::MayApply, None);
+        assert!(found[0].message.contains("certificate put"), "{found:?}");
+        assert_eq!(refused(&text, Standing::MayApply, Some(&spec(&text))), []);
+    }
+    let mention = with_file("if pem:find('-----BEGIN PRIVATE KEY-----') then end");
+    assert_eq!(refused(&mention, Standing::MayApply, None), []);
+}

@@ -2,7 +2,7 @@
 
 mod guard;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +13,8 @@ use hafleet_api::convert::timestamp;
 use hafleet_api::gate::Note;
 use hafleet_api::overrides::lasting;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::{Expect, WriteError, WriteRequest};
+use hafleet_cluster::{Expect, MAX_COMMENT_LEN, WriteError, WriteRequest};
+use hafleet_model::blocks::MAX_BLOCKS;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::spec::Network;
 use hafleet_model::{Blocks, BodyError, Document, DocumentKind, Revision, Texts, with_causes};
@@ -38,6 +39,7 @@ pub(super) async fn block(
     let (note, author, request) = received(request)?;
     note.about(request.networks.join(" "));
     let networks = networks(&request.networks)?;
+    check_size(&networks, &request.comment)?;
     let lasting = lasting(request.lasting)?;
     let also: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
     if !request.force {
@@ -123,6 +125,27 @@ fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     }
     let read = |text: &String| required::<Network>("networks", text).map(Network::of_client);
     texts.iter().map(read).collect()
+}
+
+/// Rejects an oversized request before its comment is copied for each network.
+fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
+    if comment.len() > MAX_COMMENT_LEN {
+        return Err(Failure::InvalidArgument {
+            field: "comment",
+            problem: format!(
+                "it has {} bytes, and the limit is {MAX_COMMENT_LEN}: shorten it",
+                comment.len()
+            ),
+        });
+    }
+    match networks.iter().collect::<BTreeSet<_>>().len() {
+        0..=MAX_BLOCKS => Ok(()),
+        found => Err(too_many(&BodyError::TooMany {
+            kind: DocumentKind::Blocks,
+            found,
+            most: MAX_BLOCKS,
+        })),
+    }
 }
 
 /// The first of `networks`, and how many more there are.

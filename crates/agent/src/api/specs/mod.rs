@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use hafleet_api::call::{Answer, Intent, caller, optional, required};
+use hafleet_api::call::{Answer, Intent, caller, note, optional, required};
 use hafleet_api::v1::trace_part::Work;
 use hafleet_api::{Failure, access, v1};
 use hafleet_cluster::{Expect, StoreError, WriteRequest};
@@ -62,12 +62,20 @@ pub(super) async fn check(
     }))
 }
 
+/// Marks a call for the audit log if it carries a `spec`. An empty one stands for the stored spec.
+pub(super) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
+    if !spec.is_empty() {
+        note(request).about("a proposed spec");
+    }
+}
+
 pub(super) async fn render(
     api: &AdminApi,
     request: Request<v1::RenderSpecRequest>,
 ) -> Answer<v1::RenderSpecResponse> {
     let caller = caller(&request)?;
     let standing = access::standing(caller);
+    audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
     let _turn = api.turn(caller).await?;
     let request = request.into_inner();

@@ -75,7 +75,7 @@ pub(crate) struct IssueArgs {
     /// Their role: viewer, operator or admin
     #[arg(long, default_value = "viewer", conflicts_with = "node")]
     pub role: Role,
-    /// Validity
+    /// Validity. This does not limit access: the certificate is renewed while it is in use, until you revoke it
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     pub valid_for: Duration,
     /// Output directory for ca.pem, cert.pem and key.pem

@@ -37,7 +37,7 @@ impl Check<'_> {
                 "{} names are too many for one certificate: {MAX_NAMES} are allowed",
                 order.names.len()
             );
-            self.fault(format!("{path}.names"), message);
+            return self.fault(format!("{path}.names"), message);
         }
         for (index, name) in order.names.iter().enumerate() {
             let path = format!("{path}.names[{index}]");
