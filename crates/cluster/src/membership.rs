@@ -325,7 +325,14 @@ impl Membership {
         unmet_seeds: usize,
     ) {
         let removed = self.removed.nodes();
-        let counted = || observations.iter().filter(|(id, _)| !removed.contains(*id));
+        // When two halves have removed each other, only the half that leads can readmit the other. The half that follows has to
+        // count the removed nodes, or it would keep its own documents, and with them the removals, forever.
+        let leader = self.hears.as_ref().filter(|id| **id != self.me);
+        let follows_removed = leader.is_some_and(|id| removed.contains(id));
+        let is_counted = |(id, other): &(&NodeId, &PeerObservation)| {
+            !removed.contains(*id) || (follows_removed && other.liveness().is_live())
+        };
+        let counted = || observations.iter().filter(is_counted);
         let live = counted().filter(|(_, other)| other.is_current && other.liveness().is_live());
         let others: Vec<_> = live
             .map(|(_, other)| Stance {
