@@ -62,6 +62,9 @@ impl Failure {
     }
 }
 
+/// How the messages of hyper and tonic begin when a connection breaks after the request was sent.
+const HTTP2_ERRORS: [&str; 2] = ["http2 error", "h2 protocol error"];
+
 impl From<&Status> for Failure {
     fn from(status: &Status) -> Self {
         let exit = match status.code() {
@@ -74,6 +77,11 @@ impl From<&Status> for Failure {
             _ => Exit::Failed,
         };
         let mut message = status.message().to_owned();
+        if HTTP2_ERRORS.iter().any(|start| message.starts_with(start)) {
+            message = format!(
+                "the connection to the agent broke during the call ({message}). If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
+            );
+        }
         for finding in findings(status).iter().map(ToString::to_string) {
             // The message of a call with one fault may be that fault's own words.
             if finding != message {
@@ -99,5 +107,16 @@ impl From<anyhow::Error> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broken_connection_is_reported_as_an_unknown_outcome() {
+        let message = Failure::from(Status::unavailable("http2 error")).to_string();
+        assert!(message.contains("outcome is unknown"), "{message}");
     }
 }
