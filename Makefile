@@ -92,7 +92,7 @@ format: ## whether the code is formatted
 	$(CARGO) fmt --manifest-path fuzz/Cargo.toml --check
 
 .PHONY: bench
-bench: test-deps ## measure; ONLY=fleet, node, change, metrics, elb, discovery, dns, cluster, questions, dashboard, rollout, acme, reach, addresses or versions for one group; writes bench-results.json. ONLY=build measures build times instead
+bench: test-deps ## measure; ONLY=fleet, node, change, metrics, elb, discovery, dns, cluster, questions, dashboard, rollout, acme, reach, addresses, versions or limits for one group; writes bench-results.json. ONLY=build measures build times instead
 ifeq ($(ONLY),build)
 	@scripts/bench-build
 else

@@ -180,6 +180,8 @@ const ADMIN_METHODS: Methods = &[
     ("RenewCertificate", Needed::NodeOr(Role::Viewer), HERE),
     ("CertifyPerson", Needed::NodeOr(Role::Admin), HERE),
     ("RevokePerson", ADMIN, HERE),
+    ("ListAdmissions", ADMIN, HERE),
+    ("FetchAdmissions", Needed::Node, HERE),
     ("CreateLogin", VIEWER, HERE),
 ];
 

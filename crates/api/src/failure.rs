@@ -59,6 +59,11 @@ pub enum Failure {
         "agents that run are of an earlier version, and would not understand it: upgrade {0} first"
     )]
     Outdated(String),
+    /// The caller's certificate is temporary, and the call would extend their access. The text completes the message.
+    #[error(
+        "your certificate was issued with --expires-in and {0}: ask an admin for another certificate"
+    )]
+    TemporaryCertificate(&'static str),
     /// The node serves no dashboard.
     #[error(
         "node {0} serves no dashboard: run `hafleet dashboard`, which needs nothing there, or set http.dashboard = true in its agent.toml"
@@ -268,6 +273,7 @@ impl From<Failure> for Status {
             | Failure::Outdated(_)
             | Failure::NoDashboard(_)
             | Failure::NotRenewable { .. }
+            | Failure::TemporaryCertificate(_)
             | Failure::NoRollout
             | Failure::LocksOut { .. }
             | Failure::NoWaves

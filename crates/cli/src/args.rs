@@ -270,6 +270,9 @@ pub(crate) enum NodeCommand {
     Reload {
         /// The nodes [default: the one that answers]
         nodes: Vec<NodeId>,
+        /// Apply the nodes' deny lists in full, including entries that lock out all clients, a node or a trusted proxy
+        #[arg(long)]
+        force_lists: bool,
     },
     /// Undo a drain
     Undrain {

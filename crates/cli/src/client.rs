@@ -50,7 +50,7 @@ impl Client {
         let (credentials, files) = credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
         let facts = credentials.facts();
-        if facts.renewable_from() > Timestamp::now() {
+        if facts.is_temporary || facts.renewable_from() > Timestamp::now() {
             return Ok(client);
         }
         let is_near =

@@ -161,8 +161,8 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Node(NodeCommand::FollowFleet { node, consent }) => {
             commands::node::follow_fleet(node, consent, target, printer).await
         }
-        Command::Node(NodeCommand::Reload { nodes }) => {
-            commands::node::reload(&nodes, target, printer).await
+        Command::Node(NodeCommand::Reload { nodes, force_lists }) => {
+            commands::node::reload(&nodes, force_lists, target, printer).await
         }
         Command::Node(NodeCommand::Leave(args)) => {
             commands::leave::leave(&args, target, printer).await

@@ -213,6 +213,7 @@ impl Cluster {
             report.knows_issuers = before.knows_issuers;
             report.knows_files = before.knows_files;
             report.knows_rollouts = before.knows_rollouts;
+            report.capabilities.clone_from(&before.capabilities);
         });
     }
 

@@ -52,6 +52,8 @@ const PACES: &str = "paces";
 const CERTIFICATE: &str = "certificate";
 const REVOCATIONS: &str = "revocations";
 const REVOCATION_DIGESTS: &str = "revocation_digests";
+const ADMISSIONS: &str = "admissions";
+const CAPABILITIES: &str = "capabilities";
 const JOIN: &str = "join";
 const PORTS: &str = "ports";
 const MACHINE: &str = "machine";
@@ -147,6 +149,8 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         certificate: None,
         revocations: BTreeMap::new(),
         revocation_digests: BTreeMap::new(),
+        admissions: None,
+        capabilities: BTreeSet::new(),
         join_address: None,
         ports: None,
         machine: BTreeSet::new(),
@@ -187,6 +191,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (SERVED, served),
         (TROUBLES, troubles_text(&report.troubles)),
         (PACES, paces),
+        (CAPABILITIES, json(&report.capabilities)),
     ];
     let optional = [
         (ZONE, report.zone.as_deref().map(cut)),
@@ -201,6 +206,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (ISSUERS, report.knows_issuers.then(|| "yes".to_owned())),
         (FILES, report.knows_files.then(|| "yes".to_owned())),
         (CLAIM, report.claim.map(|term| term.to_string())),
+        (
+            ADMISSIONS,
+            report.admissions.map(|digest| digest.to_string()),
+        ),
         (JOIN, report.join_address.map(|address| address.to_string())),
         (LEFT, facts.has_left.then(|| "yes".to_owned())),
         (GONE, Some(gone_text(&facts.gone))),
@@ -290,6 +299,8 @@ pub(crate) fn from_gossip<'a>(
             CERTIFICATE => report.certificate = from_json(key, value)?,
             REVOCATIONS => report.revocations = from_json(key, value)?,
             REVOCATION_DIGESTS => report.revocation_digests = from_json(key, value)?,
+            ADMISSIONS => report.admissions = optional(key, value)?,
+            CAPABILITIES => report.capabilities = from_json(key, value)?,
             JOIN => report.join_address = optional(key, value)?,
             PORTS => {
                 let ports: BTreeSet<u16> = from_json(key, value)?;

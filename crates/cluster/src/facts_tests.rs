@@ -67,6 +67,8 @@ fn full() -> Facts {
             runs: true,
         }),
         knows_rollouts: true,
+        capabilities: hafleet_model::report::Capability::SUPPORTED.into(),
+        admissions: Some(Digest::of(b"admissions")),
         endpoints: EndpointsState {
             applied: Some(revision),
             error: Some("a service has no port".into()),

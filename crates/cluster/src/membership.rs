@@ -643,6 +643,7 @@ impl Membership {
         report.knows_issuers = true;
         report.knows_files = true;
         report.knows_rollouts = true;
+        report.capabilities = hafleet_model::report::Capability::SUPPORTED.into();
         facts.lost = self.documents.lost();
         facts
     }

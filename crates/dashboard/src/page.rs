@@ -53,7 +53,7 @@ pub(crate) struct Parts(pub(crate) BTreeMap<String, String>);
 impl Parts {
     /// Keeps `part`, an element whose id is `id`, and gives it back.
     pub(crate) fn live(&mut self, id: &str, part: Markup) -> Markup {
-        self.0.insert(id.to_owned(), part.0.clone());
+        self.0.insert(id.to_owned(), inert(&part.0));
         part
     }
 }
@@ -218,7 +218,12 @@ pub(crate) fn document(title: &str, root: &str, script: &str, body: &Markup) -> 
             body { (body) }
         }
     };
-    page.into_string()
+    inert(&page.0)
+}
+
+/// Escapes the control characters that maud lets through. They are harmless in a browser, but not when `curl` prints a page.
+fn inert(html: &str) -> String {
+    hafleet_kit::words::visible(html, &['\n', '\r', '\t']).into_owned()
 }
 
 /// Questions that the buttons of a page open. They come anew with what they speak of, but for one that is open.
@@ -284,6 +289,21 @@ pub(crate) fn lasting() -> Markup {
                 option value="3600" { "1 hour" }
                 option value="86400" { "1 day" }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escape_sequences_do_not_reach_the_html() {
+        let comment = html! { p id="comment" { "\u{1b}[2Jhello" } };
+        let mut parts = Parts::default();
+        let page = document("title", "", "", &parts.live("comment", comment));
+        for html in [&page, &parts.0["comment"]] {
+            assert!(html.contains("\\u001b[2Jhello"), "{html:?}");
         }
     }
 }

@@ -122,6 +122,8 @@ pub struct IssueRequest {
     pub revoked_before: Option<Timestamp>,
     /// Of one that nobody vouched for anew: since when its holder has had certificates ([`CertificateFacts::held_since`]).
     pub held_since: Option<Timestamp>,
+    /// Whether it must never be renewed. Applies only to users.
+    pub is_temporary: bool,
 }
 
 impl IssueRequest {
@@ -134,6 +136,7 @@ impl IssueRequest {
             valid_for: CERTIFICATE_VALIDITY,
             revoked_before: None,
             held_since: None,
+            is_temporary: false,
         }
     }
 
@@ -150,8 +153,11 @@ impl IssueRequest {
     /// A certificate that says the same as the one in `facts`.
     ///
     /// # Errors
-    /// When that names nobody.
+    /// Fails if that certificate has no identity, or is temporary. Every kind of renewal starts here.
     pub fn like(facts: &CertificateFacts, valid_for: Duration) -> Result<Self, CertificateError> {
+        if facts.is_temporary {
+            return Err(CertificateError::Temporary);
+        }
         let identity = facts.identity.clone();
         let identity = identity.ok_or(CertificateError::NoIdentity)?;
         let hosts = facts
@@ -476,7 +482,9 @@ fn alternative_names(
     identity: &Identity,
     request: &IssueRequest,
 ) -> Result<Vec<SanType>, AuthorityError> {
-    let mut names = vec![SanType::URI(Ia5String::try_from(identity.to_uri())?)];
+    let temporary = identity.to_temporary_uri().filter(|_| request.is_temporary);
+    let uri = temporary.unwrap_or_else(|| identity.to_uri());
+    let mut names = vec![SanType::URI(Ia5String::try_from(uri)?)];
     let own = identity.node_id().map(|id| id.as_str().to_owned());
     let further = request.host_names.iter().cloned();
     let further = further.filter(|host| own.as_ref() != Some(host));

@@ -83,6 +83,8 @@ pub struct CertificateFacts {
     /// Since when its holder has had certificates without anybody who vouched anew: that of one that an issuer renewed goes
     /// back to the first, and any other to its own beginning.
     pub held_since: Timestamp,
+    /// Whether its holder's access ends at `not_after`. Nothing renews such a certificate.
+    pub is_temporary: bool,
 }
 
 /// All by which a certificate can be taken back.
@@ -145,6 +147,11 @@ pub enum CertificateError {
     /// No SPIFFE id.
     #[error("the certificate names nobody: it has no spiffe:// name")]
     NoIdentity,
+    /// Renewal of a temporary certificate was requested.
+    #[error(
+        "the certificate was issued with --expires-in and cannot be renewed: an admin can issue another with `hafleet pki issue`"
+    )]
+    Temporary,
     /// More than one SPIFFE id (the X509-SVID standard, section 2, allows exactly one).
     #[error("the certificate has more than one URI name, so whom it names is undecided")]
     ManyIdentities,
@@ -189,6 +196,7 @@ pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateEr
     })?;
     Ok(CertificateFacts {
         identity,
+        is_temporary: names.uris.iter().any(|uri| Identity::is_temporary_uri(uri)),
         subject: certificate.subject().to_string(),
         held_since: held_since.map_or(not_before, |since| since.min(not_before)),
         not_before,

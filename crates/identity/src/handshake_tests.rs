@@ -70,6 +70,12 @@ impl Drop for Serving {
 }
 
 pub(crate) async fn serve(credentials: &Credentials) -> Serving {
+    serve_with(credentials, name_the_caller).await
+}
+
+type Interceptor = fn(tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status>;
+
+pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Interceptor) -> Serving {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let incoming = Incoming::new(listener, credentials).unwrap();
     let (address, counts) = (incoming.local_addr(), incoming.counts());
@@ -77,7 +83,7 @@ pub(crate) async fn serve(credentials: &Credentials) -> Serving {
     let task = tokio::spawn(async move {
         let _ = Server::builder()
             .layer(tonic::service::interceptor::InterceptorLayer::new(
-                name_the_caller,
+                interceptor,
             ))
             .add_service(health)
             .serve_with_incoming(incoming)

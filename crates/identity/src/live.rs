@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hafleet_model::{FleetName, NodeId};
 use jiff::Timestamp;
@@ -14,6 +15,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
+use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::certificate::{self, CertificateError, CertificateFacts, Revocable};
@@ -139,8 +141,13 @@ impl LiveCredentials {
 
     /// Ties a connection to the certificates that its other side has shown, and to the fleet's issuer that stands behind them:
     /// it breaks when one of them is revoked.
+    ///
+    /// A user's connection also closes when the certificate expires. A node's does not: it outlives many renewals, and closing it
+    /// would turn a failed renewal into the loss of the quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
-        let guard = self.connections.open(self.trust().behind(chain));
+        let mut guard = self.connections.open(self.trust().behind(chain));
+        let remaining = chain.first().and_then(remaining_user_access);
+        guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
         // A list that came between the handshake and now is seen here, a later one by `revoke`.
         let revocations = self.revocations();
         guard.cut_if(|certificate| revocations.is_revoked(certificate));
@@ -196,6 +203,14 @@ impl LiveCredentials {
     }
 }
 
+/// Returns the time until `leaf` expires, if it is a user's certificate.
+fn remaining_user_access(leaf: &CertificateDer<'_>) -> Option<Duration> {
+    let facts = certificate::facts(leaf).ok()?;
+    let is_user = facts.identity?.node_id().is_none();
+    let remaining = Duration::try_from(facts.not_after.duration_since(Timestamp::now()));
+    is_user.then(|| remaining.unwrap_or_default())
+}
+
 /// Shows our certificate, whichever it is at the time.
 #[derive(Debug)]
 pub(crate) struct OwnCertificate(pub(crate) Arc<LiveCredentials>);
@@ -241,6 +256,7 @@ impl OpenConnections {
             certificates,
             cut: Box::pin(token.clone().cancelled_owned()),
             token,
+            expiry: None,
         }
     }
 
@@ -262,6 +278,8 @@ pub(crate) struct RevocationGuard {
     certificates: Vec<Revocable>,
     token: CancellationToken,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Fires when the peer's certificate expires.
+    expiry: Option<Pin<Box<Sleep>>>,
 }
 
 impl RevocationGuard {
@@ -274,6 +292,11 @@ impl RevocationGuard {
 
     /// Ready with an error once the connection has been broken.
     pub(crate) fn poll_cut(&mut self, context: &mut Context<'_>) -> Poll<std::io::Error> {
+        if let Some(expiry) = &mut self.expiry
+            && expiry.as_mut().poll(context).is_ready()
+        {
+            self.token.cancel();
+        }
         self.cut.as_mut().poll(context).map(|()| broken())
     }
 
@@ -290,7 +313,7 @@ impl RevocationGuard {
 fn broken() -> std::io::Error {
     std::io::Error::new(
         std::io::ErrorKind::ConnectionAborted,
-        "the other side's certificate has been revoked",
+        "the other side's certificate has been revoked or has expired",
     )
 }
 

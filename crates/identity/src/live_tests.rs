@@ -5,10 +5,13 @@ use std::time::{Duration, SystemTime};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::authority::{CERTIFICATE_VALIDITY, IssueRequest};
 use crate::certificate::Serial;
 use crate::connect::{ConnectError, connect, connect_lazy};
 use crate::credentials::Credentials;
-use crate::handshake_tests::{ada, assert_revoked, authority, issue, issue_at, node, serve};
+use crate::handshake_tests::{
+    ada, assert_revoked, authority, issue, issue_at, node, serve, serve_with,
+};
 use crate::revocation::{RevocationError, RevocationList};
 use crate::verify::{Expected, Refusal};
 
@@ -204,4 +207,39 @@ fn serial_numbers_are_read_as_people_write_them() {
     for bad in ["", "a", "xy", "+1", "0a 0b", &"00".repeat(21), "ä1"] {
         assert!(bad.parse::<Serial>().is_err(), "{bad}");
     }
+}
+
+#[tokio::test]
+async fn stream_of_a_user_closes_when_the_certificate_expires() {
+    let shop = authority("shop");
+    let serving = serve_with(&issue(&shop, node("lb1")), Ok).await;
+    let issued_at = SystemTime::now() - CERTIFICATE_VALIDITY + Duration::from_secs(4);
+    let target = serving.address.to_string();
+    let mut streams = Vec::new();
+    for principal in [ada(), node("lb2")] {
+        let credentials = issue_at(&shop, principal, issued_at);
+        let connection = connect(&credentials, &target, Expected::AnyNode).await;
+        let mut client = HealthClient::new(connection.unwrap().channel);
+        let stream = client.watch(HealthCheckRequest::default()).await;
+        let mut stream = stream.unwrap().into_inner();
+        assert!(stream.message().await.unwrap().is_some());
+        streams.push((client, stream));
+    }
+    let closed = tokio::time::timeout(Duration::from_secs(20), streams[0].1.message()).await;
+    assert!(closed.expect("the stream is still open").is_err());
+    assert!(is_answered(&mut streams[1].0).await, "nodes stay connected");
+}
+
+#[test]
+fn temporary_certificate_is_never_renewed() {
+    let request = IssueRequest {
+        is_temporary: true,
+        ..IssueRequest::new(ada())
+    };
+    let issued = authority("shop").issue(&request).unwrap();
+    let facts = crate::certificate::describe(&issued.certificate_pem).unwrap();
+    // Released agents accept only `node` and `person` here.
+    assert_eq!(facts.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
+    assert_eq!(facts.identity.as_ref().unwrap().principal, ada());
+    assert!(IssueRequest::like(&facts, CERTIFICATE_VALIDITY).is_err());
 }

@@ -3,12 +3,18 @@
 //! The written form is a SPIFFE id (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` or
 //! `spiffe://<fleet>/person/<role>/<name>`. It is parsed strictly: no port, no user, no query, no empty or further
 //! segments.
+//!
+//! A temporary certificate, which must never be renewed, has `temporary` in place of `person`. Agents before 0.4.0 would ignore an
+//! extension and renew the certificate, but they reject this form.
 
 use std::fmt;
 use std::str::FromStr;
 
 use hafleet_model::name::MAX_NAME_LEN;
 use hafleet_model::{FleetName, NodeId};
+
+/// The first path segment of the SPIFFE ID in a temporary certificate.
+const TEMPORARY: &str = "temporary";
 
 /// The role of a person, from least rights to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -178,10 +184,23 @@ impl Identity {
         }
     }
 
+    /// Returns the SPIFFE ID for a temporary certificate. Only users have those.
+    pub(crate) fn to_temporary_uri(&self) -> Option<String> {
+        let Principal::Person { name, role } = &self.principal else {
+            return None;
+        };
+        Some(format!("spiffe://{}/{TEMPORARY}/{role}/{name}", self.fleet))
+    }
+
+    /// Returns whether `uri`, a valid SPIFFE ID, is that of a temporary certificate.
+    pub(crate) fn is_temporary_uri(uri: &str) -> bool {
+        uri.split('/').nth(3) == Some(TEMPORARY)
+    }
+
     /// Reads a SPIFFE id.
     ///
     /// # Errors
-    /// When it is not one of the two written forms, or a part of it is not allowed.
+    /// When it is not one of the written forms, or a part of it is not allowed.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let refused = || IdentityError::BadForm {
             found: shorten(uri),
@@ -191,7 +210,7 @@ impl Identity {
         let fleet = FleetName::new(parts.next().ok_or_else(refused)?)?;
         let principal = match (parts.next(), parts.next(), parts.next(), parts.next()) {
             (Some("node"), Some(id), None, None) => Principal::Node(NodeId::new(id)?),
-            (Some("person"), Some(role), Some(name), None) => Principal::Person {
+            (Some("person" | TEMPORARY), Some(role), Some(name), None) => Principal::Person {
                 role: role.parse()?,
                 name: PersonName::new(name)?,
             },

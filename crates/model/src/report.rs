@@ -77,6 +77,9 @@ pub struct NodeReport {
     /// Whether its agent is of a version that knows files of specs.
     #[serde(default)]
     pub knows_files: bool,
+    /// The capabilities of its agent that were added since 0.3.0.
+    #[serde(default)]
+    pub capabilities: BTreeSet<Capability>,
     /// The term in which it claims to lead.
     pub claim: Option<Term>,
     /// The newest revision of each document that it has stored.
@@ -118,6 +121,9 @@ pub struct NodeReport {
     /// A digest over all of its lists of each authority. Agents that say only the numbers have the newest of each alone.
     #[serde(default)]
     pub revocation_digests: BTreeMap<String, Digest>,
+    /// A digest of its record of admitted users and nodes; absent while that is empty, and before 0.4.0.
+    #[serde(default)]
+    pub admissions: Option<Digest>,
     /// Where it takes requests of new nodes, if it does.
     #[serde(default)]
     pub join_address: Option<SocketAddr>,
@@ -145,6 +151,22 @@ pub struct NodeReport {
     /// What is wrong with its machine, or with what it does as the leader, as it has found out itself, in words.
     #[serde(default)]
     pub troubles: BTreeMap<MachineTrouble, String>,
+}
+
+/// A feature that the leader may use only when every agent supports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Capability {
+    /// It parses specs with any number of YAML aliases and merge keys.
+    UnlimitedAliases,
+    /// A capability of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Capability {
+    /// The capabilities of this version.
+    pub const SUPPORTED: [Self; 1] = [Self::UnlimitedAliases];
 }
 
 /// Something that a node needs of its machine, and does not have; or, where it leads, that the spec wants and it cannot do.

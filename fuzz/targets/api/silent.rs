@@ -228,6 +228,8 @@ refused! {
         renew_certificate(RenewCertificateRequest) -> RenewCertificateResponse;
         certify_person(CertifyPersonRequest) -> CertifyPersonResponse;
         revoke_person(RevokePersonRequest) -> PublishRevocationsResponse;
+        list_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse;
+        fetch_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse;
         create_login(CreateLoginRequest) -> CreateLoginResponse;
     }
     by hand: {

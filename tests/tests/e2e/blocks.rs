@@ -8,7 +8,7 @@ use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::machine::previous_hafleet;
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::request::{Fault, ask_from};
-use hafleet_tests::{Fleet, wait_for};
+use hafleet_tests::{Client, Fleet, wait_for};
 
 /// Where [`Fleet::bystander`] 1 is.
 const ATTACKER: &str = "10.77.0.201";
@@ -150,7 +150,7 @@ fn a_feed_that_fails_lets_nobody_in() {
     let feed = format!("; of today\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
     let taken = put(&feed, &["--wait", "30s"]).expect_code(0);
-    taken.expect_complaint(&["line 2 is no network"]);
+    taken.expect_complaint(&["line 2 is not an address"]);
     assert_refused(&fleet, &attacker, &[1]);
 
     let is_told = || {
@@ -168,6 +168,71 @@ fn a_feed_that_fails_lets_nobody_in() {
     wait_for("it is none any more", PATIENCE, || {
         (!is_told()).then_some(()).ok_or("")
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn published_lists_are_converted_and_lock_nobody_out() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let (client, attacker, visitor) = (fleet.client(), fleet.bystander(1), fleet.bystander(2));
+    let denying = "access: [{deny_file: feed.txt}]\n    default_backend:";
+    let spec = fleet.spec("first").replacen("default_backend:", denying, 1);
+    let apply = |entry: &str| {
+        let spec = format!("{spec}files:\n  feed.txt: {entry}\n");
+        let file = fleet
+            .scratch()
+            .file("feed.yaml", &spec)
+            .display()
+            .to_string();
+        let checked = Client {
+            endpoints: Vec::new(),
+            ..fleet.client()
+        }
+        .run(&["spec", "check", &file]);
+        let applied = client.run(&["apply", &file, "--wait", "30s"]);
+        assert_eq!(checked.code, applied.code, "{checked} {applied}");
+        applied
+    };
+    let stored = || {
+        client
+            .run(&["file", "get", "feed.txt"])
+            .expect_code(0)
+            .stdout
+    };
+    let put = |content: &str, options: &[&str]| {
+        let file = fleet
+            .scratch()
+            .file("feed.txt", content)
+            .display()
+            .to_string();
+        let command = ["file", "put", "feed.txt", &file, "--wait", "30s"];
+        client.run(&[&command[..], options].concat()).expect_code(0)
+    };
+
+    let published = "; feed\n10.77.0.200 - 10.77.0.201 \n";
+    std::fs::write(fleet.scratch().path().join("feed.txt"), published).unwrap();
+    apply("{from: feed.txt}").expect_code(0);
+    assert_eq!(stored(), "10.77.0.200/31\n");
+    assert_refused(&fleet, &attacker, &[1]);
+    apply(r#""192.0.2.0 255.255.255.0\n""#).expect_code(0);
+    assert_eq!(stored(), "192.0.2.0/24\n");
+    apply(r#""192.0.2.1\n192.0.2.300\n""#).expect_refusal(2, &["files.feed.txt", "line 2"]);
+
+    let feed = format!("{{\"cidr\": \"::ffff:{ATTACKER}\"}}\n0.0.0.0/0\n10.77.0.0/16\n");
+    put(&feed, &[]).expect_complaint(&["line 2 (0.0.0.0/0) is skipped", "load balancer n1"]);
+    assert_refused(&fleet, &attacker, &[1]);
+    assert_served(&fleet, &visitor, &[1]);
+    put(&feed, &["--force"]);
+    assert_refused(&fleet, &visitor, &[1]);
+    apply(r#""128.0.0.0/1\n""#)
+        .expect_code(0)
+        .expect_complaint(&["128.0.0.0/1 is denied"]);
+
+    client
+        .run(&["block", "10.77.0.200-10.77.0.201"])
+        .expect_code(0);
+    assert_refused(&fleet, &attacker, &[1]);
+    assert_served(&fleet, &visitor, &[1]);
 }
 
 /// The first agent is of the version that `HAFLEET_PREVIOUS` names, if there is one: it knows nothing of blocks. Where several could

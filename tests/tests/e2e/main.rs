@@ -7,6 +7,7 @@
 #![cfg(test)]
 
 mod addresses;
+mod admissions;
 mod adopt;
 mod adopt_files;
 mod alerts;

@@ -12,6 +12,7 @@ use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::load;
 use hafleet_tests::Fleet;
+use hafleet_tests::certificate::Certificate;
 use hafleet_tests::client::{Client, Finished};
 use hafleet_tests::machine::hafleet;
 use hafleet_tests::namespace::Namespace;
@@ -341,4 +342,75 @@ fn no_spec_reads_the_agents_own_files_or_ends_it() {
     let refused = fleet.client().apply(&deep, &[]).expect_code(2);
     refused.expect_complaint(&["the limit"]);
     assert_eq!(fleet.node(1).agent_process(), agent, "it lives on");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
+    let fleet = watched();
+    let (scratch, ada, vic) = (
+        fleet.scratch(),
+        fleet.client(),
+        fleet.client_as("vic", &[1]),
+    );
+    let certificate = Certificate::make(scratch.directory("www"), "www.example.com", "rsa:2048");
+    let own = scratch.file("own.pem", &certificate.pem());
+    ada.run(&["certificate", "put", "www.pem", plain(&own)])
+        .expect_code(0);
+    let held = fleet
+        .node(1)
+        .settings()
+        .data()
+        .join("haproxy/certificates/www.pem");
+    let list = scratch.file("friends.lst", "192.0.2.1\n");
+    let crt_list = scratch.file("own.list", &format!("{} [alpn h2]\n", own.display()));
+    let keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
+    let unrelated = scratch.file("unrelated", "secret");
+
+    // The script stands in for any way in which HAProxy might disclose what it can read. It reports in a response header.
+    let probes = [&held, &own, &keys, &unrelated, &list].map(|file| format!("io.open({file:?})"));
+    let probes = probes.into_iter().chain(["os.getenv('PATH')".to_owned()]);
+    let probes: Vec<_> = probes
+        .map(|probe| format!("({probe} and 'y' or 'n')"))
+        .collect();
+    let script = format!(
+        "local seen = {}\ncore.register_fetches('seen', function() return seen end)\n",
+        probes.join(" .. ")
+    );
+    let script = scratch.file("probe.lua", &script);
+    let spec = format!(
+        "version: 1
+global: {{raw: ['lua-load {script}']}}
+frontends:
+  - name: web
+    binds: [{{port: 8080}}, {{port: 8443, tls: {{certificates: [www.pem]}}}}]
+    raw:
+      - bind :8444 ssl crt {own} crt-list \"{crt_list}\" tls-ticket-keys {keys}
+      - http-request deny if {{ src -f {list} }}
+      - http-request return status 200 hdr x-seen %[lua.seen]
+",
+        script = script.display(),
+        own = own.display(),
+        crt_list = crt_list.display(),
+        keys = keys.display(),
+        list = list.display(),
+    );
+    fleet.apply_everywhere(1, &spec);
+
+    let changed = scratch.file("changed.yaml", &spec.replace("8080", "8081"));
+    vic.run(&["plan", plain(&changed)]).expect_code(0);
+    let seen = |client: &Client<'_>, options: &[&str]| {
+        let command = ["route", "https://www.example.com:8443/", "--output", "json"];
+        client
+            .run(&[&command[..], options].concat())
+            .expect_code(0)
+            .stdout
+    };
+    for options in [&[][..], &["--file", plain(&changed)]] {
+        let (of_admin, of_viewer) = (seen(&ada, options), seen(&vic, options));
+        assert!(of_admin.contains("yyyyyy"), "{of_admin}");
+        assert!(of_viewer.contains("nnnnyn"), "{of_viewer}");
+    }
+    let missing = scratch.file("missing.yaml", &spec.replace("[www.pem]", "[other.pem]"));
+    vic.run(&["plan", plain(&missing)]).expect_code(2);
 }

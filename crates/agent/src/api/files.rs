@@ -4,12 +4,13 @@ use std::collections::{BTreeSet, HashMap};
 
 use hafleet_api::call::{Answer, optional};
 use hafleet_api::{Failure, v1};
-use hafleet_model::spec::{Finding, Findings, KeptFile, SpecFile};
-use hafleet_model::{Digest, Texts, diff};
+use hafleet_model::spec::{Finding, Findings, KeptFile, LoadedSpec, NetworkList, SpecFile};
+use hafleet_model::{Digest, Spec, Texts, diff};
 use tonic::{Request, Response};
 
 use super::AdminApi;
-use crate::leader::edit::files::{Entries, entries, with_digests};
+use super::turns::{Turn, within_deadline};
+use crate::leader::edit::files::{Entries, entries, with_digests, with_entry};
 use hafleet_kit::occupy;
 
 /// The most lines that are shown of the difference of a file.
@@ -24,6 +25,17 @@ pub(super) struct Whole {
 }
 
 impl AdminApi {
+    /// Like [`Self::whole`] for a caller's spec, which is parsed on another thread under a deadline.
+    pub(super) async fn proposal(
+        &self,
+        text: &str,
+        contents: HashMap<String, String>,
+        turn: Option<&Turn>,
+    ) -> Result<Whole, Failure> {
+        let (api, text) = (self.clone(), text.to_owned());
+        within_deadline(turn.cloned(), move || api.whole(&text, contents)).await?
+    }
+
     /// The spec `text` with its files: `contents` by their names, and the others as the fleet has them.
     ///
     /// # Errors
@@ -35,10 +47,19 @@ impl AdminApi {
     ) -> Result<Whole, Failure> {
         let specs = &self.documents.specs;
         let loaded = specs.read_text(text).map_err(Failure::InvalidSpec)?;
-        let named = match loaded.spec.files.is_empty() {
+        let mut named = match loaded.spec.files.is_empty() {
             true => Entries::new(),
             false => occupy(|| entries(text))?,
         };
+        let mut text = text.to_owned();
+        for (name, list) in occupy(|| self.converted_lists(&loaded, &contents))? {
+            // An inline list moves out of the text, so that the stored spec has only what every agent can read.
+            if let Some(entry @ SpecFile::Text(_)) = named.get_mut(&name) {
+                *entry = SpecFile::Kept(KeptFile::default());
+                text = with_entry(&text, &name)?;
+            }
+            contents.insert(name, list);
+        }
         let (mut texts, mut digests, mut faults) = (Texts::default(), Vec::new(), Vec::new());
         let mut fault = |name: &str, words: String| {
             let finding = Finding::new(format!("files.{name}"), words);
@@ -87,8 +108,35 @@ impl AdminApi {
             });
         }
         specs.offer(&texts);
-        let text = occupy(|| with_digests(text, &digests))?;
+        let text = occupy(|| with_digests(&text, &digests))?;
         Ok(Whole { text, texts })
+    }
+
+    /// Converts the address lists of `loaded` that HAProxy cannot read as they are. `contents` are the files that the caller sent.
+    fn converted_lists(
+        &self,
+        loaded: &LoadedSpec,
+        contents: &HashMap<String, String>,
+    ) -> Result<Vec<(String, String)>, Failure> {
+        let newest = self.documents.specs.newest();
+        let newest = newest.as_ref().map(|newest| &newest.spec);
+        let stored_lists = newest.map(Spec::address_lists).unwrap_or_default();
+        let mut converted = Vec::new();
+        for name in loaded.spec.address_lists() {
+            let file = loaded.spec.files.get(name);
+            let stored = newest.and_then(|newest| newest.files.get(name));
+            let changed = file.filter(|_| !stored_lists.contains(name) || file != stored);
+            let changed = changed.and_then(SpecFile::text).map(AsRef::as_ref);
+            let Some(content) = contents.get(name).map(String::as_str).or(changed) else {
+                continue;
+            };
+            let list = NetworkList::convert(content).map_err(|problems| {
+                let finding = Finding::new(format!("files.{name}"), problems);
+                Failure::InvalidSpec(loaded.locate(finding).into())
+            })?;
+            converted.extend(list.map(|list| (name.to_owned(), list)));
+        }
+        Ok(converted)
     }
 
     /// The files of the spec `text` that other nodes may not have, by their names.

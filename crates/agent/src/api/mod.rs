@@ -240,6 +240,8 @@ answered! {
     renew_certificate(RenewCertificateRequest) -> RenewCertificateResponse: trust::renew;
     certify_person(CertifyPersonRequest) -> CertifyPersonResponse: people::certify;
     revoke_person(RevokePersonRequest) -> PublishRevocationsResponse: people::revoke;
+    list_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse: people::list_admissions;
+    fetch_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse: people::fetch_admissions;
     create_login(CreateLoginRequest) -> CreateLoginResponse: people::log_in;
 }
 

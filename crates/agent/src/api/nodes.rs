@@ -30,7 +30,7 @@ pub(super) async fn reload(
         }
         .into());
     }
-    api.documents.lists.approve();
+    api.documents.lists.approve(request.get_ref().force_lists);
     let reload = tokio::time::timeout(PATIENCE, api.reloads.ask()).await;
     let reload = reload.map_err(|_| {
         Failure::TimedOut(format!(

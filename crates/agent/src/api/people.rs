@@ -1,12 +1,16 @@
 //! People's certificates, by the fleet's issuer, which any agent gives and revokes; and their way into the dashboard.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join_all;
 use hafleet_api::call::{Answer, caller, note, required};
 use hafleet_api::convert::timestamp;
 use hafleet_api::{Failure, v1};
 use hafleet_identity::authority::CERTIFICATE_VALIDITY;
-use hafleet_identity::{Holder, IssueRequest, Issuer, PersonName, Principal, RevokeRequest, Role};
+use hafleet_identity::{
+    Holder, IssueRequest, Issuer, PersonName, Principal, RevokeRequest, Role, certificate,
+};
 use hafleet_model::with_causes;
 use jiff::Timestamp;
 use tonic::{Request, Response};
@@ -45,10 +49,18 @@ pub(super) async fn certify(
         })?,
         None => CERTIFICATE_VALIDITY,
     };
+    let own = certificate::facts(&caller.certificate);
+    let own = own.map_err(|error| Failure::Internal(error.to_string()))?;
+    let lasting = lasting.min(CERTIFICATE_VALIDITY);
+    if own.is_temporary && (!request.temporary || Timestamp::now() + lasting > own.not_after) {
+        let refusal = "can issue only certificates with an earlier --expires-in";
+        return Err(Failure::TemporaryCertificate(refusal).into());
+    }
     let credentials = api.revocations.credentials();
     let revocations = credentials.revocations();
     let wanted = IssueRequest {
-        valid_for: lasting.min(CERTIFICATE_VALIDITY),
+        is_temporary: request.temporary,
+        valid_for: lasting,
         revoked_before: revocations.revoked_before(&Holder::from(&principal)),
         ..IssueRequest::new(principal)
     };
@@ -58,6 +70,9 @@ pub(super) async fn certify(
         field: "request",
         problem: with_causes(&error),
     })?;
+    let admitted_by = Holder::from(&caller.identity.principal);
+    let recorded = api.issuing.record(&certificate_pem, &admitted_by);
+    recorded.map_err(Failure::Internal)?;
     Ok(Response::new(v1::CertifyPersonResponse {
         certificate_pem,
         authorities_pem: credentials.authorities_pem(),
@@ -86,6 +101,46 @@ pub(super) async fn revoke(
     // The loop that renews this node's certificate may not have seen it yet.
     credentials.know_issuer(issuer);
     Ok(Response::new(taken(api, list.as_bytes()).await?))
+}
+
+/// Lists the admissions that all reachable nodes know, and names the nodes that may know more.
+pub(super) async fn list_admissions(
+    api: &AdminApi,
+    _: Request<v1::ListAdmissionsRequest>,
+) -> Answer<v1::ListAdmissionsResponse> {
+    let record = &api.issuing.admissions;
+    let live = api.others();
+    let fetches = live.iter().map(|node| record.fetch(&api.cluster, node));
+    let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
+    let view = Arc::clone(&api.cluster.view().borrow());
+    let unreachable = view
+        .members
+        .iter()
+        .filter(|member| member.is_counted && !member.is_self && !live.contains(&member.report.id))
+        .map(|member| format!("{}: unreachable", member.report.id));
+    let revocations = api.revocations.credentials().revocations();
+    let mut admissions = record.list();
+    for admission in &mut admissions {
+        let holder = Holder::from_path(&admission.holder);
+        let cutoff = holder.and_then(|holder| revocations.revoked_before(&holder));
+        let not_before = admission.not_before.unwrap_or_default().seconds;
+        admission.revoked = cutoff.is_some_and(|cutoff| not_before < cutoff.as_second());
+    }
+    Ok(Response::new(v1::ListAdmissionsResponse {
+        admissions,
+        missing: failures.chain(unreachable).collect(),
+    }))
+}
+
+/// Returns this node's record of admissions to a peer.
+pub(super) async fn fetch_admissions(
+    api: &AdminApi,
+    _: Request<v1::ListAdmissionsRequest>,
+) -> Answer<v1::ListAdmissionsResponse> {
+    Ok(Response::new(v1::ListAdmissionsResponse {
+        admissions: api.issuing.admissions.list(),
+        missing: Vec::new(),
+    }))
 }
 
 /// Makes a link that opens this node's dashboard.

@@ -22,19 +22,20 @@ pub(super) async fn get(
         return elsewhere(api, request.into_inner()).await;
     }
     // For all callers, since an HAProxy of its own may need much memory.
-    let _turn = api.checks.take(&caller.identity).await?;
+    let turn = api.checks.take(&caller.identity).await?;
     let mut request = request.into_inner();
     let files = std::mem::take(&mut request.files);
-    let candidate = match request.spec.as_str() {
+    let mut candidate = match request.spec.as_str() {
         "" => api
             .documents
             .read(api.revision(None)?.body(), Origin::Stored)?,
         spec => {
-            let whole = api.whole(spec, files)?;
+            let whole = api.proposal(spec, files, Some(&turn)).await?;
             api.documents
                 .read(&whole.text, Origin::Proposed(standing))?
         }
     };
+    candidate.standing = standing;
     let test = asked(request)?;
     let ways = candidate.ways(&api.documents.inspector, &[test]).await?;
     let way = ways.into_iter().next();

@@ -9,7 +9,7 @@ use hafleet_identity::{Issuer, RevokeRequest};
 use hafleet_model::{NodeId, with_causes};
 use tonic::{Request, Response, Status};
 
-use super::{AdminApi, received};
+use super::AdminApi;
 use crate::peers::Peer;
 use crate::trust::revocations::TakeError;
 
@@ -72,7 +72,8 @@ pub(super) async fn create_token(
     api: &AdminApi,
     request: Request<v1::CreateJoinTokenRequest>,
 ) -> Answer<v1::CreateJoinTokenResponse> {
-    let (note, author, request) = received(request)?;
+    let (note, author) = (note(&request), caller(&request)?.clone());
+    let request = request.into_inner();
     let node = match request.node_id.as_str() {
         "" => "any new node".to_owned(),
         node => node.to_owned(),
@@ -80,7 +81,7 @@ pub(super) async fn create_token(
     note.about(node.as_str());
     let is_meant = request.issuer.is_empty() || request.issuer == api.node.as_str();
     let created = match is_meant && api.issuing.issuer().is_ok() {
-        true => api.issuing.create(&request, author).await?,
+        true => api.issuing.create(&request, &author).await?,
         false => api.create_token_elsewhere(request).await?,
     };
     if let Some(info) = &created.info {

@@ -13,6 +13,8 @@ use tokio::time::timeout;
 
 /// How long somebody waits for a turn.
 const WAIT: Duration = Duration::from_secs(5);
+/// The time limit for parsing a proposed spec. The largest valid one takes a few seconds.
+const PARSE_DEADLINE: Duration = Duration::from_secs(25);
 /// So many calls of one caller may wait: each has in memory what it is about.
 const MAX_WAITING: usize = 64;
 /// Above so many callers, those who want nothing now are forgotten.
@@ -27,10 +29,34 @@ pub(crate) struct Turns {
     own: Arc<Mutex<HashMap<Identity, Arc<Semaphore>>>>,
 }
 
-/// A turn. It is over when this is dropped.
+/// A turn. It is over when the last clone is dropped.
+#[derive(Clone)]
 pub(crate) struct Turn {
-    _own: OwnedSemaphorePermit,
-    _common: OwnedSemaphorePermit,
+    _permits: Arc<[OwnedSemaphorePermit; 2]>,
+}
+
+/// Runs `parse` on a blocking thread, and gives up after [`PARSE_DEADLINE`].
+///
+/// The thread cannot be interrupted. It holds `turn` until it finishes, so a caller cannot pile up threads by retrying or hanging up.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a spec is limited in size, and parsing it takes linear time"
+)]
+pub(crate) async fn within_deadline<T: Send + 'static>(
+    turn: Option<Turn>,
+    parse: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let parsing = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        parse()
+    });
+    let parsed = timeout(PARSE_DEADLINE, parsing).await.map_err(|_| {
+        Failure::TimedOut(format!(
+            "parsing the spec took longer than the limit of {} s, and nothing was changed; make it smaller, or retry when the node is less busy",
+            PARSE_DEADLINE.as_secs()
+        ))
+    })?;
+    parsed.map_err(|error| Failure::Internal(error.to_string()))
 }
 
 impl Turns {
@@ -64,8 +90,7 @@ impl Turns {
             let own = own.acquire_owned().await.ok()?;
             let common = common.acquire_owned().await.ok()?;
             Some(Turn {
-                _own: own,
-                _common: common,
+                _permits: Arc::new([own, common]),
             })
         };
         let taken = timeout(WAIT, both).await.ok().flatten();
@@ -115,6 +140,20 @@ mod tests {
             drop(first);
         });
         assert!(second.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_parse_is_abandoned_but_keeps_its_turn() {
+        let turns = Turns::new(2, "checks");
+        let turn = turns.take(&viewer("ada")).await.unwrap();
+        let (finish, finished) = std::sync::mpsc::channel::<()>();
+        let parse = within_deadline(Some(turn), move || finished.recv());
+        // The paused clock does not advance by itself while a blocking task runs.
+        let (result, ()) = tokio::join!(biased; parse, tokio::time::advance(PARSE_DEADLINE));
+        assert!(result.unwrap_err().to_string().contains("limit of 25 s"));
+        assert_eq!(turns.of(&viewer("ada")).available_permits(), 0);
+        drop(finish);
+        assert!(turns.take(&viewer("ada")).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

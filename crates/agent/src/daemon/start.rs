@@ -54,6 +54,7 @@ use crate::node::documents::Documents;
 use crate::node::ec2;
 use crate::node::endpoints::EndpointsCache;
 use crate::node::lists::ListsCache;
+use crate::node::lockout::LockoutGuard;
 use crate::node::machine::{self, MachineLoop};
 use crate::node::moving::{self, MovingLoop, Trouble};
 use crate::node::overrides::OverridesCache;
@@ -64,6 +65,7 @@ use crate::node::spec::SpecCache;
 use crate::reconcile;
 use crate::traces::Traces;
 use crate::traces::otlp::{self, OtlpLoop};
+use crate::trust::admissions::{self, Admissions, AdmissionsLoop};
 use crate::trust::door::{self, Door};
 use crate::trust::issuer::Issuers;
 use crate::trust::joins::Issuing;
@@ -93,15 +95,23 @@ pub(super) fn start(
     let mut tasks = Tasks::until(stop);
     let held = inspector.certificates().clone();
     let overrides = OverridesCache::new(cluster.clone(), &config.data_dir);
+    let specs = SpecCache::new(cluster.clone());
+    let lockout_guard = {
+        let (view, specs) = (cluster.view(), specs.clone());
+        move || {
+            let (view, newest) = (Arc::clone(&view.borrow()), specs.newest());
+            LockoutGuard::new(&view, newest.as_ref().map(|newest| &newest.spec))
+        }
+    };
     let documents = Documents {
         places: Places::new(&cluster, inspector.clone()),
         inspector,
-        specs: SpecCache::new(cluster.clone()),
+        specs,
         certificates: CertificateCache::new(cluster.clone(), held, parts.vault.clone()),
         endpoints: EndpointsCache::new(cluster.clone()),
         sharing: Sharing::new(&cluster, overrides.clone()),
         overrides,
-        lists: ListsCache::new(&config.data_dir),
+        lists: ListsCache::new(&config.data_dir, lockout_guard),
         shares_machine: config.haproxy.shares_machine,
     };
     let (tokens, door) = parts.joins;
@@ -112,6 +122,7 @@ pub(super) fn start(
             certificates: documents.certificates.clone(),
         },
         tokens,
+        admissions: Admissions::open(&config.data_dir),
         door: Door::at(door),
         credentials: Arc::clone(&credentials),
         cluster: cluster.clone(),
@@ -350,6 +361,8 @@ fn spawn_trust(tasks: &mut Tasks, api: &AdminApi, vault: Vault) {
     tasks.reconcile(sealing, vault::PACE);
     let renewal = RenewalLoop::new(api.issuing.issuers.clone(), api.certificates.clone());
     tasks.reconcile(renewal, renewal::PACE);
+    let admissions = AdmissionsLoop::new(api.issuing.admissions.clone(), cluster.clone());
+    tasks.reconcile(admissions, admissions::PACE);
     let revocations = RevocationLoop::new(api.revocations.clone(), cluster);
     tasks.reconcile(revocations, revocations::PACE);
 }

@@ -144,7 +144,8 @@ impl Scene<'_> {
 
     /// That the certificate of whoever asks ends soon, which nobody else needs to know.
     fn callers(&self) -> Option<Problem> {
-        let caller = self.caller?;
+        // The expiry of a temporary certificate is intended.
+        let caller = self.caller.filter(|caller| !caller.is_temporary)?;
         let Principal::Person { name, role } = &caller.identity.as_ref()?.principal else {
             return None;
         };

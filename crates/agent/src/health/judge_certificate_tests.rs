@@ -99,6 +99,7 @@ fn whoever_asks_is_told_when_their_own_certificate_ends_soon() {
     let told = |days_left: i64| {
         let at = |days: i64| Timestamp::from_millisecond(NOW + days * 24 * HOUR_MS).unwrap();
         let caller = CertificateFacts {
+            is_temporary: false,
             identity: Some(Identity {
                 fleet: FleetName::new("shop").unwrap(),
                 principal: Principal::Person {

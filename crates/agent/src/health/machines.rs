@@ -96,13 +96,13 @@ fn of_list(trouble: MachineTrouble, words: &str, nodes: Vec<String>) -> Problem 
         MachineTrouble::Lines => (
             "blocklist-lines",
             Level::Information,
-            format!("Some lines of {file} block nobody"),
+            format!("Some lines of {file} need attention"),
             format!("correct {file} there"),
         ),
         _ => (
             "blocklist-held-back",
             Level::Warning,
-            format!("A list of blocked clients stays as it was: {file}"),
+            format!("An address list stays as it was: {file}"),
             match file.starts_with('/') {
                 true => format!(
                     "mend {file} there. If it is right: hafleet node reload {}",

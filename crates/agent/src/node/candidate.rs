@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
+use hafleet_cluster::View;
 use hafleet_gateways::elb::places::misplaced;
 use hafleet_haproxy::dry_run::{self, Subject, Way};
 use hafleet_haproxy::render::GivenFile;
@@ -13,6 +14,7 @@ use hafleet_model::{Endpoints, Spec, with_causes};
 
 use crate::features::Features;
 use crate::node::documents::Documents;
+use crate::node::lockout::LockoutGuard;
 use crate::node::moving;
 use crate::node::overrides::ServerOverrides;
 use hafleet_kit::occupy;
@@ -55,14 +57,15 @@ impl Documents {
     pub(crate) fn read(&self, text: &str, origin: Origin) -> Result<Candidate, Failure> {
         let loaded = self.specs.read_text(text).map_err(Failure::InvalidSpec)?;
         let mut advice = Vec::new();
+        let newest = self.specs.newest();
+        let newest = newest.as_ref().map(|newest| &newest.spec);
         if origin != Origin::Stored {
-            let standing = origin.standing();
-            let newest = self.specs.newest();
-            let newest = newest.as_ref().map(|newest| &newest.spec);
-            spec::examine(&loaded, standing, newest).map_err(Failure::InvalidSpec)?;
+            occupy(|| spec::examine(&loaded, origin.standing(), newest))
+                .map_err(Failure::InvalidSpec)?;
             advice = spec::advice(&loaded.spec, newest);
             let view = self.overrides.cluster().view().borrow().clone();
             advice.extend(moving::warnings(&loaded.spec, newest, &view));
+            advice.extend(occupy(|| lockouts(&loaded.spec, newest, &view)));
             let faults = moving::faults(&loaded.spec, &view).into_iter();
             let faults: Vec<_> = faults.map(|fault| loaded.locate(fault)).collect();
             if !faults.is_empty() {
@@ -74,8 +77,7 @@ impl Documents {
         let overrides = ServerOverrides::from(&self.overrides.holding());
         let mut candidate = occupy(|| self.rendered(loaded, origin.standing(), &overrides))?;
         if origin.standing() == Standing::MayLook {
-            let newest = self.specs.newest();
-            candidate.check_evaluated_files(newest.as_ref().map(|newest| &newest.spec))?;
+            candidate.check_evaluated_files(newest)?;
         }
         candidate.is_tested = matches!(origin, Origin::Proposed(_));
         let advice = candidate.locate(advice);
@@ -129,7 +131,8 @@ impl Documents {
 
 /// A valid spec and its configuration for this node.
 pub(crate) struct Candidate {
-    standing: Standing,
+    /// Decides what HAProxy may read in the sandbox.
+    pub(crate) standing: Standing,
     /// Whether its own tests count.
     pub(crate) is_tested: bool,
     loaded: Arc<LoadedSpec>,
@@ -288,6 +291,24 @@ impl Candidate {
             .map(|finding| self.loaded.locate(finding))
             .collect()
     }
+}
+
+/// Warns about the new and changed deny lists of `spec` that lock out all clients, a node or a trusted proxy.
+fn lockouts(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<Finding> {
+    let guard = LockoutGuard::new(view, Some(spec));
+    let stored_lists = newest.map(Spec::deny_lists).unwrap_or_default();
+    let warning = |name: &str| {
+        let file = spec.files.get(name)?;
+        let stored = newest.and_then(|newest| newest.files.get(name));
+        if stored_lists.contains(name) && stored == Some(file) {
+            return None;
+        }
+        Some(Finding::new(
+            format!("files.{name}"),
+            guard.warning(file.text()?)?,
+        ))
+    };
+    spec.deny_lists().into_iter().filter_map(warning).collect()
 }
 
 /// What discovery found does not go with the spec, which is no fault of the spec.

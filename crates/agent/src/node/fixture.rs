@@ -16,6 +16,7 @@ use crate::node::composer::Composer;
 use crate::node::documents::Documents;
 use crate::node::endpoints::EndpointsCache;
 use crate::node::lists::ListsCache;
+use crate::node::lockout::LockoutGuard;
 use crate::node::overrides::OverridesCache;
 use crate::node::places::Places;
 use crate::node::sharing::Sharing;
@@ -102,7 +103,7 @@ impl Node {
             endpoints: EndpointsCache::new(cluster()),
             sharing: Sharing::new(&self.cluster, overrides.clone()),
             overrides,
-            lists: ListsCache::new(self.directory.path()),
+            lists: ListsCache::new(self.directory.path(), LockoutGuard::default),
             shares_machine: false,
             inspector,
         })

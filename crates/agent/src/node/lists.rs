@@ -1,8 +1,8 @@
-//! Lists of blocked clients that somebody else writes, mostly a program that gets them from a feed.
+//! Address lists that the spec names by a path on this node, usually written by a program that downloads a feed.
 //!
-//! A download that failed is no reason to let everybody in. So a file of this node that is gone, empty or has lost most of its networks is
-//! not taken: HAProxy keeps the list before it, also over restarts, until a person has this node reloaded. Lists that come with the spec are
-//! held back where they are written ([`crate::api`]), which is told here.
+//! HAProxy gets a converted copy, which also survives restarts. A failed download must not let everybody in, so a deny list that is
+//! missing, empty or has lost most of its networks is held back until an operator reloads the node. An allow list may shrink, but is
+//! held back if a line is invalid. Lists in the spec's `files` are guarded by [`crate::api`], which reports rejections here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,26 +18,50 @@ use hafleet_model::{Digest, Spec};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::lockout::LockoutGuard;
+
 /// A file that was changed so recently may still be being written.
 const SETTLED: Duration = Duration::from_secs(2);
 /// Of a list that was refused nobody need be told who has not tried again for so long. Feeds are asked daily or more often.
 const REMEMBERED: Duration = Duration::from_secs(25 * 3_600);
 
 /// The lists that a spec names by paths on this node, as HAProxy gets them.
-pub(crate) type Lists = BTreeMap<String, Arc<str>>;
+pub(crate) type Lists = BTreeMap<ListFile, Arc<str>>;
+
+/// A list on this node, and its use.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ListFile {
+    path: String,
+    is_deny_list: bool,
+}
+
+impl ListFile {
+    /// Returns the name of the converted copy.
+    fn name(&self) -> String {
+        let prefix = if self.is_deny_list {
+            "denied"
+        } else {
+            "allowed"
+        };
+        format!("{prefix}-{}.lst", Digest::of(self.path.as_bytes()).short())
+    }
+}
+
+/// Builds the guard from the current members and spec.
+type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
 /// Follows lists. Cheap to clone; all clones are one.
 #[derive(Clone)]
 pub(crate) struct ListsCache {
     /// Where they are kept for the next start.
     dir: Arc<Path>,
+    guard: Arc<MakeGuard>,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Files of this node, by their paths.
-    files: BTreeMap<String, Followed>,
+    files: BTreeMap<ListFile, Followed>,
     /// Lists of the spec of which a newer one was refused, by their names.
     refused: BTreeMap<String, Refused>,
 }
@@ -55,14 +79,16 @@ struct Refused {
 struct Followed {
     /// What HAProxy gets of it; none before there was anything.
     text: Option<Arc<str>>,
-    /// How many networks that has.
-    networks: usize,
+    /// The digest of the file, while it is unchanged since an agent before 0.4.0 read it differently.
+    read_by_old_agent: Option<Digest>,
     /// What the file was when it was last read, or why it could not be.
     seen: Option<Result<Mark, String>>,
     /// The text is kept for the next start.
     is_kept: bool,
     /// A person wants the file as it is.
     is_approved: bool,
+    /// An operator wants the entries too that lock somebody out.
+    is_forced: bool,
     /// Why the newest is not taken.
     held: Option<String>,
     /// Which lines are none.
@@ -74,33 +100,44 @@ type Mark = (i64, i64, u64, u64);
 
 impl ListsCache {
     /// With what was kept in `data_dir` when this node's agent ran before.
-    pub(crate) fn new(data_dir: &Path) -> Self {
+    pub(crate) fn new(
+        data_dir: &Path,
+        guard: impl Fn() -> LockoutGuard + Send + Sync + 'static,
+    ) -> Self {
         Self {
+            guard: Arc::new(guard),
             dir: data_dir.join("lists").into(),
             state: Arc::default(),
         }
     }
 
+    pub(crate) fn guard(&self) -> LockoutGuard {
+        (self.guard)()
+    }
+
     /// Those that `spec` names. One that never could be read is not among them: HAProxy says what is wrong with it.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
-        let lists = paths(spec).filter_map(|path| {
-            let file = state.files.entry(path.to_owned());
-            let file = file.or_insert_with(|| Followed::kept(&self.copy(path)));
-            file.look(path);
-            Some((path.to_owned(), file.text.clone()?))
+        let lists = files_of(spec).into_iter().filter_map(|list| {
+            let file = state.files.entry(list.clone());
+            let file = file.or_insert_with(|| Followed::kept(&self.copy(&list)));
+            file.refresh(&list, &*self.guard);
+            Some((list, file.text.clone()?))
         });
         lists.collect()
     }
 
-    /// Has `spec` bring the lists that it names by paths, as files of its own.
+    /// Replaces the paths of lists in `spec` with converted copies in its `files`.
     pub(crate) fn bring(&self, spec: &mut Spec) {
-        let lists = self.current(spec);
-        for (path, text) in lists {
-            let name = name_of(&path);
+        for (list, text) in self.current(spec) {
+            let name = list.name();
             for access in spec.frontends.iter_mut().flat_map(|one| &mut one.access) {
-                if access.deny_file.as_ref() == Some(&path) {
-                    access.deny_file = Some(name.clone());
+                let field = match list.is_deny_list {
+                    true => &mut access.deny_file,
+                    false => &mut access.allow_file,
+                };
+                if field.as_ref() == Some(&list.path) {
+                    *field = Some(name.clone());
                 }
             }
             spec.files.insert(name, SpecFile::Text(text));
@@ -109,21 +146,21 @@ impl ListsCache {
 
     /// HAProxy runs `spec`: its lists are kept for the next start, and no others.
     pub(crate) fn keep(&self, spec: &Spec) {
-        let wanted: BTreeSet<_> = paths(spec).collect();
+        let wanted = files_of(spec);
         let mut state = self.state.lock();
-        state.files.retain(|path, _| wanted.contains(path.as_str()));
-        for (path, one) in &mut state.files {
+        state.files.retain(|list, _| wanted.contains(list));
+        for (list, one) in &mut state.files {
             let Some(text) = one.text.as_ref().filter(|_| !one.is_kept) else {
                 continue;
             };
             let written = file::make_directory(&self.dir)
-                .and_then(|()| file::write(&self.copy(path), text.as_bytes(), file::PRIVATE));
+                .and_then(|()| file::write(&self.copy(list), text.as_bytes(), file::PRIVATE));
             if let Err(error) = written {
-                tracing::warn!(path, %error, "after a restart this list counts as it is then");
+                tracing::warn!(path = list.path, %error, "after a restart this list counts as it is then");
             }
             one.is_kept = true;
         }
-        let kept: BTreeSet<_> = wanted.into_iter().map(|path| self.copy(path)).collect();
+        let kept: BTreeSet<_> = wanted.iter().map(|list| self.copy(list)).collect();
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let others = entries.map(|entry| entry.path());
         for path in others.filter(|path| !kept.contains(path)) {
@@ -131,11 +168,15 @@ impl ListsCache {
         }
     }
 
-    /// A person wants the files of this node as they are now. One that is gone stays held back.
-    pub(crate) fn approve(&self) {
+    /// Accepts the files that are held back for having shrunk. With `force`, also accepts the entries that were skipped as dangerous.
+    pub(crate) fn approve(&self, force: bool) {
         let mut state = self.state.lock();
-        for file in state.files.values_mut().filter(|file| file.held.is_some()) {
-            (file.is_approved, file.seen) = (true, None);
+        for file in state
+            .files
+            .values_mut()
+            .filter(|file| force || file.held.is_some())
+        {
+            (file.is_approved, file.is_forced, file.seen) = (true, force, None);
         }
     }
 
@@ -149,8 +190,8 @@ impl ListsCache {
     /// What somebody should know of lists while the fleet has `spec`: `FILE: why`, of the first of each kind.
     pub(crate) fn troubles(&self, spec: Option<&Spec>) -> [(MachineTrouble, Option<String>); 2] {
         let mut state = self.state.lock();
-        for (path, file) in &mut state.files {
-            file.look(path);
+        for (list, file) in &mut state.files {
+            file.refresh(list, &*self.guard);
         }
         state.refused.retain(|name, refused| {
             let now = spec.and_then(|spec| spec.files.get(name)?.text());
@@ -158,7 +199,7 @@ impl ListsCache {
         });
         let of_files = |words: fn(&Followed) -> Option<&String>| {
             let mut told = state.files.iter();
-            told.find_map(|(path, file)| Some(format!("{path}: {}", words(file)?)))
+            told.find_map(|(list, file)| Some(format!("{}: {}", list.path, words(file)?)))
         };
         let refused = || {
             let (name, refused) = state.refused.first_key_value()?;
@@ -172,8 +213,8 @@ impl ListsCache {
         ]
     }
 
-    fn copy(&self, path: &str) -> PathBuf {
-        self.dir.join(name_of(path))
+    fn copy(&self, list: &ListFile) -> PathBuf {
+        self.dir.join(list.name())
     }
 }
 
@@ -184,52 +225,95 @@ impl Followed {
             return Self::default();
         };
         Self {
-            networks: NetworkList::read(&text).networks,
             text: Some(text.into()),
             is_kept: true,
             ..Self::default()
         }
     }
 
-    /// Takes what the file at `path` has by now, unless something is wrong with that.
-    fn look(&mut self, path: &str) {
-        let found = mark_of(path);
+    /// Reads the file again if it has changed, and accepts it unless it looks broken.
+    fn refresh(&mut self, list: &ListFile, guard: &MakeGuard) {
+        let found = mark_of(&list.path);
         if self.seen.as_ref() == Some(&found) {
             return;
         }
         if self.text.is_some() && found.as_ref().is_ok_and(|mark| is_fresh(*mark)) {
             return;
         }
-        let read = found.clone().and_then(|_| read(path));
+        let content = found.clone().and_then(|_| read(&list.path));
+        let accepted = content.and_then(|content| match list.is_deny_list {
+            true => self.deny_list(&content, &guard()),
+            false => Ok(NetworkList::convert(&content)?.unwrap_or(content)),
+        });
         self.seen = Some(found);
-        let is_approved = std::mem::take(&mut self.is_approved);
-        match read {
-            // Without a list before it there is nothing to hold on to.
+        (self.is_approved, self.is_forced) = (false, false);
+        match accepted {
+            // Without a previous list there is nothing to keep.
             Err(why) => self.held = self.text.is_some().then_some(why),
-            Ok(list) => {
-                self.held = list.objection(self.networks).filter(|_| !is_approved);
-                if self.held.is_none() {
-                    self.networks = list.networks;
-                    self.faults = list.faults();
-                    self.is_kept &= self.text.as_deref() == Some(&list.text);
-                    self.text = Some(list.text.into());
-                }
+            Ok(text) => {
+                self.held = None;
+                self.is_kept &= self.text.as_deref() == Some(&text);
+                self.text = Some(text.into());
             }
         }
     }
+
+    /// Converts the `content` of a deny list, or returns why the previous list stays.
+    fn deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
+        let Some(previous) = self.text.clone() else {
+            // A list that was just added to the spec is applied in full, as the spec's own lists are.
+            let list = NetworkList::parse(content);
+            self.faults = guard.warning(&list.text).or_else(|| list.problems());
+            return Ok(list.text);
+        };
+        let list = match self.is_forced {
+            true => NetworkList::parse(content),
+            false => guard.parse_deny_list(content, &previous),
+        };
+        if self.is_unchanged_since_upgrade(content, &previous, &list) {
+            self.faults = Some(
+                "its ranges and netmasks are ignored as before 0.4.0, until the file changes or you reload with --force-lists".to_owned(),
+            );
+            return Ok(previous.as_ref().to_owned());
+        }
+        let before = NetworkList::first_words(&previous).count();
+        if let Some(objection) = list.objection(before).filter(|_| !self.is_approved) {
+            return Err(objection);
+        }
+        self.faults = list.problems();
+        Ok(list.text)
+    }
+
+    /// Returns whether `previous` is what 0.3.0 made of this very `content`, and `parsed` would deny other clients.
+    fn is_unchanged_since_upgrade(
+        &mut self,
+        content: &str,
+        previous: &str,
+        parsed: &NetworkList,
+    ) -> bool {
+        let digest = Digest::of(content.as_bytes());
+        let denies_the_same =
+            |text| NetworkList::first_words(text).eq(NetworkList::first_words(previous));
+        if self.seen.is_none() && denies_the_same(content) && !denies_the_same(&parsed.text) {
+            self.read_by_old_agent = Some(digest);
+        }
+        self.read_by_old_agent
+            .take_if(|known| *known != digest || self.is_forced);
+        self.read_by_old_agent.is_some()
+    }
 }
 
-/// Where the lists are that `spec` names by paths. A template has its own way to name files.
-fn paths(spec: &Spec) -> impl Iterator<Item = &str> {
+/// Returns the lists that `spec` names by paths. A template has its own way to name files.
+fn files_of(spec: &Spec) -> BTreeSet<ListFile> {
     let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
-    let access = frontends.flat_map(|frontend| &frontend.access);
-    let files = access.filter_map(|access| access.deny_file.as_deref());
-    files.filter(|file| file.starts_with('/'))
-}
-
-/// What a configuration calls the list at `path`.
-fn name_of(path: &str) -> String {
-    format!("denied-{}.lst", Digest::of(path.as_bytes()).short())
+    let rules = frontends.flat_map(|frontend| &frontend.access);
+    rules
+        .flat_map(|rule| [(&rule.deny_file, true), (&rule.allow_file, false)])
+        .filter_map(|(file, is_deny_list)| {
+            let path = file.clone().filter(|file| file.starts_with('/'))?;
+            Some(ListFile { path, is_deny_list })
+        })
+        .collect()
 }
 
 fn mark_of(path: &str) -> Result<Mark, String> {
@@ -253,65 +337,11 @@ fn is_fresh((seconds, ..): Mark) -> bool {
     age.is_ok_and(|age| age < SETTLED)
 }
 
-fn read(path: &str) -> Result<NetworkList, String> {
+fn read(path: &str) -> Result<String, String> {
     let content = fs::read(path).map_err(|error| format!("it cannot be read: {error}"))?;
-    Ok(NetworkList::read(&String::from_utf8_lossy(&content)))
+    Ok(String::from_utf8_lossy(&content).into_owned())
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use hafleet_model::spec;
-
-    /// Writes it as somebody who has done so a while ago.
-    fn write(path: &Path, networks: u8) {
-        let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
-        fs::write(path, lines.collect::<String>()).unwrap();
-        let file = fs::File::options().write(true).open(path).unwrap();
-        let then = SystemTime::now() - Duration::from_secs(60 + u64::from(networks));
-        file.set_modified(then).unwrap();
-    }
-
-    #[test]
-    fn a_list_stays_when_its_file_breaks_also_over_a_restart_until_somebody_says_so() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("feed.txt");
-        let text = format!(
-            "version: 1\nfrontends: [{{name: web, binds: [{{port: 80}}], access: [{{deny_file: {}}}], default_backend: app}}]\nbackends: [{{name: app}}]\n",
-            path.display()
-        );
-        let spec = spec::load(&text).unwrap().spec;
-        let networks = |lists: &ListsCache| {
-            let current = lists.current(&spec);
-            current.values().next().map(|text| text.lines().count())
-        };
-        let held = |lists: &ListsCache| lists.troubles(None)[0].1.clone();
-        let lists = ListsCache::new(home.path());
-        assert_eq!(networks(&lists), None, "HAProxy says what is wrong");
-        write(&path, 40);
-        assert_eq!((networks(&lists), held(&lists)), (Some(40), None));
-        lists.keep(&spec);
-        write(&path, 3);
-        assert_eq!(networks(&lists), Some(40));
-        assert!(held(&lists).unwrap().contains("has 3 networks, and had 40"));
-
-        let lists = ListsCache::new(home.path());
-        assert_eq!(networks(&lists), Some(40), "after a restart");
-        fs::remove_file(&path).unwrap();
-        lists.approve();
-        assert_eq!(networks(&lists), Some(40), "there is nothing to take");
-        assert!(held(&lists).unwrap().contains("cannot be read"));
-        write(&path, 0);
-        assert_eq!(networks(&lists), Some(40));
-        lists.approve();
-        assert_eq!((networks(&lists), held(&lists)), (Some(0), None));
-
-        let mut brought = spec.clone();
-        lists.bring(&mut brought);
-        let name = brought.frontends[0].access[0].deny_file.clone().unwrap();
-        assert!(brought.files.contains_key(&name) && !name.contains('/'));
-        lists.keep(&Spec::default());
-        let left = fs::read_dir(home.path().join("lists")).unwrap();
-        assert_eq!(left.count(), 0);
-    }
-}
+#[path = "lists_tests.rs"]
+mod tests;

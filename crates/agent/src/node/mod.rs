@@ -28,6 +28,7 @@ mod fixture;
 mod interfaces;
 pub(crate) mod lists;
 pub(crate) mod local_config;
+pub(crate) mod lockout;
 pub(crate) mod machine;
 pub(crate) mod moving;
 pub(crate) mod overrides;

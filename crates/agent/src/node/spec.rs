@@ -147,3 +147,23 @@ impl SpecCache {
         Arc::new(loaded)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::node::fixture::Node;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn proposed_spec_does_not_take_the_lock_of_the_stored_spec() {
+        let node = Node::start().await;
+        let specs = SpecCache::new(node.cluster.clone());
+        let (sender, receiver) = mpsc::channel();
+        let _held = specs.parsing.lock();
+        let proposer = specs.clone();
+        std::thread::spawn(move || sender.send(proposer.read_text("version: 1\n").is_ok()));
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(20)), Ok(true));
+    }
+}

@@ -1,7 +1,9 @@
 //! What other nodes are asked about certificates: lists of revoked ones, tokens, renewal.
 
 use hafleet_api::{Failure, v1};
+use hafleet_cluster::Cluster;
 use hafleet_identity::Issuer;
+use hafleet_model::NodeId;
 use tonic::Code;
 
 use super::{Peer, question, words};
@@ -16,6 +18,22 @@ impl Peer {
             Ok(answer) => Ok([vec![answer.list], answer.others].concat()),
             Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
             Err(status) => Err(words(&status)),
+        }
+    }
+
+    /// Fetches the record of admissions from `node`.
+    pub(crate) async fn admissions(
+        cluster: &Cluster,
+        node: &NodeId,
+    ) -> Result<Vec<v1::Admission>, String> {
+        let mut peer = Self::named(cluster, node)?;
+        // Not in the name of the user whose call this serves: only nodes may call this method.
+        let request = v1::ListAdmissionsRequest {};
+        match peer.admin.fetch_admissions(request).await {
+            Err(status) if status.code() == Code::Unimplemented => Err(format!(
+                "{node}: agents before 0.4.0 do not record whom they certify"
+            )),
+            response => peer.said(response).map(|list| list.admissions),
         }
     }
 

@@ -22,6 +22,7 @@ use hafleet_model::{Digest, FleetName, NodeId, with_causes};
 use jiff::Timestamp;
 use tonic::{Request, Response, Status};
 
+use super::admissions::Admissions;
 use super::door::Door;
 use super::issuer::Issuers;
 use super::tokens::{KeptToken, TokenRefusal, Tokens};
@@ -41,6 +42,7 @@ const WRONG_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
 pub(crate) struct Issuing {
     pub(crate) issuers: Issuers,
     pub(crate) tokens: Tokens,
+    pub(crate) admissions: Admissions,
     pub(crate) door: Door,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) cluster: Cluster,
@@ -99,8 +101,10 @@ impl Issuing {
     pub(crate) async fn create(
         &self,
         request: &v1::CreateJoinTokenRequest,
-        author: String,
+        author: &Caller,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
+        let certificate = certificate::facts(&author.certificate)
+            .map_err(|error| Failure::Internal(error.to_string()))?;
         let now = Timestamp::now();
         let node = node_of(&request.node_id)?;
         let addresses = addresses_of(&request.addresses)?;
@@ -117,7 +121,9 @@ impl Issuing {
             node: node.clone(),
             addresses,
             expires_at_ms: expires_at.as_millisecond(),
-            author,
+            author: author.identity.principal.to_string(),
+            author_serial: certificate.serial.to_string(),
+            author_held_since_ms: certificate.held_since.as_millisecond(),
             used_by: None,
             revoked_up_to_ms: self.revoked_up_to_ms(),
         };
@@ -162,7 +168,9 @@ impl Issuing {
         let renewed = self.renewed(caller, request);
         let (outcome, message) = match &renewed {
             Ok(_) => (Outcome::Done, String::new()),
-            Err(failure @ Failure::NotRenewable { .. }) => (Outcome::Denied, failure.to_string()),
+            Err(failure @ (Failure::NotRenewable { .. } | Failure::TemporaryCertificate(_))) => {
+                (Outcome::Denied, failure.to_string())
+            }
             Err(failure) => (Outcome::Failed, failure.to_string()),
         };
         self.audit.record(dated(v1::AuditRecord {
@@ -181,6 +189,9 @@ impl Issuing {
     fn renewed(&self, caller: &Caller, request: &[u8]) -> Result<String, Failure> {
         let facts = certificate::facts(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
+        if facts.is_temporary {
+            return Err(Failure::TemporaryCertificate("cannot be renewed"));
+        }
         let from = facts.renewable_from();
         if Timestamp::now() < from {
             return Err(Failure::NotRenewable { from });
@@ -219,6 +230,8 @@ impl Issuing {
             issuer: self.config().node_id.to_string(),
             addresses: token.addresses.iter().map(ToString::to_string).collect(),
             used_by: name(&token.used_by),
+            cancelled: token.used_by.is_none()
+                && token.is_cancelled(&self.credentials.revocations()),
         }
     }
 
@@ -245,8 +258,11 @@ impl Issuing {
             node_of(&request.node_id).map_err(|error| JoinRefusal::Bad(error.to_string()))?;
         let (id, secret) = (&request.token_id, &request.secret);
         let token = self.tokens.check(id, secret, named.as_ref(), now)?;
-        let node = self.name_for(&token, named)?;
         let revocations = self.credentials.revocations();
+        if token.is_cancelled(&revocations) {
+            return Err(TokenRefusal::Cancelled.into());
+        }
+        let node = self.name_for(&token, named)?;
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(TokenRefusal::Revoked(node).into());
@@ -258,6 +274,10 @@ impl Issuing {
             ..IssueRequest::node(node.clone(), addresses)
         };
         let certified = self.certify(&request.request, &wanted)?;
+        if let Some(creator) = token.creator() {
+            self.record(&certified, &creator)
+                .map_err(JoinRefusal::Failed)?;
+        }
         // Only now: a request that could not be granted does not use the token up.
         match self.tokens.spend(id, secret, &node, now) {
             Ok(Ok(())) => Ok((node, certified)),
@@ -266,6 +286,14 @@ impl Issuing {
                 "the use of the token could not be written down: {error}"
             ))),
         }
+    }
+
+    /// Records a new certificate. It must not be handed out if this fails.
+    pub(crate) fn record(&self, certificate_pem: &str, admitted_by: &Holder) -> Result<(), String> {
+        let facts = certificate::describe(certificate_pem).map_err(|error| error.to_string())?;
+        self.admissions
+            .record(&facts, admitted_by, &self.cluster)
+            .map_err(|error| format!("cannot record the certificate: {error}"))
     }
 
     fn name_for(&self, token: &KeptToken, named: Option<NodeId>) -> Result<NodeId, JoinRefusal> {

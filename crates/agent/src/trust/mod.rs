@@ -4,9 +4,11 @@
 //! - [`issuer`]: the fleet's, with which each node renews its certificate.
 //! - [`revocations`]: lists of revoked certificates, from and to all others.
 //! - [`tokens`], [`joins`] and [`door`]: new nodes that obtain their certificates here.
+//! - [`admissions`]: the record of certified users and nodes.
 //! - [`vault`]: the fleet's secrets, sealed and opened.
 //! - [`security`]: what this node lacks of what keeps a fleet safe.
 
+pub(crate) mod admissions;
 pub(crate) mod door;
 pub(crate) mod issuer;
 pub(crate) mod joins;

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hafleet_identity::certificate::{Revocable, Serial};
+use hafleet_identity::{Holder, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{Digest, NodeId};
 use jiff::Timestamp;
@@ -31,6 +33,29 @@ pub(crate) struct KeptToken {
     /// The latest moment up to which all certificates of any node were revoked, as far as that was known when it was made.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
+    /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
+    #[serde(default)]
+    pub(crate) author_serial: String,
+    /// [`Revocable::held_since`] of the author's certificate.
+    #[serde(default)]
+    pub(crate) author_held_since_ms: i64,
+}
+
+impl KeptToken {
+    /// Returns the user who created the token. `author` has the form `ada (admin)`.
+    pub(crate) fn creator(&self) -> Option<Holder> {
+        let (name, _) = self.author.split_once(" (")?;
+        name.parse().ok().map(Holder::Person)
+    }
+
+    /// Returns whether the certificate with which the token was created has been revoked.
+    pub(crate) fn is_cancelled(&self, revocations: &Revocations) -> bool {
+        revocations.is_revoked(&Revocable {
+            serial: self.author_serial.parse().unwrap_or(Serial::new(&[])),
+            holder: self.creator(),
+            held_since: Timestamp::from_millisecond(self.author_held_since_ms).unwrap_or_default(),
+        })
+    }
 }
 
 /// Why a token is not good.
@@ -53,6 +78,10 @@ pub(crate) enum TokenRefusal {
         "all certificates of node {0} were revoked after the token was made, and the token with them: make another one with `hafleet pki token create`"
     )]
     Revoked(NodeId),
+    #[error(
+        "the token was cancelled when the admin who created it was revoked: create another with `hafleet pki token create`"
+    )]
+    Cancelled,
 }
 
 /// All tokens of an issuer, in a file.

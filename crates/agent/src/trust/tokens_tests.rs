@@ -22,6 +22,8 @@ fn token(id: &str, node: Option<&str>) -> KeptToken {
         author: "ada (admin)".into(),
         used_by: None,
         revoked_up_to_ms: 0,
+        author_serial: String::new(),
+        author_held_since_ms: 0,
     }
 }
 

@@ -7,7 +7,7 @@ use clap::Args;
 use hafleet_api::convert::duration;
 use hafleet_api::v1;
 use hafleet_kit::words::span;
-use hafleet_model::spec::Network;
+use hafleet_model::spec::{Network, parse_networks};
 use jiff::Timestamp;
 use tonic::{Code, Status};
 
@@ -21,9 +21,9 @@ use crate::print::{self, Printer, Tone, named, note, plain};
 /// Options of `block`.
 #[derive(Debug, Args)]
 pub(crate) struct BlockArgs {
-    /// Addresses and networks, such as 203.0.113.7 or 203.0.113.0/24. Of an IPv6 address its /64 is blocked
-    #[arg(required = true, value_name = "NETWORK")]
-    pub networks: Vec<Network>,
+    /// Addresses, CIDRs or ranges, such as 203.0.113.0/24 or 203.0.113.7-203.0.113.9. An IPv6 address blocks its /64
+    #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
+    pub networks: Vec<Entry>,
     /// Unblock it after this time, such as 1h or 30d; ever for never
     #[arg(long = "for", value_parser = end, value_name = "DURATION", default_value = "1d")]
     pub lasting: End,
@@ -39,11 +39,19 @@ pub(crate) struct BlockArgs {
 #[derive(Debug, Args)]
 pub(crate) struct UnblockArgs {
     /// What was blocked
-    #[arg(required = true, value_name = "NETWORK")]
-    pub networks: Vec<Network>,
+    #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
+    pub networks: Vec<Entry>,
     /// Comment and conditions.
     #[command(flatten)]
     pub write: SmallWriteArgs,
+}
+
+/// The CIDRs that one argument stands for.
+#[derive(Debug, Clone)]
+pub(crate) struct Entry(Vec<Network>);
+
+fn entry(text: &str) -> Result<Entry, hafleet_model::TextError> {
+    parse_networks(text).map(Entry)
 }
 
 /// For how long somebody is blocked.
@@ -110,9 +118,11 @@ pub(crate) async fn list(target: &Target, printer: Printer) -> Result<(), Failur
     printer.answer(&list, |list| for_people(list, Timestamp::now()))
 }
 
-fn texts(networks: &[Network]) -> Vec<String> {
-    let networks = networks.iter().map(|network| network.of_client());
-    networks.map(|network| network.to_string()).collect()
+fn texts(entries: &[Entry]) -> Vec<String> {
+    let networks = entries.iter().flat_map(|entry| &entry.0);
+    networks
+        .map(|network| network.of_client().to_string())
+        .collect()
 }
 
 /// Where somebody sits who has come to this machine by SSH.

@@ -25,6 +25,9 @@ pub(crate) enum FileCommand {
         /// Take a list of blocked clients though it is empty, or less than half as long as before
         #[arg(long)]
         allow_shorter: bool,
+        /// Keep new entries of a deny list even if they lock out all clients, a node or a trusted proxy
+        #[arg(long)]
+        force: bool,
         /// Conditions and comment.
         #[command(flatten)]
         write: EditArgs,
@@ -62,6 +65,7 @@ pub(crate) async fn run(
             name,
             file,
             allow_shorter,
+            force,
             write: args,
         } => {
             let edit = v1::SpecEdit {
@@ -69,6 +73,7 @@ pub(crate) async fn run(
                 file: name,
                 content: read_content(&file)?,
                 allow_shorter,
+                force,
                 ..v1::SpecEdit::default()
             };
             write(edit, &args, target, printer).await

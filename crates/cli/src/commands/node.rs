@@ -109,6 +109,7 @@ async fn wait_known(client: &mut Client, node: &str) {
 /// one.
 pub(crate) async fn reload(
     nodes: &[NodeId],
+    force_lists: bool,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -119,7 +120,10 @@ pub(crate) async fn reload(
     };
     let mut reloaded = Vec::new();
     for node_id in asked {
-        let request = client.request(v1::ReloadNodeRequest { node_id });
+        let request = client.request(v1::ReloadNodeRequest {
+            node_id,
+            force_lists,
+        });
         let answer = answer(client.admin.reload_node(request).await)?;
         let error = answer.reload.clone().unwrap_or_default().error;
         if !error.is_empty() {

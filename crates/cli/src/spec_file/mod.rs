@@ -14,7 +14,7 @@ use hafleet_api::v1;
 use hafleet_gateways::elb;
 use hafleet_haproxy::text::begins_section;
 use hafleet_model::Spec;
-use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, MAX_SPEC_BYTES};
+use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, MAX_SPEC_BYTES, NetworkList};
 use tonic::{Code, Status};
 
 pub(crate) use beside::read as read_content;
@@ -154,7 +154,7 @@ impl SpecFile {
         beside::contents(&self.directory, loaded)
     }
 
-    /// Puts these contents into `loaded`, for a look at it without a fleet.
+    /// Puts these contents into `loaded` and converts its address lists, as an agent would, for use without a fleet.
     ///
     /// # Errors
     /// As [`SpecFile::contents`].
@@ -163,6 +163,18 @@ impl SpecFile {
             let content = spec::SpecFile::Text(content.into());
             loaded.spec.files.insert(name, content);
         }
+        let mut converted = Vec::new();
+        for name in loaded.spec.address_lists() {
+            let Some(text) = loaded.spec.files.get(name).and_then(spec::SpecFile::text) else {
+                continue;
+            };
+            let list = NetworkList::convert(text).map_err(|problems| {
+                let finding = Finding::new(format!("files.{name}"), problems);
+                self.failure(&loaded.locate(finding).into())
+            })?;
+            converted.extend(list.map(|list| (name.to_owned(), spec::SpecFile::Text(list.into()))));
+        }
+        loaded.spec.files.extend(converted);
         Ok(())
     }
 

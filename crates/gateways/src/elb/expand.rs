@@ -51,7 +51,7 @@ pub fn examine(loaded: &LoadedSpec) -> Result<(), Findings> {
         return Ok(());
     }
     let located = findings.into_iter().map(|finding| loaded.locate(finding));
-    Err(Findings(located.collect()))
+    Err(Findings::truncated(located))
 }
 
 /// Adds the frontends and backends of the load balancers to `spec`. What cannot be had is left out, and told.

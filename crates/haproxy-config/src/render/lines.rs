@@ -39,11 +39,10 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    /// Whether the line is in the words of the spec's author, who may have written anything, or names a file of the author's.
+    /// Whether the line is in the words of the spec's author, who may have written anything.
     pub(super) fn is_verbatim(&self) -> bool {
         let whole = ["raw", "template", "haproxy_cfg"];
-        let is_own =
-            |path: &str| whole.contains(&path) || path.contains(".raw[") || path.ends_with("_file");
+        let is_own = |path: &str| whole.contains(&path) || path.contains(".raw[");
         matches!(self, Self::Path(path) if is_own(path))
     }
 }

@@ -120,6 +120,12 @@ impl Rendered {
         self.origins.iter().any(Origin::is_verbatim)
     }
 
+    /// Returns the lines of the body that are in the author's own words.
+    pub fn verbatim_lines(&self) -> impl Iterator<Item = &str> {
+        let lines = self.body.lines().zip(self.origins.iter());
+        lines.filter_map(|(line, origin)| origin.is_verbatim().then_some(line))
+    }
+
     /// Where the configuration listens on TCP, as far as its text tells: of binds in raw text, those on plain addresses.
     pub fn listeners(&self) -> &[Listener] {
         &self.listeners

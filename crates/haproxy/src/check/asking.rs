@@ -5,11 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
-use hafleet_model::spec::Standing;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 
-use super::{Checker, ToolError};
+use super::{Checker, Grant, ToolError};
 use crate::process::environment;
 use crate::render::quote_word;
 use crate::sandbox::{CHECK, Checking, Ending, Limits, Order, Reach};
@@ -58,9 +57,8 @@ pub(crate) struct Question<'a> {
     pub(crate) config: &'a Path,
     /// The directory with what belongs to it.
     pub(crate) beside: &'a Path,
-    /// Whether it has parts in the author's own words.
-    pub(crate) has_verbatim: bool,
-    pub(crate) standing: Standing,
+    /// All that HAProxy may read besides, unless an admin asks.
+    pub(crate) grant: Option<Grant>,
 }
 
 /// What HAProxy said.
@@ -123,7 +121,7 @@ impl Question<'_> {
             needs_names: false,
             reach: self.reach(),
             limits: self.limits(),
-            must_filter: self.standing == Standing::MayLook,
+            must_filter: self.grant.is_some(),
         }
     }
 
@@ -154,12 +152,14 @@ impl Question<'_> {
             .stdin(Stdio::piped())
             .stdout(output)
             .stderr(Stdio::piped());
-        // Whoever only looks has nothing read that names variables, unless the fleet's spec does.
-        if self.standing == Standing::MayApply || self.has_verbatim {
-            // A library that is loaded before all others, such as an allocator, may ask for what a check has not.
-            command.envs(environment().filter(|(name, _)| name != "LD_PRELOAD"));
-        }
-        if self.standing == Standing::MayApply {
+        // A library that is loaded before all others, such as an allocator, may ask for what a check has not.
+        let variables = environment().filter(|(name, _)| name != "LD_PRELOAD");
+        if let Some(grant) = &self.grant {
+            command.envs(
+                variables.filter(|(name, _)| grant.variables.contains(&*name.to_string_lossy())),
+            );
+        } else {
+            command.envs(variables);
             let variables = self.start.variables.iter();
             command.envs(variables.map(|(name, value)| (name, value)));
         }
@@ -176,34 +176,47 @@ impl Question<'_> {
 
     /// A configuration that serves a large fleet needs what such machines have.
     fn limits(&self) -> Limits {
-        let memory = match self.standing {
-            Standing::MayApply => {
+        let memory = match self.grant {
+            None => {
                 let machine = rustix::system::sysinfo();
                 let total = machine.totalram as u64 * u64::from(machine.mem_unit);
                 CHECK.memory.max(total / 2)
             }
-            Standing::MayLook => CHECK.memory,
+            Some(_) => CHECK.memory,
         };
         Limits { memory, ..CHECK }
     }
 
-    /// Words of the author's own may name any file but the agent's. All else names certificates alone.
+    /// An admin's configuration may name any file but the agent's own. Others get the system's files and their [`Grant`].
     fn reach(&self) -> Reach {
         let checker = self.checker;
-        if self.standing == Standing::MayApply || self.has_verbatim {
-            let whole = |paths: &[PathBuf]| -> Vec<_> {
-                let paths = paths.iter();
-                paths.filter_map(|path| path.canonicalize().ok()).collect()
+        let resolved = |paths: &[PathBuf]| -> Vec<_> {
+            let paths = paths.iter();
+            paths.filter_map(|path| path.canonicalize().ok()).collect()
+        };
+        let (mut hidden, mut certificates) =
+            (resolved(checker.hidden), resolved(checker.certificates));
+        let Some(grant) = &self.grant else {
+            certificates.push(checker.dir.to_owned());
+            return Reach::Below {
+                roots: vec!["/".into()],
+                hidden,
+                shown: certificates,
             };
-            let mut shown = whole(checker.certificates);
-            shown.push(checker.dir.to_owned());
-            return Reach::AllBut {
-                hidden: whole(checker.hidden),
-                shown,
-            };
-        }
-        let mut paths: Vec<_> = SYSTEM.iter().map(PathBuf::from).collect();
-        paths.extend([self.config.to_owned(), self.beside.to_owned()]);
+        };
+        let mut shown = vec![self.config.to_owned(), self.beside.to_owned()];
+        // The grant may have a CA file in the certificate directory, but nothing of the agent's, nor a directory around either.
+        let is_agents = |file: &Path| hidden.iter().any(|own| file.starts_with(own));
+        let granted = grant.files.iter().filter(|file| !is_agents(file)).cloned();
+        let (directories, files): (Vec<_>, Vec<_>) = granted.partition(|path| path.is_dir());
+        shown.extend(files);
+        hidden.extend(
+            certificates
+                .into_iter()
+                .chain(grant.secrets.iter().cloned()),
+        );
+        let mut paths = resolved(&SYSTEM.map(PathBuf::from));
+        paths.extend(directories);
         let program = checker.binary.path.canonicalize().ok();
         // Built by hand, HAProxy has its libraries beside the directory of programs.
         let prefix = program
@@ -212,14 +225,12 @@ impl Question<'_> {
             .and_then(Path::parent);
         let prefix = prefix.filter(|prefix| prefix.parent().is_some());
         paths.extend(prefix.map(Path::to_owned));
-        paths.extend(program);
-        for dir in checker.certificates {
-            // Links in it lead to where another program keeps what it renews.
-            let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-            paths.extend(files.map(|file| file.path()));
-            paths.push(dir.clone());
+        shown.extend(program);
+        Reach::Below {
+            roots: paths,
+            hidden,
+            shown,
         }
-        Reach::Only(paths)
     }
 }
 

@@ -5,6 +5,7 @@
 //! look is told nothing of what stands in files (`unquoted`).
 
 mod asking;
+mod grant;
 mod message;
 mod names;
 mod unquoted;
@@ -24,6 +25,7 @@ use crate::state::EMPTY;
 use names::Names;
 
 pub(crate) use asking::{Question, Start, beginning_of};
+pub(crate) use grant::Grant;
 pub(crate) use message::{Severity, findings};
 pub(crate) use unquoted::unquoted;
 
@@ -143,6 +145,18 @@ impl Checker<'_> {
         }
     }
 
+    /// Returns the restrictions of the sandbox for a user of `standing`. An admin has none.
+    pub(crate) fn grant(
+        &self,
+        rendered: &Rendered,
+        standing: Standing,
+        beside: &Path,
+        start: &Start,
+    ) -> Option<Grant> {
+        let directory = start.directory.as_deref().unwrap_or(self.dir);
+        (standing == Standing::MayLook).then(|| Grant::new(rendered, beside, directory))
+    }
+
     async fn ask(
         &self,
         rendered: &Rendered,
@@ -168,15 +182,18 @@ impl Checker<'_> {
         let prelude = prelude.reading(rendered.body(), self.binary.version);
         let candidate = candidates().suffix(".cfg").tempfile_in(self.dir);
         let candidate = candidate.map_err(failed)?;
+        let mut text = start.spell_out(without_ring_files(&rendered.file(&prelude)));
+        let mut grant = self.grant(rendered, standing, beside.path(), start);
+        if let Some(grant) = &mut grant {
+            text = grant.replace_secrets(&text).map_err(failed)?;
+        }
         let question = Question {
             checker: self,
             start,
             config: candidate.path(),
             beside: beside.path(),
-            has_verbatim: rendered.has_verbatim(),
-            standing,
+            grant,
         };
-        let mut text = start.spell_out(without_ring_files(&rendered.file(&prelude)));
         let mut names = Names::of(standing);
         let mut rounds = 1..MAX_ROUNDS;
         let answer = loop {

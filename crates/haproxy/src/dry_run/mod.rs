@@ -102,8 +102,7 @@ impl Checker<'_> {
             start: &Start::default(),
             config: &config,
             beside: dir,
-            has_verbatim: rendered.has_verbatim(),
-            standing,
+            grant: self.grant(rendered, standing, dir, &Start::default()),
         };
         let sockets = (0..run.entrances.len()).map(|index| dir.join(format!("{index}.sock")));
         let sockets: Vec<_> = sockets.collect();

@@ -1,6 +1,6 @@
 //! Which files a child may read (Landlock). It may write none.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use landlock::{
     ABI, Access as _, AccessFs, AccessNet, Ruleset, RulesetAttr as _, RulesetCreatedAttr as _,
@@ -16,11 +16,10 @@ const INTERFACE: ABI = ABI::V6;
 pub(crate) enum Reach {
     /// None.
     Nothing,
-    /// These, and all that is below them.
-    Only(Vec<PathBuf>),
-    /// All but some.
-    AllBut {
-        /// Those, as their whole paths.
+    /// Everything below some paths, with exceptions. All paths are canonical.
+    Below {
+        roots: Vec<PathBuf>,
+        /// The exceptions.
         hidden: Vec<PathBuf>,
         /// What is below one of them, and may be read all the same.
         shown: Vec<PathBuf>,
@@ -32,28 +31,33 @@ impl Reach {
     fn paths(&self) -> Vec<PathBuf> {
         match self {
             Self::Nothing => Vec::new(),
-            Self::Only(paths) => paths.clone(),
-            Self::AllBut { hidden, shown } => {
+            Self::Below {
+                roots,
+                hidden,
+                shown,
+            } => {
                 let mut paths = shown.clone();
-                neighbours(Path::new("/"), hidden, &mut paths);
+                for root in roots {
+                    add_without(root.clone(), hidden, &mut paths);
+                }
                 paths
             }
         }
     }
 }
 
-/// Adds what is in `dir` to `paths`, but for `hidden`. The kernel knows no exceptions, so what is beside them is named in
-/// their place. Links are left out: where they lead is below another path, or hidden.
-fn neighbours(dir: &Path, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
-        let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
-        if is_link || hidden.contains(&path) {
-            continue;
-        }
-        match hidden.iter().any(|hidden| hidden.starts_with(&path)) {
-            true => neighbours(&path, hidden, paths),
-            false => paths.push(path),
+/// Adds `path` to `paths`, except for what is `hidden` in it. Landlock has no exceptions, so their siblings are listed instead.
+/// Links among those are skipped: their targets are below another path, or hidden.
+fn add_without(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
+    if hidden.contains(&path) {
+        return;
+    }
+    if !hidden.iter().any(|hidden| hidden.starts_with(&path)) {
+        return paths.push(path);
+    }
+    for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
+        if !entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
+            add_without(entry.path(), hidden, paths);
         }
     }
 }

@@ -39,7 +39,7 @@ impl fmt::Display for Holder {
 
 impl Holder {
     /// As lists have it: `node/lb3`, `issuer/lb3`, `person/eve`.
-    pub(crate) fn to_path(&self) -> String {
+    pub fn to_path(&self) -> String {
         match self {
             Self::Node(id) => format!("node/{id}"),
             Self::Issuer(id) => format!("issuer/{id}"),
@@ -48,7 +48,7 @@ impl Holder {
     }
 
     /// Reads what [`Holder::to_path`] writes.
-    pub(crate) fn from_path(path: &str) -> Option<Self> {
+    pub fn from_path(path: &str) -> Option<Self> {
         let (kind, name) = path.split_once('/')?;
         match kind {
             "node" => NodeId::new(name).ok().map(Self::Node),

@@ -50,6 +50,21 @@ impl fmt::Display for Finding {
 pub struct Findings(pub Vec<Finding>);
 
 impl Findings {
+    /// The most validation errors that are reported for one spec.
+    pub const MAX: usize = 100;
+
+    /// Collects the first [`Self::MAX`] of `findings`, and adds the number of the rest.
+    pub fn truncated(mut findings: impl ExactSizeIterator<Item = Finding>) -> Self {
+        let mut first: Vec<_> = findings.by_ref().take(Self::MAX).collect();
+        if let more @ 1.. = findings.len() {
+            first.push(Finding::new(
+                "",
+                format!("{more} more errors are not shown"),
+            ));
+        }
+        Self(first)
+    }
+
     /// The findings one a line, each with `file` before its position, as compilers print them.
     pub fn with_file(&self, file: &str) -> String {
         let line = |finding: &Finding| match finding.line {

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use serde_saphyr::Spanned;
-use serde_saphyr::budget::BudgetBreach;
+use serde_saphyr::budget::{Budget, BudgetBreach};
 
 use super::finding::{Finding, Findings};
 use super::located::{Node, Positions};
@@ -17,6 +17,12 @@ pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
 /// The most values in a spec: lists, mappings, their keys, and what these are. A server with an address, a port and a check has
 /// nine.
 pub(super) const MAX_SPEC_VALUES: usize = 600_000;
+
+/// The deepest nesting of lists and mappings.
+const MAX_DEPTH: usize = 64;
+
+/// The most text in a spec after its aliases are expanded, in bytes.
+const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
 /// What the reader sees before and behind the first value.
 const EVENTS_AROUND: usize = 8;
@@ -92,8 +98,8 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
     }
     let positions = positions(text);
     let findings = findings.into_iter();
-    Err(Findings(
-        findings.map(|finding| positions.locate(finding)).collect(),
+    Err(Findings::truncated(
+        findings.map(|finding| positions.locate(finding)),
     ))
 }
 
@@ -136,7 +142,22 @@ fn pasted(text: &str) -> Option<Findings> {
 /// The first fault of the notation.
 pub fn read(text: &str, max_values: usize) -> Result<Value, Findings> {
     // To note where each value stands takes as long as to read it, so that is left to texts with a fault.
-    deserialize(text, max_values).or_else(|_| Ok(parse(text, max_values)?.value.to_value()))
+    deserialize(text, budget(max_values)).or_else(|error| {
+        match exceeded_limit(&error, max_values) {
+            Some(_) => Err(finding(&error, max_values).into()),
+            None => Ok(parse(text, max_values)?.value.to_value()),
+        }
+    })
+}
+
+/// Returns whether agents before 0.4.0 reject the valid spec `text`, because it has too many aliases, anchors or merge keys.
+pub fn needs_unlimited_aliases(text: &str) -> bool {
+    let mut released = budget(MAX_SPEC_VALUES);
+    released.max_aliases = 50_000;
+    released.max_anchors = 50_000;
+    released.max_merge_keys = 10_000;
+    released.enforce_alias_anchor_ratio = true;
+    text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, released).is_err()
 }
 
 /// How many values `value` has, with itself and with keys.
@@ -149,36 +170,81 @@ pub(super) fn count(value: &Value) -> usize {
 }
 
 fn parse(text: &str, max_values: usize) -> Result<Spanned<Node>, Findings> {
-    deserialize(text, max_values)
+    deserialize(text, budget(max_values)).map_err(|error| finding(&error, max_values).into())
 }
 
-fn deserialize<T: DeserializeOwned>(text: &str, max_values: usize) -> Result<T, Findings> {
+/// Returns the parser's limits. Aliases need none of their own, because everything that they expand to is counted.
+fn budget(max_values: usize) -> Budget {
+    let mut budget = Budget::default();
+    budget.max_nodes = max_values;
+    budget.max_events = 3 * max_values + EVENTS_AROUND;
+    budget.max_depth = MAX_DEPTH;
+    budget.max_total_scalar_bytes = MAX_EXPANDED_BYTES;
+    budget.max_aliases = max_values;
+    budget.max_anchors = max_values;
+    budget.max_merge_keys = max_values;
+    budget.enforce_alias_anchor_ratio = false;
+    budget
+}
+
+fn deserialize<T: DeserializeOwned>(
+    text: &str,
+    budget: Budget,
+) -> Result<T, Box<serde_saphyr::Error>> {
+    let replayed_events = 2 * budget.max_nodes;
     let options = serde_saphyr::options! {
         strict_booleans: true,
         with_snippet: false,
-        budget: serde_saphyr::budget! { max_nodes: max_values, max_events: 3 * max_values + EVENTS_AROUND },
-        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: 2 * max_values },
+        budget: Some(budget),
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: replayed_events },
     };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        let position = error.location();
-        if let serde_saphyr::Error::Budget {
-            breach: BudgetBreach::Nodes { .. },
-            ..
-        } = error.without_snippet()
-        {
-            let message = format!(
-                "the spec has more than {max_values} values, which is some 60,000 servers; have discovery find them (`sources`), or make two fleets of it"
-            );
-            return Finding::new("", message).into();
-        }
-        Finding {
-            path: String::new(),
-            line: position.map(|position| position.line()),
-            column: position.map(|position| position.column()),
-            message: notation::plain(first_sentence(&error.to_string())),
-        }
-        .into()
-    })
+    serde_saphyr::from_str_with_options(text, options).map_err(Box::new)
+}
+
+fn finding(error: &serde_saphyr::Error, max_values: usize) -> Finding {
+    let position = error.location();
+    Finding {
+        path: String::new(),
+        line: position.map(|position| position.line()),
+        column: position.map(|position| position.column()),
+        message: exceeded_limit(error, max_values)
+            .unwrap_or_else(|| notation::plain(first_sentence(&error.to_string()))),
+    }
+}
+
+/// Names the limit that `error` is about, if any.
+fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<String> {
+    use serde_saphyr::Error;
+    let too_deep = || {
+        format!(
+            "lists and mappings are nested more than {MAX_DEPTH} levels deep, which is the limit"
+        )
+    };
+    let too_many = || {
+        format!(
+            "the spec has more than {max_values} values (about 60,000 servers), counting each use of an alias; discover servers with `sources`, or split the fleet"
+        )
+    };
+    match error.without_snippet() {
+        Error::AliasError { error, .. } => exceeded_limit(error, max_values),
+        Error::AliasReplayStackDepthExceeded { .. } => Some(too_deep()),
+        Error::AliasReplayLimitExceeded { .. } => Some(too_many()),
+        Error::Budget { breach, .. } => Some(match breach {
+            BudgetBreach::Depth { .. } => too_deep(),
+            BudgetBreach::ScalarBytes { .. } | BudgetBreach::RecordedAnchorBytes { .. } => format!(
+                "the spec has more than {} MiB of text, counting each use of an alias; move long texts to `files`",
+                MAX_EXPANDED_BYTES >> 20
+            ),
+            BudgetBreach::Documents { .. } => {
+                "a spec is one document. Remove the lines '---'".to_owned()
+            }
+            _ => too_many(),
+        }),
+        error => error
+            .to_string()
+            .contains("recursion limit exceeded")
+            .then(too_deep),
+    }
 }
 
 /// The reader's own words without the position that it puts before or after them.

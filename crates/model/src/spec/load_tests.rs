@@ -179,7 +179,7 @@ fn later_findings_are_tied_to_the_same_text() {
 #[test]
 fn a_text_says_the_same_with_and_without_its_positions() {
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
-    let plain: Value = deserialize(text, 100).unwrap();
+    let plain: Value = deserialize(text, budget(100)).unwrap();
     assert_eq!(plain, parse(text, 100).unwrap().value.to_value());
 }
 
@@ -190,4 +190,49 @@ fn names_beyond_the_limit_are_not_validated() {
         "version: 1\ncertificates: [{{names: [{names}]}}]\n"
     ));
     assert!(finding.message.contains("20000 names"), "{finding:?}");
+}
+
+#[test]
+fn anchor_can_be_used_any_number_of_times() {
+    let spec = |aliases: usize| {
+        let aliases = vec!["*office"; aliases].join(", ");
+        format!("version: 1\nvars: {{office: &office 192.0.2.0/24, all: [{aliases}]}}\n")
+    };
+    for (aliases, needs_new_agents) in [(99, false), (101, true), (60_000, true)] {
+        load(&spec(aliases)).unwrap();
+        assert_eq!(needs_unlimited_aliases(&spec(aliases)), needs_new_agents);
+    }
+}
+
+#[test]
+fn each_yaml_limit_is_named() {
+    let nested = |depth: usize| format!("a: {}{}\n", "[".repeat(depth), "]".repeat(depth));
+    let doubling = (1..20).map(|level| format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1));
+    let bomb = format!("a0: &a0 x\n{}", doubling.collect::<String>());
+    let long = format!(
+        "a: &a {}\nb: [{}]\n",
+        "x".repeat(1 << 20),
+        ["*a"; 70].join(", ")
+    );
+    for (text, limit) in [
+        (nested(70), "64 levels"),
+        (nested(300), "64 levels"),
+        (bomb, "1000 values"),
+        (format!("a: [{}]", "1, ".repeat(1_001)), "1000 values"),
+        (long, "64 MiB"),
+    ] {
+        let message = read(&text, 1_000).unwrap_err().to_string();
+        assert!(message.contains(limit), "{limit}: {message}");
+    }
+}
+
+#[test]
+fn thousands_of_errors_are_summarised() {
+    let routes = "{host: a.example, backend: ap}, ".repeat(3_000);
+    let all = findings(&format!(
+        "version: 1\nbackends: [{{name: app}}]\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{routes}]}}]\n"
+    ));
+    assert_eq!(all.len(), Findings::MAX + 1);
+    assert!(all[0].message.contains("did you mean") && !all[50].message.contains("did you mean"));
+    assert_eq!(all[Findings::MAX].message, "2900 more errors are not shown");
 }

@@ -37,7 +37,7 @@ mod unknown;
 mod validate;
 mod whole;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -59,11 +59,11 @@ pub use finding::{Finding, Findings};
 pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion};
 pub use global::{Defaults, Global, Mode, Timeouts};
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
-pub use load::{LoadedSpec, MAX_SPEC_BYTES, load, read};
+pub use load::{LoadedSpec, MAX_SPEC_BYTES, load, needs_unlimited_aliases, read};
 pub use load_balancer::LoadBalancer;
 pub use loss::{losses, taken};
 pub use network::Network;
-pub use network_list::NetworkList;
+pub use network_list::{NetworkList, parse_networks};
 pub use proposal::{Standing, advice, check_evaluated_files, examine};
 pub use publication::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, Drift, NodeAddress, Publication,
@@ -78,7 +78,7 @@ pub use source::{
     EtcdSource, FileSource, Resolver, ServicesSource, Source, Standby,
 };
 pub use time::TimeSpan;
-pub use validate::{collisions, faults_of_load_balancer};
+pub use validate::{collisions, faults_of_load_balancer, nearest};
 pub use whole::of_haproxy_cfg;
 
 /// Everything that people tell a fleet about the traffic it serves.
@@ -142,6 +142,19 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// Returns the names or paths in all `deny_file` fields.
+    pub fn deny_lists(&self) -> BTreeSet<&str> {
+        let rules = self.frontends.iter().flat_map(|frontend| &frontend.access);
+        rules.filter_map(|rule| rule.deny_file.as_deref()).collect()
+    }
+
+    /// Returns the names or paths in all `deny_file` and `allow_file` fields.
+    pub fn address_lists(&self) -> BTreeSet<&str> {
+        let rules = self.frontends.iter().flat_map(|frontend| &frontend.access);
+        let files = rules.flat_map(|rule| [&rule.allow_file, &rule.deny_file]);
+        files.flatten().map(String::as_str).collect()
+    }
+
     /// The version of the format that this build reads.
     pub const VERSION: u32 = 1;
 

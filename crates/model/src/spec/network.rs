@@ -1,7 +1,7 @@
 //! Networks: whose requests a rule is about.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
@@ -44,18 +44,23 @@ impl Network {
         }
     }
 
-    /// What a client has who has `self`: of one IPv6 address the network of 64 bits, out of which the client may take any other.
-    ///
-    /// An IPv4-mapped address (`::ffff:192.0.2.7`), as dual-stack programs log it, is an IPv4 client.
+    /// Returns the networks that contain this one, narrowest first.
+    pub fn supernets(&self) -> impl Iterator<Item = Self> {
+        std::iter::successors(self.0.supernet(), IpNet::supernet).map(Self)
+    }
+
+    /// Returns whether it contains the IPv4-mapped range, against which HAProxy also matches every IPv4 client.
+    pub fn contains_all_of_ipv4(&self) -> bool {
+        let ends = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
+        ends.iter().all(|end| self.contains((*end).into()))
+            || ends
+                .iter()
+                .all(|end| self.contains(end.to_ipv6_mapped().into()))
+    }
+
+    /// Widens an IPv6 address to its /64, from which the same client can pick any other address.
     #[must_use]
     pub fn of_client(self) -> Self {
-        if let IpNet::V6(net) = self.0
-            && let Some(address) = net.addr().to_ipv4_mapped()
-            && let Some(length) = net.prefix_len().checked_sub(96)
-            && let Ok(mapped) = IpNet::new(address.into(), length)
-        {
-            return Self(mapped);
-        }
         match self.0 {
             IpNet::V6(net) if net.prefix_len() > 64 => {
                 let whole = ipnet::Ipv6Net::new(net.addr(), 64);
@@ -63,6 +68,20 @@ impl Network {
             }
             _ => self,
         }
+    }
+}
+
+impl From<IpNet> for Network {
+    /// Clears the host bits. An IPv4-mapped network (`::ffff:192.0.2.7`, as dual-stack programs log it) becomes an IPv4 network.
+    fn from(net: IpNet) -> Self {
+        if let IpNet::V6(net) = net
+            && let Some(address) = net.addr().to_ipv4_mapped()
+            && let Some(length) = net.prefix_len().checked_sub(96)
+            && let Ok(mapped) = IpNet::new(address.into(), length)
+        {
+            return Self(mapped.trunc());
+        }
+        Self(net.trunc())
     }
 }
 
@@ -88,7 +107,7 @@ impl FromStr for Network {
                 "is not a network: write an address such as 192.0.2.7, or an address and a length such as 10.0.0.0/8 or 2001:db8::/32",
             )
         };
-        Ok(Self(network.map_err(refused)?.trunc()))
+        network.map(Self::from).map_err(refused)
     }
 }
 
@@ -123,6 +142,7 @@ mod tests {
             ("192.0.2.7/32", "192.0.2.7"),
             ("10.1.2.3/8", "10.0.0.0/8"),
             ("2001:DB8::1/32", "2001:db8::/32"),
+            ("::ffff:192.0.2.7", "192.0.2.7"),
         ] {
             assert_eq!(text.parse::<Network>().unwrap().to_string(), form);
         }

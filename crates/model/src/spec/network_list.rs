@@ -1,52 +1,162 @@
-//! Lists of networks in files, one a line, as people and feeds write them.
+//! The parser for address lists, in the formats in which feeds publish them.
+//!
+//! | format | example |
+//! |---|---|
+//! | address or CIDR | `192.0.2.7`, `2001:db8::/32` |
+//! | range | `192.0.2.10 - 192.0.2.20` |
+//! | netmask | `192.0.2.0 255.255.255.0`, `192.0.2.0/255.255.255.0` |
+//! | start, end, prefix length and further columns | `192.0.2.0 192.0.2.255 24 1337 EXAMPLE-AS` |
+//! | JSON lines | `{"cidr": "192.0.2.0/24", "sblid": "SBL1"}` |
+//!
+//! Comments start with `#` or `;`. The output has one CIDR per line, which is all that HAProxy and agents before 0.4.0 read.
 
-use super::Network;
+use std::fmt::Write as _;
+use std::net::IpAddr;
 
-/// A list that had so many networks and loses most of them is rather broken than meant.
+use hafleet_haproxy_text::is_host_name;
+use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
+
+use super::{Network, SpecFile};
+use crate::TextError;
+
+/// A list with at least this many networks is probably broken if it loses most of them.
 const MANY: usize = 10;
-/// As many lines are named that have no network.
-const NAMED: usize = 3;
+/// The number of problems that a message spells out.
+const MAX_REPORTED: usize = 3;
 
-/// What a file says of networks.
+const INVALID: &str = "is not an address, CIDR or range";
+
+/// A parsed address list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkList {
-    /// The same as HAProxy reads it: without lines that are no networks, and without what stands behind one.
+    /// The list in the format that HAProxy reads.
     pub text: String,
-    /// How many networks it has.
-    pub networks: usize,
-    /// The lines that were left out; the first of the file is 1.
-    pub left_out: Vec<usize>,
+    /// The first few lines that were not accepted in full, each described with its number.
+    problems: Vec<String>,
+    problem_count: usize,
+}
+
+/// The meaning of one line.
+#[derive(Debug, PartialEq, Eq)]
+enum Line {
+    /// A blank line, a comment, or a feed's metadata.
+    Empty,
+    Networks(Vec<Network>),
+    /// A network, followed by text of unknown meaning.
+    Partial(Network),
+    Invalid,
 }
 
 impl NetworkList {
-    /// Reads the content of a file. Behind a network, and on lines of their own, comments may begin with `#` or `;`.
-    pub fn read(text: &str) -> Self {
+    /// Parses a feed leniently: lines that are not understood are skipped and reported.
+    pub fn parse(text: &str) -> Self {
+        Self::parse_guarded(text, |_| None)
+    }
+
+    /// Like [`Self::parse`], but also skips each line with a network for which `objection` returns a reason.
+    pub fn parse_guarded(text: &str, mut objection: impl FnMut(Network) -> Option<String>) -> Self {
         let mut list = Self::default();
-        for (number, line) in (1..).zip(text.lines()) {
-            let line = line.trim();
-            let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
-            let kept = match line.split(is_end).next().unwrap_or_default() {
-                // HAProxy knows comments of one kind alone.
-                "" if line.starts_with(';') => continue,
-                "" => line,
-                word if word.parse::<Network>().is_ok() => {
-                    list.networks += 1;
-                    word
+        for (number, line) in numbered_lines(text) {
+            let networks = match parse_line(line) {
+                Line::Empty => {
+                    list.push_comment(line);
+                    continue;
                 }
-                _ => {
-                    list.left_out.push(number);
+                Line::Networks(networks) => networks,
+                Line::Partial(network) => {
+                    list.report(|| {
+                        format!("line {number} has unknown text after {network}, which is ignored")
+                    });
+                    vec![network]
+                }
+                Line::Invalid => {
+                    list.report(|| format!("line {number} {INVALID}, and is skipped"));
                     continue;
                 }
             };
-            list.text.push_str(kept);
-            list.text.push('\n');
+            let mut objections = networks
+                .iter()
+                .filter_map(|network| Some((network, objection(*network)?)));
+            match objections.next() {
+                Some((network, reason)) => {
+                    list.report(|| {
+                        format!("line {number} ({network}) is skipped, because {reason}")
+                    });
+                }
+                None => list.push(&networks),
+            }
+            if list.text.len() > SpecFile::MAX_BYTES {
+                list.report(|| {
+                    format!(
+                        "the lines after line {number} are skipped, because {}",
+                        too_long()
+                    )
+                });
+                break;
+            }
         }
         list
     }
 
-    /// Why it is not to take the place of a list that had `before` networks, unless a person says so; none where it is.
+    /// Converts a list to plain CIDRs without skipping anything. Returns `None` if HAProxy can read `text` as it is.
+    ///
+    /// Host names and irregular netmasks, which only HAProxy understands, stay as they are.
+    ///
+    /// # Errors
+    /// Names the lines that are not understood completely.
+    pub fn convert(text: &str) -> Result<Option<String>, String> {
+        let mut list = Self::default();
+        let mut is_plain = !text.starts_with('\u{feff}');
+        for (number, line) in numbered_lines(text) {
+            let unindented = line.trim_start_matches([' ', '\t']);
+            if let Ok(network) = unindented.parse::<Network>()
+                && unindented.trim() == unindented
+            {
+                list.push(&[network]);
+                continue;
+            }
+            match parse_line(line) {
+                Line::Empty => {
+                    is_plain &= unindented.is_empty() || line.starts_with('#');
+                    list.push_comment(line);
+                }
+                Line::Networks(networks) => {
+                    is_plain = false;
+                    list.push(&networks);
+                }
+                Line::Invalid if is_for_haproxy(unindented) => {
+                    let _ = writeln!(list.text, "{unindented}");
+                }
+                Line::Partial(network) => list.report(|| {
+                    format!(
+                        "line {number} has unknown text after {network}: start comments with # or ;"
+                    )
+                }),
+                Line::Invalid => list.report(|| format!("line {number} {INVALID}")),
+            }
+            if list.text.len() > SpecFile::MAX_BYTES {
+                return Err(too_long());
+            }
+        }
+        match list.problems() {
+            Some(problems) => Err(problems),
+            None => Ok((!is_plain).then_some(list.text)),
+        }
+    }
+
+    /// Returns the networks that 0.3.0 read from `text`: the first word of each line, if that is an address or a CIDR.
+    ///
+    /// These are all the networks of a list that this module has produced.
+    pub fn first_words(text: &str) -> impl Iterator<Item = Network> {
+        text.lines().filter_map(|line| {
+            let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
+            line.trim().split(is_end).next()?.parse().ok()
+        })
+    }
+
+    /// Returns why this list should not replace one with `before` networks, unless the user insists.
     pub fn objection(&self, before: usize) -> Option<String> {
-        match self.networks {
+        match Self::first_words(&self.text).count() {
             0 if before > 0 => Some(format!("it has no networks, and had {before}")),
             now if before >= MANY && now < before.div_ceil(2) => {
                 Some(format!("it has {now} networks, and had {before}"))
@@ -55,52 +165,150 @@ impl NetworkList {
         }
     }
 
-    /// Which lines are no networks, in words; none where all are.
-    pub fn faults(&self) -> Option<String> {
-        let named = self.left_out.iter().take(NAMED).map(ToString::to_string);
-        let named = named.collect::<Vec<_>>().join(", ");
-        match self.left_out.len() {
-            0 => None,
-            1 => Some(format!("line {named} is no network, and is left out")),
-            count if count <= NAMED => {
-                Some(format!("lines {named} are no networks, and are left out"))
-            }
-            count => Some(format!(
-                "lines {named} and {} more are no networks, and are left out",
-                count - NAMED
-            )),
+    /// Describes the lines that were not accepted in full.
+    pub fn problems(&self) -> Option<String> {
+        let first = self.problems.join("; ");
+        match self.problem_count.saturating_sub(MAX_REPORTED) {
+            0 => (self.problem_count > 0).then_some(first),
+            more => Some(format!("{first}; and {more} more lines have problems")),
+        }
+    }
+
+    fn push(&mut self, networks: &[Network]) {
+        for network in networks {
+            let _ = writeln!(self.text, "{network}");
+        }
+    }
+
+    /// Keeps blank lines and `#` comments, the only kind that HAProxy knows.
+    fn push_comment(&mut self, line: &str) {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            let _ = writeln!(self.text, "{line}");
+        }
+    }
+
+    fn report(&mut self, problem: impl FnOnce() -> String) {
+        self.problem_count += 1;
+        if self.problems.len() < MAX_REPORTED {
+            self.problems.push(problem());
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_no_network_is_named_and_left_out() {
-        let feed = "; a feed\n# of today\n192.0.2.0/24 ; SBL1\n\n 2001:db8::/32\r\nnowhere\n203.0.113.7 # scans\n192.0.2/24";
-        let list = NetworkList::read(feed);
-        assert_eq!(
-            list.text,
-            "# of today\n192.0.2.0/24\n\n2001:db8::/32\n203.0.113.7\n"
-        );
-        assert_eq!((list.networks, &*list.left_out), (3, &[6, 8][..]));
-        let faults = list.faults().unwrap();
-        assert_eq!(faults, "lines 6, 8 are no networks, and are left out");
-        let again = NetworkList::read(&list.text);
-        assert_eq!((again.faults(), again.text), (None, list.text));
-    }
-
-    #[test]
-    fn a_list_that_loses_most_is_not_taken_and_a_short_one_may_be_edited() {
-        let of = |networks| NetworkList {
-            networks,
-            ..NetworkList::default()
-        };
-        let is_taken = |before, now| of(now).objection(before).is_none();
-        assert!(is_taken(0, 0) && is_taken(0, 5) && is_taken(9, 1) && is_taken(11, 6));
-        assert!(!is_taken(1, 0) && !is_taken(11, 5) && !is_taken(100_000, 49_999));
-        assert!(is_taken(100_000, 50_000));
+/// Parses one entry of a list, such as an argument of `hafleet block`.
+///
+/// # Errors
+/// Fails unless all of `text` is understood.
+pub fn parse_networks(text: &str) -> Result<Vec<Network>, TextError> {
+    match parse_line(text) {
+        Line::Networks(networks) => Ok(networks),
+        Line::Empty | Line::Partial(_) | Line::Invalid => Err(TextError::new(
+            text,
+            "is not a network: write an address such as 192.0.2.7, a CIDR such as 10.0.0.0/8, or a range such as 192.0.2.10-192.0.2.20",
+        )),
     }
 }
+
+fn too_long() -> String {
+    let limit = SpecFile::MAX_BYTES >> 20;
+    format!("the list exceeds the limit of {limit} MiB when it is converted to CIDRs")
+}
+
+/// Splits `text` at LF, CRLF or a lone CR, and drops a byte order mark.
+fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = text.trim_start_matches('\u{feff}').lines();
+    (1..).zip(lines.flat_map(|line| line.split('\r')))
+}
+
+fn parse_line(line: &str) -> Line {
+    let line = line.trim();
+    if line.starts_with('{') {
+        return parse_json(line);
+    }
+    let entry = line.split(['#', ';']).next().unwrap_or_default().trim_end();
+    let words: Vec<_> = entry.split_whitespace().take(3).collect();
+    let networks = match words[..] {
+        [] => return Line::Empty,
+        [word] => word.parse().ok().map(|network| vec![network]).or_else(|| {
+            let (address, mask) = word.split_once('/')?;
+            masked(address, mask)
+        }),
+        [address, second] => {
+            masked(address, second).or_else(|| unhyphenated_range(address, second))
+        }
+        [start, end, length, ..] => columns(start, end, length),
+    };
+    let networks = networks.or_else(|| {
+        let (start, end) = entry.split_once('-')?;
+        range(start.trim().parse().ok()?, end.trim().parse().ok()?)
+    });
+    match (networks, words.first().map(|word| word.parse())) {
+        (Some(networks), _) => Line::Networks(networks),
+        (None, Some(Ok(network))) => Line::Partial(network),
+        (None, _) => Line::Invalid,
+    }
+}
+
+fn parse_json(line: &str) -> Line {
+    let Ok(object) = serde_json::from_str::<serde_json::Value>(line) else {
+        return Line::Invalid;
+    };
+    match object["cidr"].as_str().map(str::parse) {
+        Some(Ok(network)) => Line::Networks(vec![network]),
+        // The last line of the Spamhaus feeds.
+        None if object["type"] == "metadata" => Line::Empty,
+        _ => Line::Invalid,
+    }
+}
+
+/// Parses an IPv4 address with a netmask of /8 or longer. A shorter one is more likely a wildcard mask or the end of a range.
+fn masked(address: &str, mask: &str) -> Option<Vec<Network>> {
+    let (address, mask) = (address.parse().ok()?, mask.parse().ok()?);
+    let network = ipnet::Ipv4Net::with_netmask(address, mask).ok()?;
+    (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
+}
+
+/// Parses a start and an end in two columns. They must span exactly one CIDR, because two unrelated addresses look the same.
+fn unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
+    range(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
+}
+
+/// Parses the columns of a DShield list, whose octets may be padded with zeros. All three must describe the same network.
+fn columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
+    let address = |text: &str| {
+        let octets: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();
+        let padded = octets
+            .ok()
+            .and_then(|octets| <[u8; 4]>::try_from(octets).ok());
+        padded.map(IpAddr::from).or_else(|| text.parse().ok())
+    };
+    let network = IpNet::new(address(start)?, length.parse().ok()?).ok()?;
+    let is_consistent = network == network.trunc() && network.broadcast() == address(end)?;
+    is_consistent.then(|| vec![network.into()])
+}
+
+/// Returns the fewest CIDRs that cover exactly the addresses from `start` to `end`.
+fn range(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
+    let networks: Vec<IpNet> = match (start.to_canonical(), end.to_canonical()) {
+        (IpAddr::V4(start), IpAddr::V4(end)) if start <= end => {
+            Ipv4Subnets::new(start, end, 0).map(IpNet::V4).collect()
+        }
+        (IpAddr::V6(start), IpAddr::V6(end)) if start <= end => {
+            Ipv6Subnets::new(start, end, 0).map(IpNet::V6).collect()
+        }
+        _ => return None,
+    };
+    Some(networks.into_iter().map(Network::from).collect())
+}
+
+/// Returns whether `word` is a host name or has an irregular netmask. HAProxy accepts both.
+fn is_for_haproxy(word: &str) -> bool {
+    let (host, mask) = word.split_once('/').unwrap_or((word, ""));
+    let is_name = is_host_name(host) && host.contains(|c: char| c.is_ascii_alphabetic());
+    is_name || (host.parse::<IpAddr>().is_ok() && mask.parse::<IpAddr>().is_ok())
+}
+
+#[cfg(test)]
+#[path = "network_list_tests.rs"]
+mod tests;

@@ -46,7 +46,7 @@ pub fn examine(
         return Ok(());
     }
     let located = findings.into_iter().map(|finding| loaded.locate(finding));
-    Err(Findings(located.collect()))
+    Err(Findings::truncated(located))
 }
 
 /// What is better said in `spec`, unless the fleet's `newest` one has the same: fleets that have chosen servers in one way go on so,
@@ -308,8 +308,7 @@ fn unreachable(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
     let known = known.unwrap_or_default();
     let records = spec.dns.records.iter().enumerate();
     records
-        .filter(|(_, record)| !known.contains(record))
-        .filter_map(|(index, record)| finding(index, record))
+        .filter_map(|(index, record)| finding(index, record).filter(|_| !known.contains(record)))
         .collect()
 }
 

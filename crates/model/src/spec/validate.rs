@@ -29,11 +29,10 @@ use super::{
 
 /// All that is wrong with `spec`; empty when it is valid.
 pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
-    let mut check = Check {
-        spec,
-        backends: backend_modes(spec),
-        findings: Vec::new(),
-    };
+    let mut check = Check::new(spec);
+    check.backends = backend_modes(spec);
+    let mut global_lines = spec.global.raw.iter().flat_map(|text| text.lines());
+    check.has_global_log = global_lines.any(|line| line.split_whitespace().next() == Some("log"));
     check.whole();
     check.files();
     check.global();
@@ -57,11 +56,7 @@ pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
 
 /// Names that two sections of `spec` have, and places where two binds listen.
 pub fn collisions(spec: &Spec) -> Vec<Finding> {
-    let mut check = Check {
-        spec,
-        backends: BTreeMap::new(),
-        findings: Vec::new(),
-    };
+    let mut check = Check::new(spec);
     check.names();
     check.binds();
     check.findings
@@ -69,11 +64,8 @@ pub fn collisions(spec: &Spec) -> Vec<Finding> {
 
 /// Whether those of `servers` at `place` are valid, where the others are: a rule for servers needs nothing else of a spec.
 pub(super) fn are_valid(servers: &[Arc<Server>], place: Range<usize>) -> bool {
-    let mut check = Check {
-        spec: &Spec::default(),
-        backends: BTreeMap::new(),
-        findings: Vec::new(),
-    };
+    let empty = Spec::default();
+    let mut check = Check::new(&empty);
     let changed = servers.get(place).unwrap_or_default();
     for server in changed {
         check.server("", server);
@@ -108,10 +100,22 @@ fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
 struct Check<'a> {
     spec: &'a Spec,
     backends: BTreeMap<&'a str, Option<Mode>>,
+    /// Whether `global.raw` has a `log` line.
+    has_global_log: bool,
     findings: Vec<Finding>,
 }
 
-impl Check<'_> {
+impl<'a> Check<'a> {
+    /// Starts a check that knows no backends.
+    fn new(spec: &'a Spec) -> Self {
+        Self {
+            spec,
+            backends: BTreeMap::new(),
+            has_global_log: false,
+            findings: Vec::new(),
+        }
+    }
+
     fn fault(&mut self, path: impl Into<String>, message: impl Into<String>) {
         self.findings.push(Finding::new(path, message));
     }
@@ -123,7 +127,7 @@ impl Check<'_> {
                 "at most {} are allowed: each takes its time",
                 RouteTest::MOST
             );
-            self.fault("tests", message);
+            return self.fault("tests", message);
         }
         for (index, test) in tests.iter().enumerate() {
             let path = format!("tests[{index}]");
@@ -450,16 +454,19 @@ impl Check<'_> {
 
     /// No two binds listen on the same address and port; `*` is on all addresses.
     fn binds(&mut self) {
-        let mut by_port: BTreeMap<u16, Vec<(BindAddress, String)>> = BTreeMap::new();
+        // The first bind on each port, and on each address and port.
+        let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
+        let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
         for (index, frontend) in self.spec.frontends.iter().enumerate() {
             for (bind_index, bind) in frontend.binds.iter().enumerate() {
                 let path = format!("frontends[{index}].binds[{bind_index}]");
-                let taken = by_port.entry(bind.port).or_default();
-                let clash = taken.iter().find(|(address, _)| {
-                    *address == bind.address
-                        || *address == BindAddress::Any
-                        || bind.address == BindAddress::Any
-                });
+                let key = |address: BindAddress| (bind.port, address.to_string());
+                let clash = match bind.address {
+                    BindAddress::Any => by_port.get(&bind.port),
+                    address => by_address
+                        .get(&key(address))
+                        .or_else(|| by_address.get(&key(BindAddress::Any))),
+                };
                 if let Some((address, first)) = clash {
                     let message = format!(
                         "port {} on {address} is already bound by {first}",
@@ -467,7 +474,9 @@ impl Check<'_> {
                     );
                     self.findings.push(Finding::new(path.clone(), message));
                 }
-                taken.push((bind.address, path));
+                let first = || (bind.address, path.clone());
+                by_port.entry(bind.port).or_insert_with(first);
+                by_address.entry(key(bind.address)).or_insert_with(first);
             }
         }
     }
@@ -535,10 +544,13 @@ impl Check<'_> {
     }
 }
 
-/// The one of `known` that `word` was most likely meant to be.
-pub(super) fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let word = word.to_lowercase();
+/// Returns the name among `known` that is closest to the misspelled `word`, if any is close.
+pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    // A comparison takes time proportional to the product of both lengths.
+    let is_short = |name: &str| name.len() <= 128;
+    let word = is_short(word).then(|| word.to_lowercase())?;
     known
+        .filter(|known| is_short(known))
         .map(|known| (strsim::jaro_winkler(&word, &known.to_lowercase()), known))
         .filter(|(likeness, _)| *likeness > 0.7)
         .max_by(|a, b| a.0.total_cmp(&b.0))

@@ -20,6 +20,7 @@ mod dns;
 mod elb;
 mod figure;
 mod leader;
+mod limits;
 mod metrics;
 mod neighbours;
 mod node;
@@ -95,10 +96,12 @@ enum Group {
     Addresses,
     /// HAProxy 3.4: services that come and go without a reload, and the reloads of a day
     Versions,
+    /// Oversized specs: how the time to reject one grows with each of its lists
+    Limits,
 }
 
 impl Group {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::Fleet,
         Self::Node,
         Self::Discovery,
@@ -114,6 +117,7 @@ impl Group {
         Self::Reach,
         Self::Addresses,
         Self::Versions,
+        Self::Limits,
     ];
 
     fn measure(self, arguments: &Arguments) -> Vec<Figure> {
@@ -144,6 +148,7 @@ impl Group {
                 }
                 figures
             }
+            Self::Limits => limits::measure(&arguments.part),
             Self::Versions => versions::measure(rounds, &arguments.part),
         }
     }

@@ -42,7 +42,7 @@ pub(super) async fn start(
     let names = words(&nodes);
     note.about(names.as_str());
     let lasting = lasting(request.lasting)?.unwrap_or(LASTING);
-    let whole = api.whole(&request.spec, request.files)?;
+    let whole = api.proposal(&request.spec, request.files, None).await?;
     let expected = optional("expected_revision", &request.expected_revision)?;
     let since_ms = now_ms();
     let lasting = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);

@@ -44,7 +44,7 @@ pub(super) async fn check(
         without_tests,
         this_node_only,
     } = request.into_inner();
-    let whole = api.whole(&spec, files)?;
+    let whole = api.proposal(&spec, files, turn.as_ref()).await?;
     let mut candidate = api.documents.read(&whole.text, origin)?;
     candidate.is_tested = !without_tests;
     let said = match this_node_only {
@@ -77,14 +77,14 @@ pub(super) async fn render(
     let standing = access::standing(caller);
     audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
-    let _turn = api.turn(caller).await?;
+    let turn = api.turn(caller).await?;
     let request = request.into_inner();
     let candidate = match request.spec.as_str() {
         "" => api
             .documents
             .read(api.revision(None)?.body(), Origin::Stored)?,
         spec => {
-            let whole = api.whole(spec, request.files)?;
+            let whole = api.proposal(spec, request.files, turn.as_ref()).await?;
             api.documents
                 .read(&whole.text, Origin::Proposed(standing))?
         }
@@ -108,7 +108,7 @@ pub(super) async fn plan(
         this_node_only,
         files,
     } = request.into_inner();
-    let whole = api.whole(&spec, files)?;
+    let whole = api.proposal(&spec, files, turn.as_ref()).await?;
     let spec = whole.text.as_str();
     let mut candidate = api.documents.read(spec, origin)?;
     // Who asks for one node's plan asks others too, and one of them has the tests run.
@@ -157,7 +157,7 @@ pub(super) async fn apply(
     let expect = expect.map_or(Expect::Any, Expect::Revision);
     let intent = Intent::new(author, request.comment, request.force_without_majority);
     let intent = intent.after(request.spent);
-    let whole = api.whole(&request.spec, request.files)?;
+    let whole = api.proposal(&request.spec, request.files, None).await?;
     let spec = (whole.text.as_str(), Origin::to_apply(request.without_tests));
     let begun = api.apply_in_waves(spec, expect, &intent, wish);
     if let Some(begun) = begun.await? {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use hafleet_api::{Failure, v1};
-use hafleet_kit::Stopwatch;
-use hafleet_model::spec::{Finding, Findings, caveats};
+use hafleet_kit::{Stopwatch, occupy};
+use hafleet_model::report::Capability;
+use hafleet_model::spec::{Finding, Findings, caveats, needs_unlimited_aliases};
 use hafleet_model::{NodeId, Spec, Texts};
 
 use crate::api::AdminApi;
@@ -94,6 +95,13 @@ impl AdminApi {
         candidate.check_features(self.features)?;
         self.expect_files_known(&candidate.spec)?;
         self.expect_newer_known(&candidate.spec)?;
+        let lacking = self.nodes_without(Capability::UnlimitedAliases);
+        if !lacking.is_empty() && occupy(|| needs_unlimited_aliases(spec)) {
+            let nodes = lacking.join(", ");
+            return Err(Failure::InvalidSpec(Finding::new("", format!(
+                "agents before 0.4.0 reject a spec with 100 or more YAML aliases and more than 10 per anchor: upgrade {nodes} first"
+            )).into()));
+        }
         stopwatch.begin("check with HAProxy");
         let known = candidate.known_warnings(&self.documents.inspector);
         if let Some(warnings) = known.filter(|_| !candidate.is_tested) {
@@ -112,6 +120,16 @@ impl AdminApi {
     pub(in crate::api) fn caveats(&self, spec: &Spec, accepted: &BTreeSet<String>) -> Vec<Finding> {
         let newest = self.documents.specs.newest();
         newest.map_or_else(Vec::new, |newest| caveats(&newest.spec, spec, accepted))
+    }
+
+    /// Returns the members of the fleet, including unreachable ones, whose agent lacks `capability`.
+    pub(crate) fn nodes_without(&self, capability: Capability) -> Vec<String> {
+        let view = Arc::clone(&self.cluster.view().borrow());
+        view.members
+            .iter()
+            .filter(|member| member.is_counted && !member.report.capabilities.contains(&capability))
+            .map(|member| member.report.id.to_string())
+            .collect()
     }
 
     /// Refuses a spec with files as long as an agent runs that would not understand it.

@@ -27,6 +27,8 @@ pub(crate) enum PkiCommand {
     },
     /// Issue a certificate for a node or a person
     Issue(IssueArgs),
+    /// List the users and nodes that agents have certified, and who admitted them
+    List,
     /// Renew the certificate and key in a directory
     Renew(RenewArgs),
     /// Give the fleet an intermediate CA, with which nodes renew certificates and admit new nodes
@@ -78,9 +80,19 @@ pub(crate) struct IssueArgs {
     /// Validity. This does not limit access: the certificate is renewed while it is in use, until you revoke it
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     pub valid_for: Duration,
+    /// End the user's access after this time, such as 8h or 7d. The certificate is never renewed
+    #[arg(long, value_parser = long_duration, value_name = "DURATION", conflicts_with_all = ["node", "valid_for"])]
+    pub expires_in: Option<Duration>,
     /// Output directory for ca.pem, cert.pem and key.pem
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
+}
+
+impl IssueArgs {
+    /// Returns the requested lifetime of the certificate.
+    pub(super) fn lifetime(&self) -> Duration {
+        self.expires_in.unwrap_or(self.valid_for)
+    }
 }
 
 /// Options of `pki renew`.

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_identity::revocation::AuthorityId;
-use hafleet_identity::{Holder, Issued};
+use hafleet_identity::{Holder, Issued, PersonName};
 use hafleet_model::NodeId;
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::admissions::{self, RevocationReport};
 use crate::client::{Client, answer};
 use crate::failure::Failure;
 use crate::options::Target;
@@ -51,13 +52,29 @@ impl FleetLists {
         answer(self.client.admin.publish_revocations(request).await)
     }
 
-    /// Whether the fleet knows the node of `holder`. Of people it knows nothing.
+    /// Returns whether `holder` is a member of the fleet, or is in its record of admissions.
     pub(super) async fn knows(&mut self, holder: &Holder) -> Result<bool, Failure> {
+        let path = holder.to_path();
+        let admissions = self.admissions().await;
+        if admissions.iter().any(|admission| admission.holder == path) {
+            return Ok(true);
+        }
         let (Holder::Node(node) | Holder::Issuer(node)) = holder else {
             return Ok(false);
         };
         let nodes = self.nodes().await?;
         Ok(nodes.iter().any(|known| known.id == node.as_str()))
+    }
+
+    /// Returns the fleet's record of admissions, which is empty if the agent has none.
+    pub(super) async fn admissions(&mut self) -> Vec<v1::Admission> {
+        let record = admissions::fetch(&mut self.client).await;
+        record.unwrap_or_default().admissions
+    }
+
+    /// See [`RevocationReport::collect`].
+    pub(super) async fn report(&mut self, users: &[PersonName]) -> RevocationReport {
+        RevocationReport::collect(&mut self.client, users).await
     }
 
     /// Whether `node` has an issuer, as far as the fleet knows.

@@ -3,6 +3,7 @@
 //! What needs the authority's key works on files alone; agents are asked for tokens, given lists of revoked certificates, and
 //! certify new nodes.
 
+mod admissions;
 pub(crate) mod args;
 mod fleet_lists;
 pub(crate) mod issuer;
@@ -19,8 +20,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use hafleet_identity::{
-    Authority, Holder, Identity, IdentityFiles, IssueRequest, Issued, Principal, Revocations,
-    certificate,
+    Authority, Holder, IdentityFiles, IssueRequest, Issued, Principal, Revocations, certificate,
 };
 use hafleet_kit::file;
 use jiff::Timestamp;
@@ -55,7 +55,8 @@ pub(crate) async fn run(
         PkiCommand::Issue(args) if args.person.is_some() && args.authority.find().is_none() => {
             people::issue(&args, target, printer).await
         }
-        PkiCommand::Issue(args) => issue(args, printer),
+        PkiCommand::Issue(args) => issue(&args, printer),
+        PkiCommand::List => admissions::list(target, printer).await,
         PkiCommand::Renew(args) => renew::renew(&args, target, printer).await,
         PkiCommand::Issuer(args) => issuer::run(args, target, printer).await,
         PkiCommand::Revoke(args) if args.is_of_people() && args.authority.find().is_none() => {
@@ -91,9 +92,9 @@ impl Made {
     }
 }
 
-fn issue(args: IssueArgs, printer: Printer) -> Result<(), Failure> {
+fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
     let (authority, directory) = args.authority.load()?;
-    let principal = match (args.node, args.person) {
+    let principal = match (args.node.clone(), args.person.clone()) {
         (Some(node), _) => Principal::Node(node),
         (None, Some(name)) => Principal::Person {
             name,
@@ -102,17 +103,40 @@ fn issue(args: IssueArgs, printer: Printer) -> Result<(), Failure> {
         (None, None) => return Err(Failure::invalid("give --node ID or --person NAME")),
     };
     let request = IssueRequest {
-        addresses: args.address,
-        valid_for: args.valid_for,
+        addresses: args.address.clone(),
+        valid_for: args.lifetime(),
+        is_temporary: args.expires_in.is_some(),
         ..IssueRequest::new(principal.clone())
     };
     let (revocations, issued) = certified(&authority, &directory, request)?;
     let files = save(&issued, authority.certificate_pem(), &args.out)?;
     lists::put(&revocations, &files)?;
-    printer.answer(
-        &Made::new(&args.out, &["ca.pem", "cert.pem", "key.pem"]),
-        |made| format!("certificate of {principal} in {}", made.directory.display()),
-    )
+    print_issued(&principal, &issued, &args.out, printer)
+}
+
+/// Reports a new certificate, and whether its expiry ends the holder's access.
+fn print_issued(
+    principal: &Principal,
+    issued: &Issued,
+    directory: &Path,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let facts = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
+    let expiry = facts.not_after;
+    let access = match (principal, facts.is_temporary) {
+        (Principal::Node(_), _) => String::new(),
+        (_, true) => format!("\naccess ends at {expiry}; the certificate is never renewed"),
+        (_, false) => format!(
+            "\nvalid until {expiry}, and renewed automatically until you revoke it; use --expires-in to limit access in time"
+        ),
+    };
+    let made = Made::new(directory, &["ca.pem", "cert.pem", "key.pem"]);
+    printer.answer(&made, |_| {
+        format!(
+            "certificate of {principal} in {}{access}",
+            directory.display()
+        )
+    })
 }
 
 /// Puts an identity into `directory`, in place of one that has ended. Any other stays, and is an error.
@@ -186,7 +210,11 @@ fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
             .identity
             .as_ref()
             .map(|identity| identity.principal.to_string()),
-        spiffe_id: facts.identity.as_ref().map(Identity::to_uri),
+        spiffe_id: facts
+            .sans
+            .iter()
+            .find_map(|name| name.strip_prefix("URI:"))
+            .map(str::to_owned),
         is_authority: facts.is_authority,
         not_before: facts.not_before.to_string(),
         not_after: facts.not_after.to_string(),

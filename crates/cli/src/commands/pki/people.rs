@@ -2,14 +2,15 @@
 
 use anyhow::Context as _;
 use hafleet_api::v1;
-use hafleet_identity::{KeyRequest, Principal};
+use hafleet_identity::{KeyRequest, Principal, certificate};
 use pbjson_types::Duration;
 
+use super::admissions::RevocationReport;
 use super::args::{IssueArgs, RevokeArgs};
 use super::place::AuthorityArgs;
-use super::{Made, revoke, save};
+use super::{print_issued, revoke, save};
 use crate::client::{Client, answer};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::identity::administrator;
 use crate::options::Target;
 use crate::print::Printer;
@@ -40,19 +41,25 @@ pub(super) async fn issue(
         name: name.to_string(),
         role: args.role.to_string(),
         request: key.request().to_vec(),
-        lasting: Some(Duration::from(args.valid_for)),
+        lasting: Some(Duration::from(args.lifetime())),
+        temporary: args.expires_in.is_some(),
     });
     let certified = answer(client.admin.certify_person(request).await)?;
     let issued = key.certified(certified.certificate_pem);
+    let facts = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
+    if args.expires_in.is_some() && !facts.is_temporary {
+        // The key is dropped, so the renewable certificate is useless.
+        return Err(Failure::new(
+            Exit::Refused,
+            "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",
+        ));
+    }
     let files = save(&issued, &certified.authorities_pem, &args.out)?;
     if !certified.revocations_pem.is_empty() {
         let saved = files.save_revocations(&certified.revocations_pem);
         saved.map_err(anyhow::Error::from)?;
     }
-    printer.answer(
-        &Made::new(&args.out, &["ca.pem", "cert.pem", "key.pem"]),
-        |made| format!("certificate of {principal} in {}", made.directory.display()),
-    )
+    print_issued(&principal, &issued, &args.out, printer)
 }
 
 /// Has an agent revoke people.
@@ -70,8 +77,25 @@ pub(super) async fn revoke(
         });
         last = answer(client.admin.revoke_person(request).await)?;
     }
-    let names: Vec<_> = args.person.iter().map(ToString::to_string).collect();
-    printer.answer(&last, |_| {
-        format!("all certificates of {} are revoked", names.join(", "))
-    })
+    let report = RevocationReport::collect(&mut client, &args.person).await;
+    let (unknown, known): (Vec<_>, Vec<_>) = args
+        .person
+        .iter()
+        .map(ToString::to_string)
+        .partition(|name| report.is_unknown(name));
+    report.warn_about_unknown_users();
+    let mut lines = Vec::new();
+    if !known.is_empty() {
+        lines.push(format!(
+            "all certificates of {} are revoked",
+            known.join(", ")
+        ));
+    }
+    if !unknown.is_empty() {
+        lines.push(format!(
+            "added {} to the revocation list",
+            unknown.join(", ")
+        ));
+    }
+    report.print(&last, &lines.join("\n"), printer)
 }

@@ -38,6 +38,9 @@ pub(super) async fn renew(
     let dir = dir.ok_or_else(|| Failure::invalid("name the directory of the identity to renew"))?;
     let files = IdentityFiles::from_directory(&dir);
     let before = describe(&files)?;
+    if before.is_temporary {
+        return Err(Failure::invalid(certificate::CertificateError::Temporary));
+    }
     let after = match args.authority.find() {
         Some(_) => {
             let (authority, directory) = args.authority.load()?;

@@ -10,8 +10,10 @@ use hafleet_identity::{
     Authority, Credentials, Holder, RevocationList, RevokeRequest, certificate,
 };
 use hafleet_kit::file;
+use hafleet_model::spec::nearest;
 use serde::Serialize;
 
+use super::admissions::{RevocationReport, user_names};
 use super::args::RevokeArgs;
 use super::fleet_lists::FleetLists;
 use super::{issuer, ledger, lists};
@@ -127,11 +129,12 @@ async fn revoke_in_fleet(
     };
     args.consent.ask(harm, printer)?;
     let revoked = add((authority, directory), &own, &request, &mut fleet).await?;
+    let report = fleet.report(&args.person).await.with_known_users();
     if replaces_issuer {
         issuer::replace((authority, directory), &mut fleet, target).await?;
     }
     let (published, counted) = revoked;
-    tell(&published, &counted, &mut fleet, printer).await
+    tell(&published, &counted, &report, &mut fleet, printer).await
 }
 
 /// Gives the fleet a list with all that its own have, `own` and `request`. What the fleet said, and how many are on the list.
@@ -203,7 +206,11 @@ async fn request(
                 None => false,
             };
         if !is_known {
-            return Err(unknown(holder, args, directory));
+            let admissions = match &mut fleet {
+                Some(fleet) => fleet.admissions().await,
+                None => Vec::new(),
+            };
+            return Err(unknown(holder, args, directory, &admissions));
         }
         request.serials.extend(issued);
     }
@@ -240,15 +247,25 @@ async fn tell_of_issuers(
     Ok(())
 }
 
-/// A name that is nobody's is probably a slip of the pen, and revokes nobody.
-fn unknown(holder: &Holder, args: &RevokeArgs, directory: &Path) -> Failure {
-    let asked = match (args.publish, holder) {
-        (true, Holder::Node(_) | Holder::Issuer(_)) => ", and the fleet does not know it",
-        (false, Holder::Node(_) | Holder::Issuer(_)) => "; with --publish the fleet is asked too",
-        (_, Holder::Person(_)) => "",
+/// Builds the error for an unknown name, which is probably misspelled and would revoke nobody.
+fn unknown(
+    holder: &Holder,
+    args: &RevokeArgs,
+    directory: &Path,
+    admissions: &[v1::Admission],
+) -> Failure {
+    let asked = match args.publish {
+        true => ", and the fleet does not know it",
+        false => "; with --publish the fleet is asked too",
     };
+    let users = user_names(admissions);
+    let suggestion = match holder {
+        Holder::Person(name) => nearest(name.as_str(), users.iter().map(String::as_str)),
+        Holder::Node(_) | Holder::Issuer(_) => None,
+    };
+    let suggestion = suggestion.map_or_else(String::new, |name| format!(" Did you mean {name:?}?"));
     Failure::invalid(format_args!(
-        "{}: no certificate of {holder} is noted there{asked}. If the name is right, say --force",
+        "{}: no certificate of {holder} is noted there{asked}.{suggestion} If the name is right, say --force",
         directory.display()
     ))
 }
@@ -304,7 +321,8 @@ pub(super) async fn publish(
             ),
         ));
     }
-    tell(&published, &counted(&list), &mut fleet, printer).await
+    let report = RevocationReport::default();
+    tell(&published, &counted(&list), &report, &mut fleet, printer).await
 }
 
 /// The lists of the authority of `list` that count in the fleet.
@@ -326,6 +344,7 @@ fn is_covered(list: &RevocationList, counting: &[RevocationList]) -> bool {
 async fn tell(
     published: &v1::PublishRevocationsResponse,
     counted: &str,
+    report: &RevocationReport,
     fleet: &mut FleetLists,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -339,13 +358,14 @@ async fn tell(
             without.join(", ")
         ));
     }
-    printer.answer(published, |published| {
-        if published.unchanged {
-            format!("the fleet has list {number} of authority {authority} already, or a later one with all that is on it")
-        } else {
-            format!("list {number} of authority {authority} counts: {counted}")
-        }
-    })
+    let summary = if published.unchanged {
+        format!(
+            "the fleet has list {number} of authority {authority} already, or a later one with all that is on it"
+        )
+    } else {
+        format!("list {number} of authority {authority} counts: {counted}")
+    };
+    report.print(published, &summary, printer)
 }
 
 /// How many are on a list, in words.

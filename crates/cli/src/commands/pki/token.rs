@@ -97,6 +97,8 @@ fn row(token: &v1::JoinTokenInfo) -> Vec<(String, Tone)> {
     };
     let state = if !token.used_by.is_empty() {
         (format!("used by {}", token.used_by), Tone::Plain)
+    } else if token.cancelled {
+        ("cancelled".to_owned(), Tone::Plain)
     } else if until <= jiff::Timestamp::now() {
         ("expired".to_owned(), Tone::Plain)
     } else {

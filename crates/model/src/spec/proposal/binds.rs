@@ -1,6 +1,7 @@
 //! Ports that a spec binds twice: by a field, and by a `bind` line in HAProxy's own words. HAProxy takes both, and the system gives
 //! connections now to one frontend, now to the other.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use hafleet_haproxy_text::{RawBind, raw_binds};
@@ -25,11 +26,22 @@ pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
     }
+    // Binds of a single port by that port; port ranges under `None`.
+    let mut by_port: BTreeMap<Option<u16>, Vec<_>> = BTreeMap::new();
+    for (at, bind) in raw {
+        let port = Some(*bind.ports.start()).filter(|start| start == bind.ports.end());
+        by_port.entry(port).or_default().push((at, bind));
+    }
     let clash = |wanted: &Wanted| {
-        let mut others = raw.iter().filter(|(at, _)| {
-            // A frontend may well listen twice itself.
-            at.is_none() || *at != wanted.frontend
-        });
+        let candidates = [Some(wanted.port), None].map(|port| by_port.get(&port));
+        let mut others = candidates
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|(at, _)| {
+                // A frontend may well listen twice itself.
+                at.is_none() || *at != wanted.frontend
+            });
         let (at, bind) = others.find(|(_, bind)| bind.divides(wanted.address, wanted.port))?;
         let frontend = at.and_then(|at| spec.frontends.get(at));
         let name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));

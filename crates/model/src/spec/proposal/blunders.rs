@@ -1,12 +1,12 @@
 //! What HAProxy takes without a word, and what nobody means: a site that redirects for ever, users who stay logged out, a
 //! port that two frontends share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::binds::bound_twice;
 use super::{Spec, verbatim};
 use crate::spec::load_balancer::{Policy, SECURITY_POLICIES};
-use crate::spec::{Finding, Frontend, Redirect};
+use crate::spec::{Finding, Frontend, LoadBalancer, Redirect};
 
 /// Names under which applications and their frameworks keep sessions.
 const SESSIONS: [&str; 15] = [
@@ -41,9 +41,10 @@ pub(super) fn blunders(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
 fn all(spec: &Spec) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (at, frontend) in spec.frontends.iter().enumerate() {
+        let served = Served::by(frontend);
         for (index, redirect) in frontend.redirects.iter().enumerate() {
             let path = format!("frontends[{at}].redirects[{index}]");
-            let message = fetch(redirect).or_else(|| circle(redirect, frontend));
+            let message = fetch(redirect).or_else(|| circle(redirect, &served));
             found.extend(message.map(|message| (path, message)));
         }
     }
@@ -86,7 +87,7 @@ fn fetch(redirect: &Redirect) -> Option<String> {
 }
 
 /// A redirect that applies again where it leads.
-fn circle(redirect: &Redirect, frontend: &Frontend) -> Option<String> {
+fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
     let location = redirect.location.as_ref();
     let location = location.or(redirect.replace_prefix.as_ref());
     let (text, is_prefix) = match (&redirect.prefix, location) {
@@ -96,7 +97,7 @@ fn circle(redirect: &Redirect, frontend: &Frontend) -> Option<String> {
     };
     let (host, target) = match text.split_once("://") {
         // To another scheme, or past this frontend.
-        Some((scheme, _)) if !speaks(frontend, scheme) => return None,
+        Some((scheme, _)) if !served.has_scheme(scheme) => return None,
         Some((_, rest)) => {
             let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
             (Some(&rest[..end]), &rest[end..])
@@ -108,13 +109,7 @@ fn circle(redirect: &Redirect, frontend: &Frontend) -> Option<String> {
         (None, _) => true,
         (Some(target), Some(wanted)) => target.eq_ignore_ascii_case(wanted),
         // All hosts are sent on, that one too; whether it is served here, a route tells.
-        (Some(target), None) => {
-            let mut hosts = frontend
-                .routes
-                .iter()
-                .filter_map(|route| route.host.as_deref());
-            hosts.any(|host| host.eq_ignore_ascii_case(target))
-        }
+        (Some(target), None) => served.hosts.contains(&target.to_ascii_lowercase()),
     };
     let target = target.split(['?', '#']).next().unwrap_or_default();
     let is_below = |path: &str, prefix: &str| {
@@ -147,20 +142,44 @@ fn circle(redirect: &Redirect, frontend: &Frontend) -> Option<String> {
     })
 }
 
-/// Whether clients reach `frontend` by URLs of `scheme`.
-fn speaks(frontend: &Frontend, scheme: &str) -> bool {
-    let is_tls = scheme.eq_ignore_ascii_case("https");
-    let mut binds = frontend.binds.iter();
-    binds.any(|bind| bind.tls.is_some() == is_tls)
+/// The URLs that a frontend serves.
+struct Served {
+    /// The hosts of its routes, in lower case.
+    hosts: BTreeSet<String>,
+    has_http: bool,
+    has_https: bool,
+}
+
+impl Served {
+    fn by(frontend: &Frontend) -> Self {
+        let hosts = frontend
+            .routes
+            .iter()
+            .filter_map(|route| route.host.as_ref());
+        Self {
+            hosts: hosts.map(|host| host.to_ascii_lowercase()).collect(),
+            has_http: frontend.binds.iter().any(|bind| bind.tls.is_none()),
+            has_https: frontend.binds.iter().any(|bind| bind.tls.is_some()),
+        }
+    }
+
+    fn has_scheme(&self, scheme: &str) -> bool {
+        match scheme.eq_ignore_ascii_case("https") {
+            true => self.has_https,
+            false => self.has_http,
+        }
+    }
 }
 
 /// Names of load balancers and their policies that are not what they look like, each with its path.
 fn misnamed(spec: &Spec) -> Vec<(String, String)> {
     let mut found = Vec::new();
+    let mut by_name = BTreeMap::new();
     for (at, balancer) in spec.load_balancers.iter().enumerate() {
-        let mut before = spec.load_balancers.iter().take(at);
-        let alike = before.find(|other| other.name.eq_ignore_ascii_case(&balancer.name));
-        found.extend(alike.map(|other| {
+        let name = balancer.name.to_ascii_lowercase();
+        let alike = by_name.get(&name).copied();
+        by_name.entry(name).or_insert(balancer);
+        found.extend(alike.map(|other: &LoadBalancer| {
             let message = format!(
                 "{} and {} are one name in DNS, which knows no capitals: take another",
                 balancer.name, other.name

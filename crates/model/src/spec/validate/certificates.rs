@@ -1,6 +1,6 @@
 //! The certificates that the fleet is to get by itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{Check, is_in_dns};
@@ -13,9 +13,12 @@ const MAX_NAMES: usize = 100;
 impl Check<'_> {
     pub(super) fn certificates(&mut self) {
         let mut seen = BTreeMap::new();
+        let records = self.spec.dns.records.iter();
+        let zones = records.map(|record| record.zone.trim_end_matches('.').to_ascii_lowercase());
+        let zones: BTreeSet<_> = zones.collect();
         for (index, order) in self.spec.certificates.iter().enumerate() {
             let path = format!("certificates[{index}]");
-            self.order(&path, order);
+            self.order(&path, order, &zones);
             if let Some(first) = seen.insert(order.name(), index) {
                 let message = format!(
                     "{:?} is also the name of certificates[{first}]: give one of them another `name`",
@@ -26,7 +29,7 @@ impl Check<'_> {
         }
     }
 
-    fn order(&mut self, path: &str, order: &CertificateOrder) {
+    fn order(&mut self, path: &str, order: &CertificateOrder, zones: &BTreeSet<String>) {
         self.name_of_order(path, order);
         if order.names.is_empty() {
             let message = "empty: give the names that clients ask for, such as www.example.com";
@@ -55,7 +58,11 @@ impl Check<'_> {
                 self.fault(format!("{path}.{field}"), "only `challenge: dns` has it");
             }
         }
-        if is_by_dns && !order.names.is_empty() && self.spec.zone_of(order).is_none() {
+        let lacks_zone = |name: &String| {
+            let parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
+            !zones.contains(name) && !parents.into_iter().any(|parent| zones.contains(parent))
+        };
+        if is_by_dns && order.zone.is_none() && order.names.first().is_some_and(lacks_zone) {
             let message = format!(
                 "no zone of `dns.records` has {:?}: give `zone`, and `provider` where that is not Route53",
                 order.names[0]

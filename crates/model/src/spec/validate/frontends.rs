@@ -3,6 +3,9 @@
 use super::{Check, nearest};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};
 
+/// Only the first errors of a spec come with a suggestion.
+const MAX_SUGGESTIONS: usize = 20;
+
 impl Check<'_> {
     pub(super) fn frontend(&mut self, path: &str, frontend: &Frontend) {
         self.name(&format!("{path}.name"), &frontend.name);
@@ -219,7 +222,9 @@ impl Check<'_> {
 
     fn reference(&mut self, path: &str, mode: Mode, name: &str) {
         let Some(its) = self.backends.get(name).copied() else {
-            let known = nearest(name, self.backends.keys().copied()).map_or_else(
+            // Each suggestion takes a pass over all backends.
+            let candidates = (self.findings.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
+            let known = nearest(name, candidates.into_iter().flatten().copied()).map_or_else(
                 || "define it under `backends`".to_owned(),
                 |near| format!("did you mean {near:?}?"),
             );

@@ -1,6 +1,6 @@
 //! Rules of load balancers. Whether several can be had together is known to their gateway.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::Check;
 use crate::spec::load_balancer::{
@@ -13,11 +13,8 @@ const MAX_KEPT: usize = 1024;
 
 /// What is wrong with `balancer`, whatever else a spec has; paths begin below it.
 pub fn faults_of_load_balancer(balancer: &LoadBalancer) -> Vec<Finding> {
-    let mut check = Check {
-        spec: &Spec::default(),
-        backends: BTreeMap::new(),
-        findings: Vec::new(),
-    };
+    let empty = Spec::default();
+    let mut check = Check::new(&empty);
     check.load_balancer("", balancer);
     let findings = check.findings.into_iter().map(|finding| Finding {
         path: finding.path.trim_start_matches('.').to_owned(),
@@ -51,8 +48,10 @@ impl Check<'_> {
             );
             self.fault(format!("{path}.name"), message);
         }
+        let policies = balancer.policies.iter().map(|policy| &policy.name);
+        let policies: BTreeSet<_> = policies.collect();
         for (index, listener) in balancer.listeners.iter().enumerate() {
-            self.listener(&format!("{path}.listeners[{index}]"), balancer, listener);
+            self.listener(&format!("{path}.listeners[{index}]"), &policies, listener);
         }
         for (index, instance) in balancer.instances.iter().enumerate() {
             if Instance::read(instance).is_none() {
@@ -86,7 +85,7 @@ impl Check<'_> {
         }
         for (index, of) in balancer.instance_policies.iter().enumerate() {
             let path = format!("{path}.instance_policies[{index}].policies");
-            self.policies_named(&path, balancer, &of.policies);
+            self.policies_named(&path, &policies, &of.policies);
         }
         let idle = balancer.attributes.idle_timeout;
         if !(1..=4000).contains(&idle) {
@@ -116,7 +115,7 @@ impl Check<'_> {
         }
     }
 
-    fn listener(&mut self, path: &str, balancer: &LoadBalancer, listener: &Listener) {
+    fn listener(&mut self, path: &str, policies: &BTreeSet<&String>, listener: &Listener) {
         self.port(&format!("{path}.port"), listener.port);
         self.port(&format!("{path}.instance_port"), listener.instance_port);
         let (protocol, behind) = (listener.protocol, listener.instance_protocol());
@@ -141,12 +140,12 @@ impl Check<'_> {
             }
             _ => {}
         }
-        self.policies_named(&format!("{path}.policies"), balancer, &listener.policies);
+        self.policies_named(&format!("{path}.policies"), policies, &listener.policies);
     }
 
-    fn policies_named(&mut self, path: &str, balancer: &LoadBalancer, names: &[String]) {
+    fn policies_named(&mut self, path: &str, defined: &BTreeSet<&String>, names: &[String]) {
         for (index, name) in names.iter().enumerate() {
-            if balancer.policy(name).is_none() {
+            if !defined.contains(name) {
                 let message = format!("there is no policy {name:?}: define it under `policies`");
                 self.fault(format!("{path}[{index}]"), message);
             }

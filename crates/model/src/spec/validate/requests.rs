@@ -22,7 +22,8 @@ impl Check<'_> {
         for (index, access) in frontend.access.iter().enumerate() {
             self.access(&format!("{path}.access[{index}]"), frontend.mode, access);
         }
-        for (index, limit) in frontend.rate_limits.iter().enumerate() {
+        let limits = frontend.rate_limits.iter().take(RateLimit::MOST);
+        for (index, limit) in limits.enumerate() {
             self.rate_limit(&format!("{path}.rate_limits[{index}]"), limit);
         }
         if frontend.rate_limits.len() > RateLimit::MOST {
@@ -144,8 +145,7 @@ impl Check<'_> {
             self.fault(format!("{path}.facility"), message);
         }
         let Some(target) = &log.target else {
-            let mut lines = self.spec.global.raw.iter().flat_map(|text| text.lines());
-            if !lines.any(|line| line.split_whitespace().next() == Some("log")) {
+            if !self.has_global_log {
                 let message =
                     "nothing says where to: give `target`, such as /dev/log or 192.0.2.5:514";
                 self.fault(path, message);
@@ -358,7 +358,7 @@ impl Check<'_> {
     }
 
     fn words(&mut self, path: &str, words: &[String]) {
-        for (index, word) in words.iter().enumerate() {
+        for (index, word) in words.iter().take(FEW).enumerate() {
             self.word(&format!("{path}[{index}]"), word);
         }
         self.few(path, words.len());

@@ -1,5 +1,6 @@
 //! What a spec says of sources and of how far they are believed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Check, is_in_dns};
@@ -28,11 +29,11 @@ impl Check<'_> {
             self.fault("discovery.shrink_confirm", message);
         }
         for (index, backend) in self.spec.backends.iter().enumerate() {
+            let mut seen = BTreeSet::new();
             for (source_index, source) in backend.sources.iter().enumerate() {
                 let path = format!("backends[{index}].sources[{source_index}]");
                 self.source(&path, source);
-                let mut earlier = backend.sources.iter().take(source_index);
-                if earlier.any(|other| other == source) {
+                if !seen.insert(format!("{source:?}")) {
                     self.fault(path, "the same source is there twice: remove one");
                 }
             }

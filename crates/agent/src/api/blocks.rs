@@ -1,7 +1,5 @@
 //! Clients that every HAProxy refuses: who is blocked, and who is no longer.
 
-mod guard;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,7 +14,7 @@ use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Expect, MAX_COMMENT_LEN, WriteError, WriteRequest};
 use hafleet_model::blocks::MAX_BLOCKS;
 use hafleet_model::overrides::Provenance;
-use hafleet_model::spec::Network;
+use hafleet_model::spec::{Network, parse_networks};
 use hafleet_model::{Blocks, BodyError, Document, DocumentKind, Revision, Texts, with_causes};
 use tonic::{Request, Response};
 
@@ -24,7 +22,6 @@ use super::{AdminApi, received};
 use crate::leader::written::{Written, expect_leader, unwritten};
 use crate::node::overrides::now_ms;
 use crate::peers::Peer;
-use guard::Spared;
 
 /// How often a change is tried anew when another leader changed the document in between.
 const ATTEMPTS: u32 = 10;
@@ -43,10 +40,13 @@ pub(super) async fn block(
     let lasting = lasting(request.lasting)?;
     let also: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
     if !request.force {
-        let spared = api.spared([Some(from), also]);
-        networks
-            .iter()
-            .try_for_each(|network| spared.check(*network))?;
+        let guard = api.documents.lists.guard();
+        let callers: Vec<_> = [Some(from), also].into_iter().flatten().collect();
+        for &network in &networks {
+            if let Some(why) = guard.objection_to_block(network, &callers) {
+                return Err(Failure::LocksOut { network, why }.into());
+            }
+        }
     }
     let intent = Intent::new(author, request.comment, request.force_without_majority);
     let done = format!("block {}", named(&networks));
@@ -81,9 +81,12 @@ pub(super) async fn unblock(
         for network in &networks {
             blocked.remove(network);
         }
-        let mut left = networks.iter().flat_map(|network| {
-            let wider = blocked.keys().filter(|wider| wider.overlaps(network));
-            wider.map(move |wider| (network, wider))
+        let mut left = networks.iter().filter_map(|network| {
+            // Networks are ordered by their first address, so a narrower one directly follows.
+            let narrower = blocked.range(network..).next().map(|(other, _)| *other);
+            let narrower = narrower.filter(|other| other.overlaps(network));
+            let wider = network.supernets().find(|wider| blocked.contains_key(wider));
+            Some((network, wider.or(narrower)?))
         });
         match left.next() {
             Some((network, wider)) => Err(Failure::InvalidArgument {
@@ -123,8 +126,15 @@ fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     if texts.is_empty() {
         required::<Network>("networks", "")?;
     }
-    let read = |text: &String| required::<Network>("networks", text).map(Network::of_client);
-    texts.iter().map(read).collect()
+    let mut networks = Vec::new();
+    for text in texts {
+        let parsed = parse_networks(text).map_err(|error| Failure::InvalidArgument {
+            field: "networks",
+            problem: error.to_string(),
+        })?;
+        networks.extend(parsed.into_iter().map(Network::of_client));
+    }
+    Ok(networks)
 }
 
 /// Rejects an oversized request before its comment is copied for each network.
@@ -163,29 +173,6 @@ impl AdminApi {
     pub(super) fn blocked_count(&self) -> u32 {
         let blocked = self.blocks.cache.newest().holding();
         u32::try_from(blocked.networks.len()).unwrap_or(u32::MAX)
-    }
-
-    /// Whom nobody blocks by mistake, where these callers ask.
-    fn spared(&self, callers: [Option<IpAddr>; 2]) -> Spared {
-        let view = Arc::clone(&self.cluster.view().borrow());
-        let nodes = view.members.iter().flat_map(|member| {
-            let report = &member.report;
-            let of_node = [report.address.ip(), report.data_address].into_iter();
-            let all = of_node.chain(report.addresses.values().copied());
-            let all = all.chain(report.machine.iter().copied());
-            all.map(|address| (report.id.clone(), address))
-        });
-        let spec = self.documents.specs.newest();
-        let frontends = spec.iter().flat_map(|loaded| &loaded.spec.frontends);
-        let trusted = frontends.flat_map(|frontend| {
-            let trusted = frontend.forwarded.iter().flat_map(|item| &item.trusted);
-            trusted.map(|network| (frontend.name.clone(), *network))
-        });
-        Spared {
-            callers: callers.into_iter().flatten().collect(),
-            nodes: nodes.collect(),
-            trusted: trusted.collect(),
-        }
     }
 
     /// Has `change` make of the networks that are blocked now, by this node's clock, what they are to be, and writes that while this node

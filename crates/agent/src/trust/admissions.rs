@@ -1,0 +1,263 @@
+//! The record of which users and nodes the agents have certified, and at whose request.
+//!
+//! Certifying needs no quorum, so the record is not a replicated document. It is a set that only grows: each node stores a copy,
+//! gossips its digest, and merges the copies of peers whose digest differs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_api::convert::timestamp;
+use hafleet_api::v1::Admission;
+use hafleet_cluster::{Cluster, View};
+use hafleet_identity::{CertificateFacts, Holder, Principal};
+use hafleet_kit::file;
+use hafleet_model::{Digest, NodeId};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::peers::Peer;
+use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
+
+pub(crate) const PACE: Pace = super::revocations::PACE;
+
+/// The capacity of the record. Beyond it the oldest nodes are dropped first, because autoscaling adds nodes without end.
+const MAX_ADMISSIONS: usize = 20_000;
+/// The timeout for fetching one peer's record.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Admissions by holder, role and admitting caller.
+type Entries = BTreeMap<[String; 3], Admission>;
+
+/// This node's copy of the record. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Admissions {
+    path: Arc<Path>,
+    state: Arc<Mutex<(Entries, Option<Digest>)>>,
+}
+
+impl Admissions {
+    /// Loads the record from `data_dir`. A damaged file is logged and ignored, since the peers have copies.
+    pub(crate) fn open(data_dir: &Path) -> Self {
+        let path: PathBuf = data_dir.join("admissions.json");
+        let stored = std::fs::read(&path).and_then(|bytes| {
+            let admissions: Vec<Admission> = serde_json::from_slice(&bytes)?;
+            Ok((merged(Entries::new(), admissions), Some(Digest::of(&bytes))))
+        });
+        if let Err(error) = &stored
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "{}: cannot read the record of admissions", path.display());
+        }
+        Self {
+            path: path.into(),
+            state: Arc::new(Mutex::new(stored.unwrap_or_default())),
+        }
+    }
+
+    pub(crate) fn list(&self) -> Vec<Admission> {
+        self.state.lock().0.values().cloned().collect()
+    }
+
+    /// Persists that `certificate` was issued at the request of `admitted_by`, and announces it to the peers.
+    pub(crate) fn record(
+        &self,
+        certificate: &CertificateFacts,
+        admitted_by: &Holder,
+        cluster: &Cluster,
+    ) -> io::Result<()> {
+        let Some(identity) = &certificate.identity else {
+            return Ok(());
+        };
+        let at = |at: Timestamp| Some(timestamp(at.as_millisecond()));
+        self.merge(vec![Admission {
+            holder: Holder::from(&identity.principal).to_path(),
+            role: match &identity.principal {
+                Principal::Person { role, .. } => role.to_string(),
+                Principal::Node(_) => String::new(),
+            },
+            admitted_by: admitted_by.to_path(),
+            admitted_at: at(Timestamp::now()),
+            not_before: at(certificate.not_before),
+            expires_at: at(certificate.not_after).filter(|_| certificate.is_temporary),
+            revoked: false,
+        }])?;
+        self.announce(cluster);
+        Ok(())
+    }
+
+    /// Merges the record of `node` into this one.
+    pub(crate) async fn fetch(&self, cluster: &Cluster, node: &NodeId) -> Result<(), String> {
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
+        let fetched = fetched.map_err(|_| format!("{node}: timed out"))??;
+        self.merge(fetched)
+            .map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+
+    fn merge(&self, admissions: Vec<Admission>) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let entries = merged(state.0.clone(), admissions);
+        if entries != state.0 {
+            let bytes = serde_json::to_vec(&entries.values().collect::<Vec<_>>())?;
+            file::write(&self.path, &bytes, file::PRIVATE)?;
+            *state = (entries, Some(Digest::of(&bytes)));
+        }
+        Ok(())
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.state.lock().1
+    }
+
+    fn announce(&self, cluster: &Cluster) {
+        let digest = self.digest();
+        cluster.report(|report| report.admissions = digest);
+    }
+}
+
+/// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
+fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
+    let instant = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
+    // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge cannot know that,
+    // so it keeps the latest start and the latest end: the entry may overstate access, but never understates it.
+    let latest = |a, b| std::cmp::max_by_key(a, b, |at| instant(*at));
+    for new in admissions {
+        if Holder::from_path(&new.holder).is_none() || Holder::from_path(&new.admitted_by).is_none()
+        {
+            continue;
+        }
+        let key = [&new.holder, &new.role, &new.admitted_by].map(String::clone);
+        let entry = entries.entry(key).or_insert_with(|| new.clone());
+        entry.admitted_at = latest(entry.admitted_at, new.admitted_at);
+        entry.not_before = latest(entry.not_before, new.not_before);
+        let both_expire = entry.expires_at.and(new.expires_at);
+        entry.expires_at = both_expire.and(latest(entry.expires_at, new.expires_at));
+    }
+    let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
+    if excess > 0 {
+        let mut by_age: Vec<_> = entries
+            .iter()
+            .map(|(key, entry)| {
+                (
+                    !entry.role.is_empty(),
+                    instant(entry.admitted_at),
+                    key.clone(),
+                )
+            })
+            .collect();
+        by_age.sort();
+        for (.., key) in by_age.iter().take(excess) {
+            entries.remove(key);
+        }
+    }
+    entries
+}
+
+/// The anti-entropy loop for the record.
+pub(crate) struct AdmissionsLoop {
+    admissions: Admissions,
+    cluster: Cluster,
+    view: watch::Receiver<Arc<View>>,
+    /// The digest that each peer had when its record was last merged.
+    merged: BTreeMap<NodeId, Digest>,
+}
+
+impl AdmissionsLoop {
+    pub(crate) fn new(admissions: Admissions, cluster: Cluster) -> Self {
+        Self {
+            admissions,
+            view: cluster.view(),
+            cluster,
+            merged: BTreeMap::new(),
+        }
+    }
+}
+
+impl Reconcile for AdmissionsLoop {
+    const NAME: &'static str = "admissions";
+
+    async fn changed(&mut self) {
+        if self.view.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn reconcile(&mut self, _: Activation) -> Outcome {
+        let view = Arc::clone(&self.view.borrow_and_update());
+        self.merged.retain(|node, _| view.member(node).is_some());
+        let mut outcome = Outcome::Done;
+        for peer in view.live_peers() {
+            let (node, Some(digest)) = (&peer.report.id, peer.report.admissions) else {
+                continue;
+            };
+            if self.admissions.digest() == Some(digest) || self.merged.get(node) == Some(&digest) {
+                continue;
+            }
+            match self.admissions.fetch(&self.cluster, node).await {
+                Ok(()) => drop(self.merged.insert(node.clone(), digest)),
+                Err(error) => outcome = Outcome::Failed(error),
+            }
+        }
+        self.admissions.announce(&self.cluster);
+        outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admission(holder: &str, at_ms: i64, expires_ms: Option<i64>) -> Admission {
+        Admission {
+            holder: holder.to_owned(),
+            role: if holder.starts_with("node") {
+                ""
+            } else {
+                "viewer"
+            }
+            .to_owned(),
+            admitted_by: "person/ada".to_owned(),
+            admitted_at: Some(timestamp(at_ms)),
+            expires_at: expires_ms.map(timestamp),
+            ..Admission::default()
+        }
+    }
+
+    #[test]
+    fn temporary_certificate_does_not_hide_a_renewable_one() {
+        let renewable = admission("person/eve", 1_000, None);
+        let temporary = admission("person/eve", 2_000, Some(3_000));
+        let forward = merged(Entries::new(), vec![renewable.clone(), temporary.clone()]);
+        assert_eq!(forward, merged(Entries::new(), vec![temporary, renewable]));
+        let entries: Vec<_> = forward.into_values().collect();
+        assert_eq!(entries, [admission("person/eve", 2_000, None)]);
+    }
+
+    #[test]
+    fn full_record_drops_the_oldest_nodes_and_keeps_users() {
+        let nodes = (1..=MAX_ADMISSIONS).zip(1..);
+        let nodes = nodes.map(|(number, at)| admission(&format!("node/n{number}"), at, None));
+        let all = nodes.chain([admission("person/eve", 0, None)]).collect();
+        let entries = merged(Entries::new(), all);
+        let has = |holder: &str| entries.values().any(|entry| entry.holder == holder);
+        assert!(has("person/eve") && has("node/n2") && !has("node/n1"));
+    }
+
+    #[test]
+    fn record_survives_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let before = Admissions::open(directory.path());
+        before
+            .merge(vec![admission("person/eve", 1_500, None)])
+            .unwrap();
+        let after = Admissions::open(directory.path());
+        assert_eq!(
+            (after.list(), after.digest()),
+            (before.list(), before.digest())
+        );
+        assert_eq!(after.list().len(), 1);
+    }
+}

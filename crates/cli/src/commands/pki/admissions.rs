@@ -1,0 +1,277 @@
+//! `hafleet pki list`, and the report of what a revoked user leaves behind.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use hafleet_api::v1::{self, Admission};
+use hafleet_identity::{Holder, PersonName};
+use hafleet_model::spec::nearest;
+use jiff::Timestamp;
+use serde::Serialize;
+use tonic::Code;
+
+use crate::client::{Client, answer};
+use crate::failure::{Exit, Failure};
+use crate::options::Target;
+use crate::print::{self, Printer, note, plain};
+
+/// The prefix of users in [`Admission::holder`].
+const USER: &str = "person/";
+
+/// Runs `pki list`.
+pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
+    let record = fetch(&mut Client::connect(target).await?).await?;
+    for missing in &record.missing {
+        note(&format!("warning: the list may be incomplete: {missing}"));
+    }
+    printer.answer(&record, |record| match record.admissions.is_empty() {
+        true => "no agent has recorded a certificate".to_owned(),
+        false => table(&record.admissions),
+    })
+}
+
+/// Fetches the fleet's record of admissions.
+pub(super) async fn fetch(client: &mut Client) -> Result<v1::ListAdmissionsResponse, Failure> {
+    let request = client.request(v1::ListAdmissionsRequest {});
+    match client.admin.list_admissions(request).await {
+        Err(status) if status.code() == Code::Unimplemented => Err(Failure::new(
+            Exit::Refused,
+            "this agent is older than 0.4.0 and has no record of certificates: upgrade it, or use another --endpoint",
+        )),
+        response => answer(response),
+    }
+}
+
+/// Returns the names of all users in `admissions`, including those who only admitted others.
+pub(super) fn user_names(admissions: &[Admission]) -> BTreeSet<String> {
+    admissions
+        .iter()
+        .flat_map(|admission| [&admission.holder, &admission.admitted_by])
+        .filter_map(|holder| holder.strip_prefix(USER))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// The consequences of revoking users, for the admin to act on.
+#[derive(Default, Serialize)]
+pub(super) struct RevocationReport {
+    /// The revoked names of which the fleet has no record.
+    unknown: Vec<UnknownUser>,
+    /// The IDs of the revoked users' unused join tokens.
+    cancelled_tokens: Vec<String>,
+    /// The users and nodes that the revoked users admitted, directly or indirectly, and that still have access.
+    admitted: Vec<Admission>,
+    /// The reasons why this report may be incomplete.
+    missing: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct UnknownUser {
+    name: String,
+    suggestion: Option<String>,
+}
+
+impl RevocationReport {
+    /// Cancels the join tokens of `users`, who have just been revoked, and finds out whom they admitted.
+    pub(super) async fn collect(client: &mut Client, users: &[PersonName]) -> Self {
+        let mut report = Self::default();
+        if users.is_empty() {
+            return report;
+        }
+        if let Err(failure) = report.cancel_tokens(client, users).await {
+            report.missing.push(format!("join tokens: {failure}"));
+        }
+        match fetch(client).await {
+            Ok(record) => {
+                let known = user_names(&record.admissions);
+                let names = users.iter().map(PersonName::as_str);
+                let unknown = names.filter(|name| !known.contains(*name));
+                report.unknown.extend(unknown.map(|name| UnknownUser {
+                    name: name.to_owned(),
+                    suggestion: nearest(name, known.iter().map(String::as_str)).map(str::to_owned),
+                }));
+                report.admitted = admitted_by(users, &record.admissions);
+                report.missing.extend(record.missing);
+            }
+            Err(failure) => report.missing.push(failure.to_string()),
+        }
+        report
+    }
+
+    /// Current agents cancel the tokens as soon as they have the revocation list. Those of older agents are removed here.
+    async fn cancel_tokens(
+        &mut self,
+        client: &mut Client,
+        users: &[PersonName],
+    ) -> Result<(), Failure> {
+        let request = client.request(v1::ListJoinTokensRequest::default());
+        let tokens = answer(client.admin.list_join_tokens(request).await)?.tokens;
+        for token in tokens {
+            let author = token.author.split(" (").next();
+            let is_theirs = users.iter().any(|user| Some(user.as_str()) == author);
+            if !is_theirs || !token.used_by.is_empty() || has_passed(token.expires_at) {
+                continue;
+            }
+            if !token.cancelled {
+                let request = client.request(v1::RemoveJoinTokenRequest {
+                    id: token.id.clone(),
+                    this_node_only: false,
+                });
+                answer(client.admin.remove_join_token(request).await)?;
+            }
+            self.cancelled_tokens.push(token.id);
+        }
+        Ok(())
+    }
+
+    /// Marks all users as known, because the CA's directory lists them or the admin used `--force`.
+    pub(super) fn with_known_users(mut self) -> Self {
+        self.unknown.clear();
+        self
+    }
+
+    pub(super) fn is_unknown(&self, name: &str) -> bool {
+        self.unknown.iter().any(|user| user.name == name)
+    }
+
+    pub(super) fn warn_about_unknown_users(&self) {
+        for UnknownUser { name, suggestion } in &self.unknown {
+            let advice = match suggestion {
+                Some(other) => format!("did you mean {other:?}? That user was not revoked"),
+                None => "check the spelling. `hafleet pki list` omits only certificates that were issued with the CA key or before 0.4.0".to_owned(),
+            };
+            note(&format!(
+                "warning: the fleet has no record of a user {name:?}; {advice}"
+            ));
+        }
+    }
+
+    /// Prints the report after `summary`. In JSON, its fields are added to those of `published`.
+    pub(super) fn print(
+        &self,
+        published: &v1::PublishRevocationsResponse,
+        summary: &str,
+        printer: Printer,
+    ) -> Result<(), Failure> {
+        #[derive(Serialize)]
+        struct Output<'a> {
+            #[serde(flatten)]
+            published: &'a v1::PublishRevocationsResponse,
+            #[serde(flatten)]
+            report: &'a RevocationReport,
+        }
+        for missing in &self.missing {
+            note(&format!(
+                "warning: cannot list everything that the revoked users issued: {missing}"
+            ));
+        }
+        let output = Output {
+            published,
+            report: self,
+        };
+        printer.answer(&output, |_| format!("{summary}{}", self.text()))
+    }
+
+    fn text(&self) -> String {
+        let mut text = String::new();
+        if !self.cancelled_tokens.is_empty() {
+            let ids = self.cancelled_tokens.join(", ");
+            let _ = write!(text, "\ncancelled join tokens: {ids}");
+        }
+        if self.admitted.is_empty() {
+            return text;
+        }
+        let admitted = table(&self.admitted);
+        let holders = self.admitted.iter().map(|admission| &admission.holder);
+        let holders: BTreeSet<_> = holders.filter_map(|path| Holder::from_path(path)).collect();
+        let _ = write!(
+            text,
+            "\n\nThey admitted these users and nodes, which still have access:\n{admitted}\n\nTo revoke those too:"
+        );
+        let (mut users, mut nodes) = (String::new(), String::new());
+        for holder in holders {
+            let _ = match holder {
+                Holder::Person(name) => write!(users, " --person {name}"),
+                Holder::Node(node) | Holder::Issuer(node) => write!(nodes, " --node {node}"),
+            };
+        }
+        for (options, remark) in [(users, ""), (nodes, "    # needs the CA key")] {
+            if !options.is_empty() {
+                let _ = write!(text, "\n  hafleet pki revoke --publish{options}{remark}");
+            }
+        }
+        text
+    }
+}
+
+/// Returns the valid admissions that go back to `users`, also through admins who were admitted in between.
+fn admitted_by(users: &[PersonName], admissions: &[Admission]) -> Vec<Admission> {
+    let mut pending: Vec<_> = users.iter().map(|name| format!("{USER}{name}")).collect();
+    let mut visited: BTreeSet<_> = pending.iter().cloned().collect();
+    let mut found = Vec::new();
+    while let Some(admitter) = pending.pop() {
+        let admitted = admissions.iter();
+        for admission in admitted.filter(|admission| admission.admitted_by == admitter) {
+            if visited.insert(admission.holder.clone()) {
+                pending.push(admission.holder.clone());
+            }
+            if !admission.revoked && !has_passed(admission.expires_at) {
+                found.push(admission.clone());
+            }
+        }
+    }
+    found
+}
+
+fn has_passed(at: Option<pbjson_types::Timestamp>) -> bool {
+    at.is_some_and(|at| at.seconds <= Timestamp::now().as_second())
+}
+
+fn table(admissions: &[Admission]) -> String {
+    let name = |path: &str| path.strip_prefix(USER).unwrap_or(path).replace('/', " ");
+    let time = |at: pbjson_types::Timestamp| Timestamp::from_second(at.seconds).unwrap_or_default();
+    let rows = admissions.iter().map(|admission| {
+        let access = match admission.expires_at {
+            _ if admission.revoked => "revoked".to_owned(),
+            at if has_passed(at) => "expired".to_owned(),
+            Some(at) => format!("until {}", time(at)),
+            None => "until revoked".to_owned(),
+        };
+        vec![
+            plain(name(&admission.holder)),
+            plain(&admission.role),
+            plain(name(&admission.admitted_by)),
+            plain(time(admission.admitted_at.unwrap_or_default()).to_string()),
+            plain(access),
+        ]
+    });
+    print::table(
+        &["name", "role", "admitted by", "at", "access"],
+        rows.collect(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn admissions_are_followed_through_revoked_admins_and_cycles() {
+        let admission = |holder: &str, by: &str, revoked| Admission {
+            holder: holder.to_owned(),
+            admitted_by: by.to_owned(),
+            revoked,
+            ..Admission::default()
+        };
+        let record = [
+            admission("person/carol", "person/ada", false),
+            admission("person/backup", "person/bob", true),
+            admission("person/bob", "person/backup", true),
+            admission("node/lb9", "person/backup", false),
+            admission("person/root", "node/lb9", false),
+        ];
+        let found = admitted_by(&["bob".parse().unwrap()], &record);
+        let holders: Vec<_> = found.iter().map(|found| found.holder.as_str()).collect();
+        assert_eq!(holders, ["node/lb9", "person/root"]);
+    }
+}

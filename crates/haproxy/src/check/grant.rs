@@ -1,0 +1,278 @@
+//! What HAProxy may read when it evaluates a spec for a user who is not an admin.
+//!
+//! Such a user can propose only those verbatim lines that the stored spec has (`hafleet_model::spec::examine`). The sandbox gets the
+//! files and environment variables that these lines name, and never a private key: throwaway files stand in for those.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use hafleet_identity::Bundle;
+
+use crate::beside;
+use crate::render::{MAPS, Rendered, quote_word};
+use crate::text::{FileKind, NamedFile, named_files, split};
+
+/// Larger files are maps or lists, and are not searched for private keys.
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+/// The depth to which a `lua-prepend-path` directory is searched for modules.
+const MAX_MODULE_DEPTH: usize = 4;
+
+/// The files and environment variables that a restricted sandbox gets.
+#[derive(Debug, Default)]
+pub(crate) struct Grant {
+    pub(super) files: BTreeSet<PathBuf>,
+    /// Files with secrets that the configuration names. They stay hidden even below `/usr`.
+    pub(super) secrets: BTreeSet<PathBuf>,
+    pub(super) variables: BTreeSet<String>,
+    /// The directory with the files that belong to the configuration.
+    beside: PathBuf,
+    /// The variables that the configuration sets.
+    own_variables: BTreeMap<String, String>,
+    /// The directories in which HAProxy may look up a relative path.
+    bases: Vec<PathBuf>,
+}
+
+impl Grant {
+    /// Collects what the verbatim lines of `rendered` need. HAProxy starts in `directory`.
+    pub(crate) fn new(rendered: &Rendered, beside: &Path, directory: &Path) -> Self {
+        let mut grant = Self {
+            beside: beside.to_owned(),
+            own_variables: [(MAPS.to_owned(), beside.display().to_string())].into(),
+            bases: vec![directory.to_owned()],
+            ..Self::default()
+        };
+        for line in rendered.verbatim_lines() {
+            grant
+                .variables
+                .extend(variables_in(line).map(str::to_owned));
+            grant.add_setting(&split(line));
+            for file in named_files(line)
+                .into_iter()
+                .filter(|file| !is_secret(line, file))
+            {
+                grant.allow(file.name);
+            }
+        }
+        grant
+    }
+
+    /// Returns the configuration `text` with throwaway files in place of its secrets, and allows its CA files. No line moves.
+    pub(super) fn replace_secrets(&mut self, text: &str) -> io::Result<String> {
+        let certificate = self.beside.join("throwaway.pem");
+        let bundle = Bundle::stand_in().map_err(io::Error::other)?;
+        beside::put(&certificate, bundle.pem().expose())?;
+        let mut replaced = String::with_capacity(text.len());
+        for line in text.lines() {
+            replaced.push_str(&self.replace_in_line(line, &certificate)?);
+            replaced.push('\n');
+        }
+        Ok(replaced)
+    }
+
+    fn replace_in_line(&mut self, line: &str, certificate: &Path) -> io::Result<String> {
+        let files = named_files(line);
+        if files.is_empty() {
+            return Ok(line.to_owned());
+        }
+        let mut replaced = line.to_owned();
+        for file in files.iter().rev() {
+            let word = with_quotes(line, file.range.clone());
+            let keyword = keyword_before(line, file);
+            let stand_in = match (file.kind, keyword) {
+                // These belong to the real certificate, so the option is dropped.
+                (FileKind::Certificate, "issuer" | "ocsp" | "sctl") => {
+                    let start = line[..word.start].rfind(keyword).unwrap_or(word.start);
+                    replaced.replace_range(start..word.end, "");
+                    continue;
+                }
+                (FileKind::Certificate, _) => self.hide(file.name).then(|| certificate.to_owned()),
+                (FileKind::CertificateList, _) => self.replace_list(file.name, certificate)?,
+                (_, "tls-ticket-keys") if self.hide(file.name) => {
+                    let keys = self.beside.join("throwaway.keys");
+                    beside::put(&keys, &format!("{}\n", "A".repeat(64)).repeat(3))?;
+                    Some(keys)
+                }
+                (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {
+                    (!self.allow(file.name)).then(|| certificate.to_owned())
+                }
+                _ => None,
+            };
+            let Some(path) = stand_in
+                .as_deref()
+                .and_then(Path::to_str)
+                .and_then(quote_word)
+            else {
+                continue;
+            };
+            // A `crt-store` entry without an alias is referred to by its file name.
+            let needs_alias = keyword == "crt"
+                && line.trim_start().starts_with("load ")
+                && !line.contains(" alias ");
+            let alias = needs_alias.then(|| format!(" alias {}", &line[word.clone()]));
+            replaced.replace_range(word, &(path + &alias.unwrap_or_default()));
+        }
+        // The throwaway certificate has no OCSP responder.
+        Ok(replaced.replace("ocsp-update on", "ocsp-update off"))
+    }
+
+    /// Writes a copy of the `crt-list` file `name` that names only `certificate`.
+    fn replace_list(&mut self, name: &str, certificate: &Path) -> io::Result<Option<PathBuf>> {
+        let lists = self.existing(name).into_iter();
+        let Some(list) = lists
+            .filter_map(|path| fs::read_to_string(path).ok())
+            .next()
+        else {
+            return Ok(None);
+        };
+        let mut copy = String::new();
+        for entry in list.lines().map(str::trim_start) {
+            let end = entry.find(|c: char| c.is_whitespace() || c == '[');
+            let (file, options) = entry.split_at(end.unwrap_or(entry.len()));
+            let as_bind = format!("bind : {}", options.replace(['[', ']'], " "));
+            for authority in named_files(&as_bind) {
+                self.allow(authority.name);
+            }
+            match !file.is_empty() && !file.starts_with(['#', '@']) && self.hide(file) {
+                true => copy.extend([&certificate.to_string_lossy(), options]),
+                false => copy.push_str(entry),
+            }
+            copy.push('\n');
+        }
+        let digest = hafleet_model::Digest::of(name.as_bytes());
+        let path = self
+            .beside
+            .join(format!("throwaway-{}.list", digest.short()));
+        beside::put(&path, &copy.replace("ocsp-update on", "ocsp-update off"))?;
+        Ok(Some(path))
+    }
+
+    /// Handles the `global` settings that affect which files HAProxy reads.
+    fn add_setting(&mut self, words: &[String]) {
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        match words[..] {
+            ["setenv" | "presetenv", name, value] => {
+                let value = self.expand(value);
+                self.own_variables.entry(name.to_owned()).or_insert(value);
+            }
+            ["crt-base" | "key-base" | "ca-base", directory]
+            | ["default-path", "origin", directory] => {
+                self.bases.push(self.expand(directory).into());
+            }
+            ["issuers-chain-path", directory] => drop(self.allow(directory)),
+            ["lua-prepend-path", pattern, ..] => {
+                let directory = pattern.split('?').next().unwrap_or_default();
+                for directory in self.existing(directory) {
+                    add_modules(&directory, MAX_MODULE_DEPTH, &mut self.files);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Allows the file or directory `name`. Returns false, and hides it, if it contains a private key.
+    fn allow(&mut self, name: &str) -> bool {
+        let (secret, public): (Vec<_>, Vec<_>) = self
+            .existing(name)
+            .into_iter()
+            .partition(|path| has_private_key(path));
+        let is_public = secret.is_empty();
+        self.secrets.extend(secret);
+        self.files.extend(public);
+        is_public
+    }
+
+    /// Hides the file, directory or multi-certificate bundle `name`. Returns whether it exists.
+    fn hide(&mut self, name: &str) -> bool {
+        let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
+        let found: Vec<_> = names.iter().flat_map(|name| self.existing(name)).collect();
+        let exists = !found.is_empty();
+        self.secrets.extend(found);
+        exists
+    }
+
+    /// Returns the existing paths that `name` can mean, with symbolic links resolved.
+    fn existing(&self, name: &str) -> BTreeSet<PathBuf> {
+        let name = self.expand(name);
+        let bases = self.bases.iter().filter(|_| !name.is_empty());
+        bases
+            .filter_map(|base| base.join(&name).canonicalize().ok())
+            .collect()
+    }
+
+    /// Expands `$NAME`, `${NAME}` and `${NAME-default}` (Configuration Manual, section 2.3).
+    fn expand(&self, word: &str) -> String {
+        let mut parts = word.split('$');
+        let mut expanded = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
+            let (name, rest) = braced.unwrap_or_else(|| part.split_at(identifier(part).len()));
+            let (name, default) = name.split_once('-').unwrap_or((name, ""));
+            let value = self.own_variables.get(name).cloned();
+            let value = value.or_else(|| std::env::var(name).ok());
+            expanded.extend([value.as_deref().unwrap_or(default), rest]);
+        }
+        expanded
+    }
+}
+
+fn is_secret(line: &str, file: &NamedFile<'_>) -> bool {
+    matches!(file.kind, FileKind::Certificate | FileKind::CertificateList)
+        || keyword_before(line, file) == "tls-ticket-keys"
+}
+
+fn keyword_before<'l>(line: &'l str, file: &NamedFile<'_>) -> &'l str {
+    let before = &line[..with_quotes(line, file.range.clone()).start];
+    before.split_whitespace().next_back().unwrap_or_default()
+}
+
+/// Extends the `range` of a file name in `line` to the quotes around it.
+fn with_quotes(line: &str, range: Range<usize>) -> Range<usize> {
+    let start = line[..range.start].trim_end_matches(['"', '\'']).len();
+    let end = line.len() - line[range.end..].trim_start_matches(['"', '\'']).len();
+    start..end
+}
+
+/// Returns the environment variables that `line` refers to.
+fn variables_in(line: &str) -> impl Iterator<Item = &str> {
+    let references = ["$", "env(", "defined("].into_iter();
+    references
+        .flat_map(|prefix| line.split(prefix).skip(1))
+        .map(|rest| identifier(rest.trim_start_matches('{')))
+}
+
+fn identifier(text: &str) -> &str {
+    let rest = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+    &text[..text.len() - rest.len()]
+}
+
+/// Returns whether the file `path`, or a file directly in the directory `path`, contains a private key in PEM format.
+fn has_private_key(path: &Path) -> bool {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .chain([path.to_owned()])
+        .any(|file| {
+            let is_small = fs::metadata(&file)
+                .is_ok_and(|found| found.is_file() && found.len() <= MAX_KEY_FILE_BYTES);
+            is_small
+                && fs::read(&file)
+                    .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----"))
+        })
+}
+
+fn add_modules(directory: &Path, depth: usize, files: &mut BTreeSet<PathBuf>) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "lua" || extension == "so")
+        {
+            files.extend(path.canonicalize());
+        } else if depth > 0 {
+            add_modules(&path, depth - 1, files);
+        }
+    }
+}

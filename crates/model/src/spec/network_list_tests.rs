@@ -1,0 +1,114 @@
+use proptest::prelude::*;
+
+use super::*;
+
+fn cidrs(line: &str) -> String {
+    let list = NetworkList::parse(line);
+    assert_eq!(list.problems(), None, "{line}");
+    list.text.trim_end().replace('\n', " ")
+}
+
+#[test]
+fn published_formats_become_cidrs() {
+    for (line, expected) in [
+        ("192.0.2.0/24 ; SBL1", "192.0.2.0/24"),
+        ("\u{feff} 203.0.113.7\t# scans \r\n", "203.0.113.7"),
+        ("192.0.2.1\r192.0.2.2\r", "192.0.2.1 192.0.2.2"),
+        ("::ffff:203.0.113.7", "203.0.113.7"),
+        ("192.0.2.8 - 192.0.2.16", "192.0.2.8/29 192.0.2.16"),
+        ("192.0.2.8-192.0.2.15", "192.0.2.8/29"),
+        ("2001:db8::-2001:db8::ffff", "2001:db8::/112"),
+        ("0.0.0.0-255.255.255.255", "0.0.0.0/0"),
+        ("198.18.0.0 255.255.0.0", "198.18.0.0/16"),
+        ("198.18.0.0/255.254.0.0", "198.18.0.0/15"),
+        ("192.0.2.0\t192.0.2.255", "192.0.2.0/24"),
+        ("192.0.2.0\t192.0.2.255\t24\t9\tAS-X\tUS", "192.0.2.0/24"),
+        ("192.000.002.000\t192.000.002.255\t24", "192.0.2.0/24"),
+        (r#"{"cidr":"192.0.2.0/24","note":"a; #b"}"#, "192.0.2.0/24"),
+        (r#"{"type":"metadata","records":1}"#, ""),
+        ("; a comment", ""),
+    ] {
+        assert_eq!(cidrs(line), expected, "{line}");
+    }
+}
+
+#[test]
+fn line_that_is_not_fully_understood_is_reported() {
+    for (line, kept) in [
+        ("192.0.2.20 - 192.0.2.10", "192.0.2.20\n"),
+        ("192.0.2.1 198.51.100.1", "192.0.2.1\n"),
+        ("192.0.2.0 0.0.0.255", "192.0.2.0\n"),
+        ("192.0.2.0 192.0.2.255 16", "192.0.2.0\n"),
+        ("192.0.2.1\t7", "192.0.2.1\n"),
+        ("192.0.2.1-2001:db8::1", ""),
+        ("192.0.2.1,192.0.2.2", ""),
+        ("010.0.0.1", ""),
+        ("192.0.2/24", ""),
+        ("<h1>Busy</h1>", ""),
+        (r#"{"ip":"192.0.2.1"}"#, ""),
+    ] {
+        let text = format!("; feed\n{line}\n");
+        let list = NetworkList::parse(&text);
+        assert_eq!(list.text, kept, "{line}");
+        assert!(list.problems().unwrap().starts_with("line 2 "), "{line}");
+        assert!(
+            NetworkList::convert(&text)
+                .unwrap_err()
+                .starts_with("line 2 "),
+            "{line}"
+        );
+        assert!(parse_networks(line).is_err(), "{line}");
+    }
+}
+
+#[test]
+fn objection_to_one_network_skips_its_whole_line() {
+    let too_wide = |network: Network| {
+        network
+            .is_wider_than(4, 12)
+            .then(|| "it is wide".to_owned())
+    };
+    let list = NetworkList::parse_guarded("192.0.2.1\n0.0.0.1-255.0.0.0\n", too_wide);
+    assert_eq!(list.text, "192.0.2.1\n");
+    let problems = list.problems().unwrap();
+    assert_eq!(
+        problems,
+        "line 2 (32.0.0.0/3) is skipped, because it is wide"
+    );
+}
+
+#[test]
+fn list_that_haproxy_reads_is_not_converted() {
+    let plain = "# offices\n\n 10.1.2.3/8\nlocalhost\n10.0.0.1/255.0.0.255\r\n";
+    assert_eq!(NetworkList::convert(plain), Ok(None));
+    let converted = NetworkList::convert("localhost\n192.0.2.1 \n");
+    assert_eq!(converted, Ok(Some("localhost\n192.0.2.1\n".to_owned())));
+}
+
+#[test]
+fn list_that_loses_most_networks_is_questioned() {
+    let is_accepted = |before, now| {
+        let list = NetworkList::parse(&"192.0.2.1\n".repeat(now));
+        list.objection(before).is_none()
+    };
+    assert!(is_accepted(0, 0) && is_accepted(0, 5) && is_accepted(9, 1) && is_accepted(11, 6));
+    assert!(!is_accepted(1, 0) && !is_accepted(11, 5));
+}
+
+proptest! {
+    #[test]
+    fn range_covers_exactly_its_addresses(start: u32, length: u32, probe: u32) {
+        let end = start.saturating_add(length);
+        let ip = |number: u32| IpAddr::from(number.to_be_bytes());
+        let networks = parse_networks(&format!("{}-{}", ip(start), ip(end))).unwrap();
+        for probe in [probe, start.wrapping_sub(1), start, end, end.wrapping_add(1)] {
+            let is_covered = networks.iter().any(|network| network.contains(ip(probe)));
+            prop_assert_eq!(is_covered, (start..=end).contains(&probe));
+        }
+    }
+
+    #[test]
+    fn output_is_plain(text in "([0-9.:/ #;\\-\r\n]|192\\.0\\.2\\.[0-9]){0,40}") {
+        prop_assert_eq!(NetworkList::convert(&NetworkList::parse(&text).text), Ok(None));
+    }
+}

@@ -1,0 +1,220 @@
+//! How the time to reject a spec grows with the length of each of its lists.
+//!
+//! The lists come from the spec's JSON Schema, so a new list is measured without a change here.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hafleet_model::Spec;
+use hafleet_tests::machine::hafleet;
+use hafleet_tests::scratch::Scratch;
+use serde_json::{Map, Value, json};
+
+use crate::figure::{Figure, progress};
+
+/// The shorter of the two lengths. Ten times as many items of any list stay below the limit on a spec's values.
+const ITEMS: usize = 3_000;
+const RUNS: usize = 5;
+
+/// Measures the lists whose paths contain `part`.
+pub(crate) fn measure(part: &str) -> Vec<Figure> {
+    let (schema, scratch) = (Schema::of_spec(), Scratch::new());
+    let startup = time_to_reject(&scratch, json!({"version": 1}));
+    let mut lists = schema.lists();
+    lists.retain(|path| path.contains(part));
+    let total = u32::try_from(lists.len()).expect("the spec has few lists");
+    let figures = lists.iter().zip(1..).map(|(path, done)| {
+        let [short, long] = [ITEMS, 10 * ITEMS].map(|items| {
+            let time = time_to_reject(&scratch, schema.spec_with(path, items));
+            time.saturating_sub(startup).as_secs_f64() * 1e3
+        });
+        progress("lists", done, total, path);
+        let name = format!("rejecting ten times the items: {path}");
+        Figure::under(&name, long / short, "times", 15.0)
+            .beside(format!("{short:.1} ms, {long:.1} ms"))
+    });
+    figures.collect()
+}
+
+/// Returns the fastest of several runs of `hafleet spec check`.
+fn time_to_reject(scratch: &Scratch, mut spec: Value) -> Duration {
+    // This is the last kind of error that is checked for, so valid items pass through all the validation.
+    let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
+    match spec["backends"].as_array_mut() {
+        Some(backends) => backends.push(backend),
+        None => spec["backends"] = json!([backend]),
+    }
+    let text = serde_json::to_string_pretty(&spec).expect("a spec is plain data");
+    let file = scratch.file("spec.json", &text);
+    let run = |_| {
+        let start = Instant::now();
+        let mut command = Command::new(hafleet());
+        command.env_clear().args(["spec", "check"]).arg(&file);
+        let output = command.output().expect("hafleet starts");
+        let elapsed = start.elapsed();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let is_validated = !errors.contains("600000 values");
+        assert!(output.status.code() == Some(2) && is_validated, "{errors}");
+        elapsed
+    };
+    (0..RUNS).map(run).min().unwrap_or_default()
+}
+
+/// A generator of well-typed specs.
+struct Schema(Value);
+
+impl Schema {
+    fn of_spec() -> Self {
+        Self(serde_json::to_value(Spec::json_schema()).expect("a schema is plain data"))
+    }
+
+    /// Returns the paths of all lists and maps, such as `frontends.*.binds`.
+    fn lists(&self) -> Vec<String> {
+        let mut paths = Vec::new();
+        self.find_lists(&self.0, "", &mut paths);
+        paths.sort();
+        paths.dedup();
+        paths
+    }
+
+    fn find_lists(&self, node: &Value, path: &str, paths: &mut Vec<String>) {
+        for variant in self.variants(node) {
+            for (name, field) in variant["properties"].as_object().into_iter().flatten() {
+                self.find_lists(
+                    field,
+                    format!("{path}.{name}").trim_start_matches('.'),
+                    paths,
+                );
+            }
+            if let Some(item) = item_of(variant) {
+                paths.push(path.to_owned());
+                self.find_lists(item, &format!("{path}.*"), paths);
+            }
+        }
+    }
+
+    /// Resolves references, and returns the alternatives of `node`.
+    fn variants<'a>(&'a self, node: &'a Value) -> Vec<&'a Value> {
+        if let Some(reference) = node["$ref"].as_str() {
+            let target = self.0.pointer(reference.trim_start_matches('#'));
+            return self.variants(target.expect("references resolve"));
+        }
+        match node["anyOf"]
+            .as_array()
+            .or_else(|| node["oneOf"].as_array())
+        {
+            Some(variants) => variants
+                .iter()
+                .flat_map(|node| self.variants(node))
+                .collect(),
+            None => vec![node],
+        }
+    }
+
+    /// Returns a spec in which the list at `path` has `items` distinct items.
+    fn spec_with(&self, path: &str, items: usize) -> Value {
+        let path: Vec<_> = path.split('.').collect();
+        let mut spec = self
+            .with_list(&self.0, &path, items)
+            .expect("the path is from the schema");
+        spec["version"] = json!(1);
+        spec
+    }
+
+    fn with_list(&self, node: &Value, path: &[&str], items: usize) -> Option<Value> {
+        self.variants(node)
+            .into_iter()
+            .find_map(|variant| match path {
+                [] => {
+                    let item = item_of(variant)?;
+                    Some(collection(
+                        variant,
+                        (0..items).map(|index| self.sample(item, index)),
+                    ))
+                }
+                ["*", rest @ ..] => {
+                    let item = self.with_list(item_of(variant)?, rest, items)?;
+                    Some(collection(variant, [item].into_iter()))
+                }
+                [name, rest @ ..] => {
+                    let field = self.with_list(variant["properties"].get(name)?, rest, items)?;
+                    let mut object = self.sample(variant, 0);
+                    object[name] = field;
+                    Some(object)
+                }
+            })
+    }
+
+    /// Returns the smallest value for `node`. It differs for each `index` if the type allows that.
+    fn sample(&self, node: &Value, index: usize) -> Value {
+        let address = format!("10.0.{}.{}", index / 256, index % 256);
+        let reference = node["$ref"].as_str().unwrap_or_default();
+        match reference.trim_start_matches("#/$defs/") {
+            "Network" | "Resolver" => return json!(address),
+            "TimeSpan" => return json!("10s"),
+            "PasswordHash" => return json!(format!("$5$salt${}", "a".repeat(43))),
+            "Source" => return json!({"dns": {"name": format!("n{index}.example"), "port": 80}}),
+            "Bind" => return json!({"address": address, "port": 80}),
+            "Route" => {
+                return json!({"host": format!("n{index}.example"), "backend": format!("n{index}")});
+            }
+            "Wave" => return json!(format!("n{index}")),
+            _ => {}
+        }
+        let node = self.variants(node)[0];
+        let kind = node["type"].as_str().or_else(|| node["type"][0].as_str());
+        let choice = node.get("const").or_else(|| node["enum"].get(0));
+        match (choice, kind) {
+            (Some(choice), _) => choice.clone(),
+            (_, Some("integer")) => json!(index + 1),
+            (_, Some("array")) => json!([self.sample(&node["items"], index)]),
+            (_, Some("object")) => {
+                let required = node["required"].as_array().into_iter().flatten();
+                let fields = required.filter_map(Value::as_str).map(|name| {
+                    (
+                        name.to_owned(),
+                        self.sample(&node["properties"][name], index),
+                    )
+                });
+                Value::Object(fields.collect())
+            }
+            _ => json!(format!("n{index}")),
+        }
+    }
+}
+
+/// Returns the schema of the items, if `node` is a list or a map.
+fn item_of(node: &Value) -> Option<&Value> {
+    let values = node
+        .get("additionalProperties")
+        .filter(|item| item.is_object());
+    node.get("items").or(values)
+}
+
+fn collection(node: &Value, items: impl Iterator<Item = Value>) -> Value {
+    if node.get("items").is_some() {
+        return items.collect();
+    }
+    let entries = items
+        .enumerate()
+        .map(|(index, item)| (format!("n{index}.x"), item));
+    entries.collect::<Map<_, _>>().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A type error would end the parsing early, and the benchmark would miss slow validation.
+    #[test]
+    fn generated_specs_are_well_typed() {
+        let schema = Schema::of_spec();
+        let lists = schema.lists();
+        assert!(lists.contains(&"frontends.*.routes".to_owned()));
+        let errors = lists.iter().filter_map(|path| {
+            let error = serde_json::from_value::<Spec>(schema.spec_with(path, 2)).err()?;
+            Some(format!("{path}: {error}"))
+        });
+        assert_eq!(errors.collect::<Vec<_>>(), [""; 0]);
+    }
+}

@@ -1,0 +1,204 @@
+//! The record of certified users and nodes, what revocation does with it, and access that expires.
+
+use hafleet_api::v1;
+use hafleet_tests::client::Finished;
+use hafleet_tests::fleet::PATIENCE;
+use hafleet_tests::machine::previous_hafleet;
+use hafleet_tests::{Client, Fleet, wait_until};
+use serde_json::Value;
+
+/// Gives `fleet` an intermediate CA, so that its agents can certify.
+fn add_intermediate(fleet: &Fleet) {
+    let authority = fleet.authority().directory().display().to_string();
+    let created = fleet
+        .client()
+        .run(&["pki", "issuer", "--authority", &authority]);
+    created.expect_code(0);
+    wait_until("every node has the intermediate CA", PATIENCE, || {
+        let has_it = |number| {
+            fleet
+                .status_of(number)
+                .is_ok_and(|status| !status.issuer.is_empty())
+        };
+        fleet.numbers().into_iter().all(has_it)
+    });
+}
+
+fn issue(fleet: &Fleet, admin: &Client<'_>, name: &str, options: &[&str]) -> Finished {
+    let out = fleet.authority().directory().with_file_name(name);
+    let out = out.display().to_string();
+    let command = ["pki", "issue", "--person", name, "--out", &out];
+    admin.run(&[&command[..], options].concat())
+}
+
+fn join(fleet: &Fleet, token: &str, node: &str) -> Finished {
+    let token = fleet.scratch().file("token", token).display().to_string();
+    let out = fleet.scratch().path().join(node).display().to_string();
+    let newcomer = Client {
+        namespace: Some(fleet.outside()),
+        endpoints: Vec::new(),
+        identity: None,
+        scratch: fleet.scratch(),
+    };
+    newcomer.run(&[
+        "pki",
+        "join",
+        "--token-file",
+        &token,
+        "--node",
+        node,
+        "--out",
+        &out,
+    ])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_a_quorum() {
+    let fleet = Fleet::builder().start();
+    add_intermediate(&fleet);
+    let (ada, bob) = (fleet.client_of(1), fleet.client_as("bob", &[2]));
+    issue(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
+    issue(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
+    issue(&fleet, &fleet.client_as("backup", &[2]), "mallory", &[]).expect_code(0);
+    let token = |admin: &Client<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
+    join(&fleet, &token(&bob), "n8").expect_code(0);
+    let (unused, on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
+    let of_ada = token(&ada);
+
+    // Node 1 learns the record in the background, and keeps it over a restart.
+    let record = fleet.node(1).settings().data().join("admissions.json");
+    wait_until("node 1 has stored the record", PATIENCE, || {
+        std::fs::read_to_string(&record).is_ok_and(|text| text.contains("node/n8"))
+    });
+    fleet
+        .numbers()
+        .into_iter()
+        .for_each(|number| fleet.kill_agent(number));
+    fleet.restart(1);
+    wait_until("node 1 responds", PATIENCE, || ada.status().is_ok());
+
+    let revoked = ada
+        .run(&["pki", "revoke", "--person", "bob"])
+        .expect_code(0);
+    for expected in [
+        "cancelled join tokens: ",
+        "hafleet pki revoke --publish --person backup --person mallory",
+        "hafleet pki revoke --publish --node n8",
+    ] {
+        assert!(revoked.stdout.contains(expected), "{revoked}");
+    }
+    revoked.expect_complaint(&["cannot list everything", "n2: unreachable"]);
+    join(&fleet, &unused, "n9").expect_refusal(3, &["cancelled"]);
+    join(&fleet, &of_ada, "n10").expect_code(0);
+
+    fleet.restart(2);
+    wait_until("node 2 has the revocation list", PATIENCE, || {
+        bob.run(&["nodes"]).stderr.contains("has been revoked")
+    });
+    join(&fleet, &on_stopped_node, "n9").expect_refusal(3, &["cancelled"]);
+    let list = ada.run(&["pki", "list", "--output", "json"]).expect_code(0);
+    let list: v1::ListAdmissionsResponse = list.json();
+    let revoked = list.admissions.iter().filter(|admission| admission.revoked);
+    let revoked: Vec<_> = revoked.map(|admission| &admission.holder).collect();
+    assert_eq!(revoked, ["person/bob"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn misspelled_name_is_revoked_with_a_warning() {
+    let fleet = Fleet::builder().nodes(1).start();
+    add_intermediate(&fleet);
+    let (ada, eve) = (fleet.client(), fleet.client_as("eve", &[1]));
+    issue(&fleet, &ada, "eve", &[]).expect_code(0);
+    let revoked = ada.run(&["pki", "revoke", "--person", "Eve", "--output", "json"]);
+    let revoked = revoked
+        .expect_code(0)
+        .expect_complaint(&["warning", "did you mean \"eve\"?"]);
+    assert_eq!(revoked.json::<Value>()["unknown"][0]["suggestion"], "eve");
+    eve.run(&["nodes"]).expect_code(0);
+
+    // With the CA key, a name that only the fleet knows needs no --force.
+    let authority = fleet.authority().directory().display().to_string();
+    let revoke = |name| {
+        ada.run(&[
+            "pki",
+            "revoke",
+            "--publish",
+            "--authority",
+            &authority,
+            "--person",
+            name,
+        ])
+    };
+    revoke("evee").expect_refusal(2, &["Did you mean \"eve\"?"]);
+    revoke("eve").expect_code(0);
+    eve.run(&["nodes"]).expect_code(3);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn temporary_access_cannot_be_extended() {
+    let fleet = Fleet::builder().nodes(1).start();
+    add_intermediate(&fleet);
+    let (ada, guest) = (fleet.client(), fleet.client_as("guest", &[1]));
+    let renewing = issue(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
+    assert!(
+        renewing.stdout.contains("renewed automatically"),
+        "{renewing}"
+    );
+
+    let contractor = fleet.client_as("contractor", &[1]);
+    issue(
+        &fleet,
+        &ada,
+        "contractor",
+        &["--role", "admin", "--expires-in", "1h"],
+    )
+    .expect_code(0);
+    contractor
+        .run(&["pki", "renew"])
+        .expect_refusal(2, &["cannot be renewed"]);
+    for options in [&[][..], &["--expires-in", "2h"]] {
+        issue(&fleet, &contractor, "friend", options).expect_refusal(3, &["--expires-in"]);
+    }
+
+    let issued = issue(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
+    assert!(issued.stdout.contains("access ends at"), "{issued}");
+    guest.run(&["nodes"]).expect_code(0);
+    wait_until("access expires although it is used", PATIENCE, || {
+        guest.run(&["nodes"]).stderr.contains("expired")
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn released_agent_gets_no_temporary_certificate_and_no_spec_with_many_aliases() {
+    let Some(previous) = previous_hafleet() else {
+        return eprintln!("skipped: HAFLEET_PREVIOUS is not set");
+    };
+    let fleet = Fleet::builder().settings(move |settings| {
+        if settings.id == "n3" {
+            settings.program.clone_from(&previous);
+        }
+    });
+    let fleet = fleet.start();
+    add_intermediate(&fleet);
+    let temporary = ["--expires-in", "1h"];
+    issue(&fleet, &fleet.client_of(3), "guest", &temporary)
+        .expect_refusal(3, &["older than 0.4.0"]);
+    issue(&fleet, &fleet.client_of(1), "guest", &temporary).expect_code(0);
+    fleet
+        .client_as("guest", &[2])
+        .run(&["nodes"])
+        .expect_code(0);
+    assert_ne!(fleet.client_as("guest", &[3]).run(&["nodes"]).code, Some(0));
+
+    let aliases = ["*a"; 120].join(", ");
+    let spec = format!("{}vars: {{a: &a x, b: [{aliases}]}}\n", fleet.spec("first"));
+    assert_ne!(fleet.leader(), 3, "the lowest ID leads a new fleet");
+    fleet
+        .client()
+        .apply(&spec, &[])
+        .expect_refusal(2, &["upgrade n3 first"]);
+}
