@@ -1,7 +1,7 @@
-# An API with keys: pages of other sites may call it, each key has a rate limit, and reads have servers of their own.
+# An API with per-key rate limits, CORS, and separate backends for reads and writes.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
@@ -13,17 +13,17 @@ frontends:
       - {port: 443, tls: {certificates: [api.example.com.pem]}}
     forwarded: true
     log: {target: /dev/log}
-    # Scripts on pages of these sites may call the API.
+    # CORS: allow browser requests from these origins.
     cors: {origins: ["https://app.example.com", "http://localhost:3000"], credentials: true}
     rate_limits:
-      # For each key, and for each client's address over all its keys.
+      # One limit per API key, and one per client IP across all keys.
       - {requests: 1000, per: 1m, by: header, header: X-Api-Key}
       - {requests: 2000, per: 1m}
     response_headers:
       set: {Cache-Control: no-store}
       remove: [Server, X-Powered-By]
     routes:
-      # The old version sees paths without /v1.
+      # Strip /v1 before forwarding to the old version.
       - {path_prefix: /v1, strip_prefix: true, backend: old}
       - {methods: [GET, HEAD], backend: read}
     default_backend: write

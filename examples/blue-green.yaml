@@ -1,7 +1,7 @@
-# A new version beside the old one: testers get it at once, other clients step by step.
+# Blue-green deployment: testers use the new version first, then other traffic shifts gradually.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
@@ -14,9 +14,9 @@ frontends:
     forwarded: true
     log: {target: /dev/log}
     routes:
-      # Testers send a header.
+      # Testers opt in with a header.
       - {headers: {X-Version: green}, backend: green}
-      # Raise the share step by step, and apply: no reload is needed. 0 ends it. A client stays on its side.
+      # Raise the percentage in steps, without a reload; 0 disables it. Each client IP stays on one version.
       - {share: 10, share_by: address, backend: green}
     default_backend: blue
 

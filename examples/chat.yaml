@@ -1,15 +1,15 @@
-# A chat over WebSockets beside its website: connections last for hours, and new servers get new connections.
+# A WebSocket chat alongside a website, with long-lived connections balanced by least connections.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
-  # `tunnel` is for WebSockets: the application has to send something more often than that.
+  # `tunnel` is the WebSocket idle timeout. The application must send data more often than this.
   timeouts: {http_request: 10s, tunnel: 1h}
 
 global:
-  # How long open connections may last after a reload.
+  # How long connections may stay open after a reload.
   hard_stop_after: 2h
 
 frontends:
@@ -26,7 +26,7 @@ backends:
   - name: sockets
     balance: leastconn
     health_check: {type: http, path: /healthz}
-    # How long open connections may last to a server that was removed.
+    # How long connections to a removed server may stay open.
     drain_timeout: 30m
     servers:
       - {name: chat1, address: 10.0.6.11, port: 8080}

@@ -1,4 +1,4 @@
-# The spec that `make demo` applies: one frontend on every load balancer, two applications of two servers each.
+# The spec that `make demo` applies: one frontend on every load balancer, and two backends with two servers each.
 version: 1
 
 global:

@@ -1,7 +1,7 @@
-# gRPC services: HTTP/2 on both sides, chosen by service, with streams that may be idle for long.
+# gRPC services: end-to-end HTTP/2, routing by service, and long-lived idle streams.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
@@ -13,13 +13,13 @@ frontends:
       - {port: 443, tls: {certificates: [grpc.example.com.pem], alpn: [h2]}}
     log: {target: /dev/log}
     routes:
-      # A call's path is /package.Service/Method.
+      # gRPC request paths have the form /package.Service/Method.
       - {path_prefix: /shop.Orders, backend: orders}
       - {path_prefix: /shop.Stock, backend: stock}
 
 backends:
   - name: orders
-    # HTTP/2 to the servers, in clear text or by TLS; checks speak it too.
+    # Use HTTP/2 to the servers, in cleartext or over TLS. Health checks use it too.
     proto: h2
     health_check: {type: http, method: POST, path: /grpc.health.v1.Health/Check}
     servers:
@@ -29,5 +29,5 @@ backends:
     proto: h2
     health_check: {type: http, method: POST, path: /grpc.health.v1.Health/Check}
     servers:
-      # With a CA of your own, verify the server: tls: {ca: internal-ca.pem, server_name: stock.internal}
+      # To verify the server against a private CA: tls: {ca: internal-ca.pem, server_name: stock.internal}
       - {name: stock1, address: 10.0.5.21, port: 50052, tls: {verify: false}}

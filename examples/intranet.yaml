@@ -1,7 +1,7 @@
-# Tools for staff only: by certificate, by password, or from the office.
+# Internal tools with optional client certificates (mTLS), and basic authentication outside the office.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
@@ -13,19 +13,19 @@ frontends:
       - port: 443
         tls:
           certificates: [tools.example.com.pem]
-          # The CA of staff's certificates, a file in each node's certificate directory.
+          # The CA that issues staff certificates: a file in each node's certificate directory.
           client_ca: staff-ca.pem
           client_verify: optional
-          # The header that names the certificate's holder. What clients send there is removed.
+          # Passes the client certificate's subject to the application. Client-supplied values are stripped.
           client_header: X-Client-Subject
     forwarded: true
     log: {target: /dev/log}
     access:
-      # `openssl passwd -6` makes the hash. This password is "change-me".
+      # Generate the hash with `openssl passwd -6`. This password is "change-me".
       - host: wiki.example.com
         realm: Wiki
         users: {ada: $6$example$xvA9KRQ7M5IuGbFAMkMnp9q1cfUhY68HOAdRZxC.aie3FbUKhqd7QlIsTC7Cs2uc4Sj302iNdNgJUdzChPliB.}
-        # The office needs no password.
+        # The office network is exempt from authentication.
         without_password: [192.0.2.0/24]
     routes:
       - {host: wiki.example.com, backend: wiki}

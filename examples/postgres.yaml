@@ -1,18 +1,18 @@
-# PostgreSQL: writes go to the primary, reads to replicas, each on a port of its own.
+# PostgreSQL: separate ports for writes to the primary and reads from replicas.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
-  # Connections of pools are idle for long.
+  # Pooled connections can be idle for a long time.
   timeouts: {client: 1h, server: 1h}
 
 frontends:
   - name: write
     mode: tcp
     binds: [{port: 5432}]
-    # Only applications may connect.
+    # Allow only the application networks.
     access: [{allow: [10.0.0.0/8, 127.0.0.0/8]}]
     default_backend: primary
   - name: read
@@ -24,8 +24,8 @@ frontends:
 backends:
   - name: primary
     mode: tcp
-    # The check begins a session as this user, without a password. It does not tell a primary from a replica. With
-    # Patroni, ask that: {type: http, path: /primary, port: 8008}.
+    # The check sends a startup message as this user, without a password. It cannot distinguish a primary from a replica.
+    # With Patroni, check its REST API instead: {type: http, path: /primary, port: 8008}.
     health_check: {type: pgsql, user: haproxy}
     servers:
       - {name: db1, address: 10.0.9.11, port: 5432}

@@ -1,7 +1,7 @@
-# A website: HTTPS, one name, two servers that are checked, and a page for when both are down.
+# A website with HTTPS, a canonical hostname, health checks, and a custom 503 page.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
@@ -11,16 +11,16 @@ frontends:
   - name: web
     binds:
       - {port: 80}
-      # `hafleet certificate put www.example.com.pem cert.pem key.pem` gives the fleet this certificate.
+      # Upload the certificate with `hafleet certificate put www.example.com.pem cert.pem key.pem`.
       - {port: 443, tls: {certificates: [www.example.com.pem]}}
-    # The application reads the client's address from X-Forwarded-For, and the scheme from X-Forwarded-Proto.
+    # The application reads the client IP from X-Forwarded-For, and the scheme from X-Forwarded-Proto.
     forwarded: true
     log: {target: /dev/log}
     redirects:
-      # Let's Encrypt asks for these paths over HTTP.
+      # Let's Encrypt fetches HTTP-01 challenges from this path over plain HTTP.
       - {scheme: https, code: 301, except_paths: [/.well-known/acme-challenge]}
       - {host: example.com, www: add, code: 301}
-    # Browsers use HTTPS alone for so long. Begin with a few days, since they remember it.
+    # Browsers cache HSTS and use only HTTPS for this period, so start with a few days.
     hsts: {days: 7}
     compression: true
     default_backend: site

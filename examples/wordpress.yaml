@@ -1,7 +1,7 @@
-# Several WordPress sites on one address: each host has a backend of its own, and logins are limited.
+# Several WordPress sites on one address: one backend per host, and login rate limiting.
 version: 1
 
-# One load balancer gets each change first. The others follow, unless its clients fare worse.
+# Canary rollout: apply each change to one load balancer first, and roll back if its error rate regresses.
 rollout: {}
 
 defaults:
@@ -11,9 +11,9 @@ frontends:
   - name: web
     binds:
       - {port: 80}
-      # The first one serves clients that name no host.
+      # The first certificate is the default for clients that send no SNI name.
       - {port: 443, tls: {certificates: [blog.example.com.pem, news.example.org.pem]}}
-    # WordPress has to know that visitors came by HTTPS, or it redirects without end. In wp-config.php:
+    # WordPress must detect HTTPS, or it enters a redirect loop. Add to wp-config.php:
     #   if (($_SERVER['HTTP_X_FORWARDED_PROTO'] ?? '') === 'https') $_SERVER['HTTPS'] = 'on';
     forwarded: true
     log: {target: /dev/log}
@@ -21,7 +21,7 @@ frontends:
       - {scheme: https, code: 301}
       - {www: remove, code: 301}
     access:
-      # An old interface, mostly used by attackers.
+      # XML-RPC is a legacy interface and a common attack target.
       - {path_prefix: /xmlrpc.php, allow: [192.0.2.0/24]}
     rate_limits:
       - {requests: 10, per: 1m, path_prefix: /wp-login.php}
@@ -32,7 +32,7 @@ frontends:
 
 backends:
   - name: blog
-    # WordPress answers a check with a redirect to its own host unless it is asked for it.
+    # Send the site's Host header, or WordPress responds to the check with a redirect.
     health_check: {type: http, path: /wp-login.php, host: blog.example.com}
     servers:
       - {name: blog1, address: 10.0.3.11, port: 8080}
