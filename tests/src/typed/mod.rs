@@ -77,7 +77,7 @@ impl Reader {
         }
     }
 
-    /// One with a fleet of lb1, lb2 and lb3, set up as "Your first fleet" says. None where no systemd can be booted here.
+    /// One with a fleet of lb1, lb2 and lb3, set up as "Getting started" says. None where no systemd can be booted here.
     pub fn with_fleet(page: &str) -> Option<Self> {
         Self::of(page, Site::of_manual(), BTreeMap::new()).set_up()
     }

@@ -139,7 +139,7 @@ fn a_demo_says_what_is_in_its_way() {
 fn the_books_load_balancer_serves_on_all_nodes_of_a_demo() {
     let Some(python) = python() else { return };
     let book = fs::read_to_string(repository().join("docs/src/compatible.md")).expect("the page");
-    let example = book.split_once("### On the demo");
+    let example = book.split_once("### Example with the demo fleet");
     let example = example.and_then(|(_, rest)| rest.split("```").nth(1));
     let example = example.and_then(|block| block.strip_prefix("sh\n"));
     let example = example.expect("an example for the demo");

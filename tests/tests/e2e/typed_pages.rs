@@ -26,7 +26,7 @@ fn the_readme_leads_to_each_of_them() {
         "members.md",
         "changes.md",
         "upgrading.md",
-        "upgrading.md#what-it-costs-to-run",
+        "upgrading.md#resource-use",
         "security.md",
         "api.md",
     ];
