@@ -40,6 +40,8 @@ pub(crate) struct Client {
     pub admin: AdminClient<Channel>,
     /// The connection, for other services.
     pub channel: Channel,
+    /// Who the client is authenticated as.
+    pub principal: hafleet_identity::Principal,
     timeout: Duration,
 }
 
@@ -88,6 +90,7 @@ impl Client {
                     return Ok(Self {
                         admin: hafleet_api::client(channel.clone()),
                         channel,
+                        principal: credentials.identity().principal.clone(),
                         timeout: target.call_timeout(),
                     });
                 }

@@ -79,11 +79,17 @@ pub(crate) fn own_name() -> String {
 pub(crate) fn remedy(directory: &Path) -> Option<String> {
     let pem = std::fs::read_to_string(IdentityFiles::from_directory(directory).certificate);
     let before = pem.ok().and_then(|pem| certificate::describe(&pem).ok());
+    let is_temporary = before.as_ref().is_some_and(|before| before.is_temporary);
+    let limit = if is_temporary {
+        " --expires-in DURATION"
+    } else {
+        ""
+    };
     let before = before.and_then(|before| before.identity);
     let (who, whom) = match before.map(|before| before.principal) {
         Some(Principal::Person { name, role }) => (
             "An administrator, or root on a load balancer, makes another",
-            format!("--person {name} --role {role}"),
+            format!("--person {name} --role {role}{limit}"),
         ),
         Some(Principal::Node(_)) => return None,
         None if rustix::process::geteuid().is_root() && Path::new(AGENT_FILE).exists() => (

@@ -48,7 +48,7 @@ impl StartupRevocationCheck {
     }
 
     /// Waits until it may.
-    pub(crate) async fn over(&self) {
+    pub async fn over(&self) {
         // The sender is here, so this ends only when it does.
         let _ = self.is_over.subscribe().wait_for(|is_over| *is_over).await;
     }

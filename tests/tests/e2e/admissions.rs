@@ -138,6 +138,36 @@ fn misspelled_name_is_revoked_with_a_warning() {
 
 #[test]
 #[ignore = "needs root"]
+fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
+    let (fleet, _) = Fleet::serving();
+    add_intermediate(&fleet);
+    for name in ["bob", "eve"] {
+        issue(&fleet, &fleet.client_of(1), name, &["--role", "admin"]).expect_code(0);
+    }
+    fleet.kill_agent(3);
+    // An admin's own name is revoked last, wherever it stands.
+    let revoke = ["pki", "revoke", "--person", "bob", "--person", "eve"];
+    fleet.client_as("bob", &[1]).run(&revoke).expect_code(0);
+    let eve = fleet.client_as("eve", &[3]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| fleet.restart(3));
+        // No pause between attempts: the gap was a fraction of a second.
+        let deadline = std::time::Instant::now() + PATIENCE;
+        loop {
+            let attempt = issue(&fleet, &eve, "backdoor", &["--role", "admin"]);
+            assert!(
+                attempt.code != Some(0) && std::time::Instant::now() < deadline,
+                "{attempt}"
+            );
+            if attempt.stderr.contains("has been revoked") {
+                break;
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn temporary_access_cannot_be_extended() {
     let fleet = Fleet::builder().nodes(1).start();
     add_intermediate(&fleet);
@@ -162,6 +192,10 @@ fn temporary_access_cannot_be_extended() {
     for options in [&[][..], &["--expires-in", "2h"]] {
         issue(&fleet, &contractor, "friend", options).expect_refusal(3, &["--expires-in"]);
     }
+
+    contractor
+        .run(&["pki", "token", "create"])
+        .expect_refusal(3, &["cannot create join tokens"]);
 
     let issued = issue(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
     assert!(issued.stdout.contains("access ends at"), "{issued}");

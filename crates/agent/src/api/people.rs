@@ -8,9 +8,7 @@ use hafleet_api::call::{Answer, caller, note, required};
 use hafleet_api::convert::timestamp;
 use hafleet_api::{Failure, v1};
 use hafleet_identity::authority::CERTIFICATE_VALIDITY;
-use hafleet_identity::{
-    Holder, IssueRequest, Issuer, PersonName, Principal, RevokeRequest, Role, certificate,
-};
+use hafleet_identity::{Holder, IssueRequest, Issuer, PersonName, Principal, RevokeRequest, Role};
 use hafleet_model::with_causes;
 use jiff::Timestamp;
 use tonic::{Request, Response};
@@ -49,8 +47,7 @@ pub(super) async fn certify(
         })?,
         None => CERTIFICATE_VALIDITY,
     };
-    let own = certificate::facts(&caller.certificate);
-    let own = own.map_err(|error| Failure::Internal(error.to_string()))?;
+    let own = api.confirm_caller(&caller).await?;
     let lasting = lasting.min(CERTIFICATE_VALIDITY);
     if own.is_temporary && (!request.temporary || Timestamp::now() + lasting > own.not_after) {
         let refusal = "can issue only certificates with an earlier --expires-in";
@@ -88,6 +85,7 @@ pub(super) async fn revoke(
     let note = note(&request);
     let name: PersonName = required("name", &request.get_ref().name)?;
     note.about(name.to_string());
+    api.confirm_caller(caller(&request)?).await?;
     let issuer = api.fleets_issuer().await?;
     let credentials = api.revocations.credentials();
     let earlier = credentials.lists_by_issuers();

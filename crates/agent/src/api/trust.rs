@@ -5,7 +5,8 @@ use std::time::SystemTime;
 
 use hafleet_api::call::{Answer, Intent, author, caller, note};
 use hafleet_api::{Failure, v1};
-use hafleet_identity::{Issuer, RevokeRequest};
+use hafleet_identity::certificate::{self, CertificateFacts};
+use hafleet_identity::{Caller, Issuer, RevokeRequest};
 use hafleet_model::{NodeId, with_causes};
 use tonic::{Request, Response, Status};
 
@@ -73,6 +74,10 @@ pub(super) async fn create_token(
     request: Request<v1::CreateJoinTokenRequest>,
 ) -> Answer<v1::CreateJoinTokenResponse> {
     let (note, author) = (note(&request), caller(&request)?.clone());
+    if api.confirm_caller(&author).await?.is_temporary {
+        // A node's key gives lasting admin access.
+        return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
+    }
     let request = request.into_inner();
     let node = match request.node_id.as_str() {
         "" => "any new node".to_owned(),
@@ -186,6 +191,7 @@ pub(super) async fn renew(
         let words = format!("node {node} hands it on, and this is asked of an agent directly");
         return Err(Status::permission_denied(words));
     }
+    api.confirm_caller(&caller).await?;
     api.issuing.issuer().map_err(Failure::NoIssuer)?;
     Ok(Response::new(v1::RenewCertificateResponse {
         certificate_pem: api.issuing.renew(&caller, &request.get_ref().request)?,
@@ -194,6 +200,25 @@ pub(super) async fn renew(
 }
 
 impl AdminApi {
+    /// Checks the certificate of `caller` again before a call that grants lasting access, and returns its facts.
+    ///
+    /// An agent accepts connections as soon as it starts, and may have missed revocations while it was down. This waits until it has
+    /// fetched them from the peers that answer.
+    pub(super) async fn confirm_caller(&self, caller: &Caller) -> Result<CertificateFacts, Status> {
+        // The first node of a new fleet has no peers to wait for.
+        if self.documents.specs.document().is_some() {
+            self.cluster.revocation_check().over().await;
+        }
+        let facts = certificate::facts(&caller.certificate);
+        let facts = facts.map_err(|error| Failure::Internal(error.to_string()))?;
+        match (self.revocations.credentials().revocations()).is_revoked(&facts.revocable()) {
+            true => Err(Status::permission_denied(
+                "your certificate has been revoked",
+            )),
+            false => Ok(facts),
+        }
+    }
+
     async fn create_token_elsewhere(
         &self,
         request: v1::CreateJoinTokenRequest,

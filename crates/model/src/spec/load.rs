@@ -227,6 +227,9 @@ fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<Stri
     };
     match error.without_snippet() {
         Error::AliasError { error, .. } => exceeded_limit(error, max_values),
+        Error::RecursiveReferencesRequireWeakTypes { .. } => {
+            Some("an alias is used inside the value that it refers to".to_owned())
+        }
         Error::AliasReplayStackDepthExceeded { .. } => Some(too_deep()),
         Error::AliasReplayLimitExceeded { .. } => Some(too_many()),
         Error::Budget { breach, .. } => Some(match breach {

@@ -236,3 +236,12 @@ fn thousands_of_errors_are_summarised() {
     assert!(all[0].message.contains("did you mean") && !all[50].message.contains("did you mean"));
     assert_eq!(all[Findings::MAX].message, "2900 more errors are not shown");
 }
+
+#[test]
+fn cyclic_alias_is_named() {
+    let findings = load("version: 1\nvars: &a {x: *a}\n").unwrap_err();
+    assert!(
+        findings.to_string().contains("inside the value"),
+        "{findings}"
+    );
+}

@@ -74,6 +74,13 @@ impl NetworkList {
                     continue;
                 }
             };
+            if has_stray_prefix(line) {
+                list.report(|| {
+                    format!("line {number} is skipped, because its prefix is far too short for its address")
+                });
+                continue;
+            }
+            let length = list.text.len();
             let mut objections = networks
                 .iter()
                 .filter_map(|network| Some((network, objection(*network)?)));
@@ -86,12 +93,15 @@ impl NetworkList {
                 None => list.push(&networks),
             }
             if list.text.len() > SpecFile::MAX_BYTES {
-                list.report(|| {
-                    format!(
-                        "the lines after line {number} are skipped, because {}",
-                        too_long()
-                    )
-                });
+                list.text.truncate(length);
+                // The most important problem goes first, so that it is never left out.
+                let problem = format!(
+                    "the lines from {number} on are skipped, because {}",
+                    too_long()
+                );
+                list.problems.insert(0, problem);
+                list.problems.truncate(MAX_REPORTED);
+                list.problem_count += 1;
                 break;
             }
         }
@@ -208,6 +218,16 @@ pub fn parse_networks(text: &str) -> Result<Vec<Network>, TextError> {
             "is not a network: write an address such as 192.0.2.7, a CIDR such as 10.0.0.0/8, or a range such as 192.0.2.10-192.0.2.20",
         )),
     }
+}
+
+/// Returns whether `line` starts with something like `198.51.100.9/4`, which is a truncated `/24` rather than a 16th of all addresses.
+fn has_stray_prefix(line: &str) -> bool {
+    let word = line.trim().split([' ', '\t', '#', ';']).next();
+    let network = word.and_then(|word| word.parse::<IpNet>().ok());
+    network.is_some_and(|network| {
+        let shortest = if network.addr().is_ipv4() { 8 } else { 16 };
+        network.prefix_len() < shortest && network != network.trunc()
+    })
 }
 
 fn too_long() -> String {

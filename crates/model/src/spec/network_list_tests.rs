@@ -112,3 +112,10 @@ proptest! {
         prop_assert_eq!(NetworkList::convert(&NetworkList::parse(&text).text), Ok(None));
     }
 }
+
+#[test]
+fn truncated_prefix_is_skipped() {
+    let list = NetworkList::parse("198.51.100.9/4\n224.0.0.0/4\n10.1.2.3/8\n");
+    assert_eq!(list.text, "224.0.0.0/4\n10.0.0.0/8\n");
+    assert!(list.problems().unwrap().starts_with("line 1 is skipped"));
+}

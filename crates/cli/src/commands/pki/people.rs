@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use hafleet_api::v1;
-use hafleet_identity::{KeyRequest, Principal, certificate};
+use hafleet_identity::{KeyRequest, PersonName, Principal, certificate};
 use pbjson_types::Duration;
 
 use super::admissions::RevocationReport;
@@ -62,6 +62,15 @@ pub(super) async fn issue(
     print_issued(&principal, &issued, &args.out, printer)
 }
 
+async fn revoke_one(
+    client: &mut Client,
+    name: &PersonName,
+) -> Result<v1::PublishRevocationsResponse, Failure> {
+    let name = name.to_string();
+    let request = client.request(v1::RevokePersonRequest { name });
+    answer(client.admin.revoke_person(request).await)
+}
+
 /// Has an agent revoke people.
 pub(super) async fn revoke(
     args: &RevokeArgs,
@@ -70,14 +79,23 @@ pub(super) async fn revoke(
 ) -> Result<(), Failure> {
     let mut client = agent(&args.authority, target).await?;
     args.consent.ask(revoke::harm(args), printer)?;
+    // Agents close the connections of a revoked user, so the caller's own name goes last.
+    let is_own = |name: &&PersonName| matches!(&client.principal, Principal::Person { name: own, .. } if own == *name);
+    let (own, others): (Vec<_>, Vec<_>) = args.person.iter().partition(is_own);
     let mut last = v1::PublishRevocationsResponse::default();
-    for name in &args.person {
-        let request = client.request(v1::RevokePersonRequest {
-            name: name.to_string(),
-        });
-        last = answer(client.admin.revoke_person(request).await)?;
+    for name in others {
+        last = revoke_one(&mut client, name).await?;
     }
     let report = RevocationReport::collect(&mut client, &args.person).await;
+    if let Some(name) = own.first() {
+        match revoke_one(&mut client, name).await {
+            Ok(response) => last = response,
+            Err(failure) => match Client::connect(target).await {
+                Err(rejection) if rejection.to_string().contains("has been revoked") => {}
+                _ => return Err(failure),
+            },
+        }
+    }
     let (unknown, known): (Vec<_>, Vec<_>) = args
         .person
         .iter()
