@@ -204,7 +204,7 @@ groups:
         for: 1m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: a spec did harm on {{ $labels.nodes }} and was taken back"
+          summary: "Fleet {{ $labels.fleet }}: a canary failed on {{ $labels.nodes }} and was rolled back"
           runbook: *explain
       - alert: HafleetRolloutWaits
         expr: hafleet:problem{id="rollout-waits"}

@@ -7,6 +7,7 @@ use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{
     Answers, ApplyState, CertificateState, DataPlane, DataPlaneHealth, OwnConfiguration, Unanswered,
 };
+use hafleet_model::rollout::{Conclusion, Promotion, Verdict};
 use hafleet_model::spec::Finding;
 pub use hafleet_query::wire::timestamp;
 
@@ -164,6 +165,31 @@ impl From<Answers> for v1::Answers {
         Self {
             watched_revision: watched.unwrap_or_default(),
             unanswered: answers.unanswered.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<Conclusion> for v1::TrafficAnalysis {
+    fn from(conclusion: Conclusion) -> Self {
+        let verdict = match conclusion.verdict {
+            Verdict::Passed => v1::traffic_analysis::Verdict::Passed,
+            Verdict::Failed => v1::traffic_analysis::Verdict::Failed,
+            Verdict::Inconclusive => v1::traffic_analysis::Verdict::Inconclusive,
+        };
+        Self {
+            verdict: verdict.into(),
+            reason: conclusion.reason,
+        }
+    }
+}
+
+impl From<Promotion> for v1::Promotion {
+    fn from(promotion: Promotion) -> Self {
+        Self {
+            digest: promotion.spec.to_string(),
+            revision: promotion.revision.to_string(),
+            at: Some(timestamp(promotion.at_ms)),
+            analysis: Some(promotion.conclusion.into()),
         }
     }
 }

@@ -129,7 +129,7 @@ pub enum Failure {
     NoWaves,
     /// Another spec goes out in waves.
     #[error(
-        "{author} has begun to change the spec: wave {wave} of {waves}. `hafleet rollout` shows it. `apply` with --wait waits for its end, and with --replace it ends it"
+        "a rollout by {author} is in progress (wave {wave} of {waves}). See `hafleet rollout`, and use --wait to queue behind it or --replace to abort it"
     )]
     RolloutUnderWay {
         /// Who has begun it.
@@ -146,8 +146,13 @@ pub enum Failure {
     )]
     CannotFollow,
     /// The same spec was taken back last.
-    #[error("this spec was taken back: {0}; --again applies it all the same")]
+    #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     TakenBack(String),
+    /// The spec would undo a revision that was written while the caller waited.
+    #[error(
+        "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
+    )]
+    WouldUndo(String),
     /// Nobody would be left.
     #[error(
         "no other live node would be left to go on with: stop the agent of {0} in place of having it leave"
@@ -279,6 +284,7 @@ impl From<Failure> for Status {
             | Failure::NoWaves
             | Failure::CannotFollow
             | Failure::TakenBack(_)
+            | Failure::WouldUndo(_)
             | Failure::HasOwnConfiguration { .. } => Code::FailedPrecondition,
             Failure::RolloutUnderWay { .. } => {
                 let metadata = HashMap::<String, String>::new();

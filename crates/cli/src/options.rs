@@ -123,9 +123,15 @@ pub(crate) struct WriteArgs {
     /// Wait up to this long for every live node to run it
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub wait: Option<Duration>,
-    /// With --wait: go back to the revision before if a node refuses this one, a backend goes down, or clients get errors
+    /// With --wait: roll back if a node rejects the change, a backend goes down, or the traffic analysis fails
     #[arg(long, requires = "wait")]
     pub rollback_on_failure: bool,
+    /// With --wait: exit with status 4 if the traffic analysis is inconclusive. A rollout pauses there
+    #[arg(long, requires = "wait")]
+    pub require_pass: bool,
+    /// Exclude this frontend or backend from the traffic analysis, because its change in traffic is intended
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub accept: Vec<String>,
     /// Wait, and show how long each step took on each node
     #[arg(long)]
     pub explain: bool,

@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use hafleet_model::report::{
-    ApplyState, CertificateState, DataPlane, EndpointsState, Had, MachineTrouble, NodeReport,
-    OwnConfiguration, Placed, RepeatedEnds, TroubledBackends, TroubledCertificates,
+    ApplyState, CertificateState, ChangeReport, DataPlane, EndpointsState, Had, MachineTrouble,
+    NodeReport, OwnConfiguration, Placed, RepeatedEnds, TroubledBackends, TroubledCertificates,
 };
 use hafleet_model::{Digest, DocumentKind, NodeId, Stamp, Term};
 use serde::Serialize;
@@ -49,6 +49,7 @@ const BACKENDS: &str = "backends";
 const SERVED: &str = "served";
 const ANSWERS: &str = "answers";
 const PACES: &str = "paces";
+const ANALYSIS: &str = "analysis";
 const CERTIFICATE: &str = "certificate";
 const REVOCATIONS: &str = "revocations";
 const REVOCATION_DIGESTS: &str = "revocation_digests";
@@ -146,6 +147,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         served: TroubledCertificates::default(),
         answers: None,
         paces: Vec::new(),
+        analysis: None,
         certificate: None,
         revocations: BTreeMap::new(),
         revocation_digests: BTreeMap::new(),
@@ -233,8 +235,13 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         values.insert(PORTS.to_owned(), json(ports));
     }
     if let Some(answers) = &report.answers {
-        let text = fitting(answers, |answers| answers.unanswered.pop().is_some());
+        let text = fitting(answers, |answers| {
+            (answers.failing.pop().or_else(|| answers.unanswered.pop())).is_some()
+        });
         values.insert(ANSWERS.to_owned(), text);
+    }
+    if let Some(analysis) = &report.analysis {
+        values.insert(ANALYSIS.to_owned(), fitting(analysis, shorten_analysis));
     }
     for (kind, stamp) in &report.held {
         values.insert(format!("{HELD}{kind}"), json(stamp));
@@ -294,6 +301,7 @@ pub(crate) fn from_gossip<'a>(
             BACKENDS => report.backends = from_json(key, value)?,
             SERVED => report.served = from_json(key, value)?,
             ANSWERS => report.answers = Some(from_json(key, value)?),
+            ANALYSIS => report.analysis = Some(from_json(key, value)?),
             PACES => report.paces = from_json(key, value)?,
             TROUBLES => report.troubles = from_json(key, value)?,
             CERTIFICATE => report.certificate = from_json(key, value)?,
@@ -360,6 +368,18 @@ fn fitting<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool) ->
             return text;
         }
     }
+}
+
+/// Drops the last alarm, or else the end of the longest text. The first alarm stays, because it may fail the change.
+fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
+    if analysis.alarms.len() > 1 {
+        return analysis.alarms.pop().is_some();
+    }
+    let reasons = analysis.conclusion.iter_mut().map(|one| &mut one.reason);
+    let texts = (analysis.alarms.iter_mut())
+        .flat_map(|alarm| alarm.names.iter_mut().chain([&mut alarm.description]));
+    let longest = reasons.chain(texts).max_by_key(|text| text.len());
+    longest.is_some_and(|text| text.pop().is_some())
 }
 
 /// Leaves out why a node has an address; whether it was said of any.

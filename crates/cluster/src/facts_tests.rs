@@ -143,6 +143,7 @@ fn full() -> Facts {
         },
         answers: Some(Answers {
             watched: Some(revision),
+            failing: Vec::new(),
             unanswered: vec![Unanswered {
                 name: "web".into(),
                 is_frontend: true,
@@ -151,6 +152,12 @@ fn full() -> Facts {
                 since_ms: 8,
                 change: Some(revision),
             }],
+        }),
+        analysis: Some(hafleet_model::report::ChangeReport {
+            revision: "3.4".parse().unwrap(),
+            load: 20,
+            conclusion: Some(hafleet_model::rollout::Conclusion::passed("fine".into())),
+            alarms: Vec::new(),
         }),
         paces: vec![BackendPace {
             backend: "site".into(),
@@ -285,7 +292,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_input_panics(values in prop::collection::btree_map("(data_address|addresses|moving|elastic_ips|weight|zone|witness|instance|settling|sealing_key|claim|apply|own_configuration|tries|endpoints|data_plane|backends|served|answers|paces|certificate|revocations|join|ports|machine|clock|held.spec|lost.spec|left)", "\\PC*|[0-9]{0,30}", 0..8)) {
+    fn no_input_panics(values in prop::collection::btree_map("(data_address|addresses|moving|elastic_ips|weight|zone|witness|instance|settling|sealing_key|claim|apply|own_configuration|tries|endpoints|data_plane|backends|served|answers|analysis|paces|certificate|revocations|join|ports|machine|clock|held.spec|lost.spec|left)", "\\PC*|[0-9]{0,30}", 0..8)) {
         let _ = read(&values);
     }
 }

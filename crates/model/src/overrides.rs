@@ -17,7 +17,7 @@ use crate::TextError;
 use crate::document::{BodyError, DocumentKind, read_body, write_body};
 use crate::name::NodeId;
 use crate::revision::{Digest, Stamp};
-use crate::rollout::{Rollout, TakenBack};
+use crate::rollout::{Promotion, Rollout, TakenBack};
 
 crate::serde_as_text!(ServerPath);
 
@@ -28,7 +28,8 @@ pub const MAX_OVERRIDES: usize = 10_000;
 /// and comes back is a new one.
 pub const MAX_KEPT: usize = 1_000;
 
-/// The keys of a candidate, and of the last that was taken back.
+/// The keys of the current rollout, and of the last ones that were promoted and rolled back.
+const PROMOTION: &str = "promotion";
 const ROLLOUT: &str = "rollout";
 const TRIED: &str = "tried";
 
@@ -203,6 +204,9 @@ pub struct Overrides {
     /// The last candidate that was taken back.
     #[serde(skip)]
     pub tried: Option<TakenBack>,
+    /// The last rollout that completed.
+    #[serde(skip)]
+    pub promotion: Option<Promotion>,
     /// What a later version has in the document, as it stands there.
     #[serde(flatten)]
     pub others: BTreeMap<String, Value>,
@@ -228,6 +232,7 @@ impl Overrides {
         overrides.others.remove("version");
         overrides.rollout = take(&mut overrides.others, ROLLOUT);
         overrides.tried = take(&mut overrides.others, TRIED);
+        overrides.promotion = take(&mut overrides.others, PROMOTION);
         overrides.check_count().map(|()| overrides)
     }
 
@@ -253,7 +258,8 @@ impl Overrides {
         let mut written = self.clone();
         let rollout = self.rollout.as_ref().map(serde_json::to_value);
         let tried = self.tried.as_ref().map(serde_json::to_value);
-        for (key, value) in [(ROLLOUT, rollout), (TRIED, tried)] {
+        let promotion = self.promotion.as_ref().map(serde_json::to_value);
+        for (key, value) in [(ROLLOUT, rollout), (TRIED, tried), (PROMOTION, promotion)] {
             if let Some(Ok(value)) = value {
                 written.others.insert(key.to_owned(), value);
             }

@@ -21,7 +21,7 @@ use crate::spec::NodeAddress;
 
 crate::serde_as_text!(InstanceName);
 
-pub use traffic::{Answers, BackendPace, Unanswered};
+pub use traffic::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
 
 /// The facts that one node publishes about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +112,9 @@ pub struct NodeReport {
     /// How well its HAProxy reaches servers, where that is to be compared.
     #[serde(default)]
     pub paces: Vec<BackendPace>,
+    /// Its analysis of the revision that HAProxy runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub analysis: Option<ChangeReport>,
     /// The certificate that its agent shows; none from agents that do not say.
     #[serde(default)]
     pub certificate: Option<CertificateState>,
@@ -159,6 +162,8 @@ pub struct NodeReport {
 pub enum Capability {
     /// It parses specs with any number of YAML aliases and merge keys.
     UnlimitedAliases,
+    /// It keeps a traffic baseline, and reports its analysis of each revision.
+    TrafficAnalysis,
     /// A capability of a later version.
     #[serde(other)]
     Unknown,
@@ -166,7 +171,7 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this version.
-    pub const SUPPORTED: [Self; 1] = [Self::UnlimitedAliases];
+    pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
 }
 
 /// Something that a node needs of its machine, and does not have; or, where it leads, that the spec wants and it cannot do.

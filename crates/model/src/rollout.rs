@@ -114,6 +114,64 @@ pub struct Plan {
     /// The revision of the spec that the candidate has become. It is watched for a while, and tried by nobody.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
+    /// The verdict of the current wave if it has caused a pause, or of the wave that led to the promotion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conclusion: Option<Conclusion>,
+}
+
+/// What the traffic analysis says about a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// Every changed proxy served enough requests, and no metric became worse.
+    Passed,
+    /// The change harms clients.
+    Failed,
+    /// The evidence is missing or unclear.
+    #[serde(other)]
+    Inconclusive,
+}
+
+/// A verdict and its reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conclusion {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// The evidence for it, or what is missing.
+    pub reason: String,
+}
+
+impl Conclusion {
+    /// Returns the verdict "passed".
+    pub fn passed(reason: String) -> Self {
+        let verdict = Verdict::Passed;
+        Self { verdict, reason }
+    }
+
+    /// Returns the verdict "failed".
+    pub fn failed(reason: String) -> Self {
+        let verdict = Verdict::Failed;
+        Self { verdict, reason }
+    }
+
+    /// Returns the verdict "inconclusive".
+    pub fn inconclusive(reason: String) -> Self {
+        let verdict = Verdict::Inconclusive;
+        Self { verdict, reason }
+    }
+}
+
+/// The record of the last rollout that completed. A waiting command reports success only if it finds its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promotion {
+    /// The digest of the spec as it was submitted.
+    pub spec: Digest,
+    /// The revision that it became.
+    pub revision: Revision,
+    /// When the last wave ended, in milliseconds since 1970 by the leader's clock.
+    pub at_ms: i64,
+    /// The verdict.
+    pub conclusion: Conclusion,
 }
 
 /// How long a candidate holds that waits for a person.
@@ -122,6 +180,19 @@ const WAITING: Duration = Duration::from_secs(24 * 3_600);
 const SPARE: Duration = Duration::from_secs(60);
 
 impl Plan {
+    /// Returns the plan of a rollout that has not begun.
+    pub fn new(rules: RolloutRules) -> Self {
+        Self {
+            rules,
+            accept: BTreeSet::new(),
+            known: BTreeSet::new(),
+            wave: 0,
+            paused: None,
+            promoted: None,
+            conclusion: None,
+        }
+    }
+
     /// For how long it holds if the leader says no more: as long as a wave may be watched, and a minute.
     fn lasting(&self) -> Duration {
         let (settle, patience) = (self.rules.settle, self.rules.patience);
@@ -182,6 +253,11 @@ impl Rollout {
     /// The revision of the spec that the candidate has become, while that is watched.
     pub fn promoted(&self) -> Option<Revision> {
         self.plan.as_ref()?.promoted
+    }
+
+    /// Returns whether the spec was committed without a canary, because the fleet has only one load balancer.
+    pub fn skipped_canary(&self) -> bool {
+        self.changes.is_empty()
     }
 
     /// What makes the candidate of the spec with the digest `spec`; none where it was not begun beside that one.

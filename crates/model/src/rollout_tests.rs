@@ -243,6 +243,7 @@ fn a_candidate_that_has_become_the_spec_is_tried_by_nobody() {
         wave: 0,
         paused: None,
         promoted: None,
+        conclusion: None,
     });
     rollout.renew(0);
     // As long as a wave may be watched, and a minute.

@@ -29,6 +29,8 @@ pub struct Wanted {
     pub certificates_until: Option<Timestamp>,
     /// What it lacks of what keeps a fleet safe.
     pub problems: bool,
+    /// The node's traffic baseline.
+    pub baseline: bool,
     /// Rows and columns of the statistics.
     pub table: Option<Selection>,
     /// Fields of the process.

@@ -64,6 +64,7 @@ impl From<Wanted> for v1::GetPartRequest {
             table: wanted.table.map(table),
             info: Some(names(wanted.info)),
             problems: wanted.problems,
+            baseline: wanted.baseline,
         }
     }
 }

@@ -1,40 +1,36 @@
-//! Whether load balancers that try a text do worse than the others, which run the old one in the same seconds with the same
-//! servers.
+//! Traffic analysis: decides from HAProxy's counters whether a change harms clients.
 //!
-//! This crate does no I/O and has no clock. The leader reads HAProxy's statistics of both groups every second and gives them to a
-//! [`Judge`], which says when the nodes should go back.
+//! The crate does no I/O and reads no clock. Callers pass in [`Sample`]s of HAProxy's statistics.
 //!
-//! - [`judge`]: a trial from its beginning to its end. [`watch`]: the groups, second by second.
-//! - [`second_look`]: whether a node is as bad without the text, after an alarm that single clients can cause.
-//! - [`reading`]: what HAProxy has counted of each frontend and backend. [`tracks`]: what came between readings.
-//! - [`figures`]: what can be bad, and of how many. [`odds`]: when that is more than chance.
-//! - [`waves`]: which nodes get it next. [`rules`]: what a fleet asks of it before.
-//! - [`fixed`]: alarms that need no statistics. [`before`]: how a node compared without the text.
+//! One analysis serves three users. It compares each frontend and backend in the [`Scope`] of a change with the node's own
+//! [`Baseline`], and ends in a verdict: passed, failed or inconclusive. Missing data is never a pass.
+//!
+//! - [`Canary`] runs on the leader during a rollout. It also compares with the nodes that run the old spec, and confirms an alarm by
+//!   rolling back and retrying.
+//! - [`Monitor`] runs on every node. It records the baseline, analyses each revision that reaches the node without a canary, and finds
+//!   the failing proxies that `status` reports. [`combine`] merges the nodes' reports into one verdict.
+//! - [`next`] selects the nodes of each wave.
 
-mod alarm;
-mod before;
-mod figures;
-mod fixed;
-mod judge;
-mod odds;
-mod reading;
-mod rules;
-mod second_look;
-mod tracks;
-mod tried;
-mod watch;
+mod analysis;
+mod baseline;
+mod canary;
+mod counters;
+mod health;
+mod metric;
+mod monitor;
+mod process;
+mod scope;
 mod waves;
 
 #[cfg(test)]
-mod series_tests;
-#[cfg(test)]
 mod tests;
 
-pub use alarm::{Alarm, Cause, Share};
-pub use figures::Figure;
-pub use judge::{Advice, Judge};
-pub use reading::{Place, Reading};
-pub use rules::Rules;
-pub use tried::Shown;
-pub use watch::{Comparison, Group, Heard, Traffic};
-pub use waves::{Able, Next, next};
+pub use analysis::{Assessment, Rules};
+pub use baseline::Baseline;
+pub use canary::{Action, Canary, Progress};
+pub use counters::{Counts, ProxyId, Ratio, Sample};
+pub use health::Incident;
+pub use monitor::{Monitor, SavedIncident, combine};
+pub use process::{Observation, ProcessCheck};
+pub use scope::Scope;
+pub use waves::{Eligible, Next, next};

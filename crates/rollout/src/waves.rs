@@ -1,72 +1,119 @@
-//! Which nodes get a text next.
+//! Selects the nodes of each wave.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::NodeId;
 use hafleet_model::spec::Wave;
 
-/// A node that can run a text before the others.
+use crate::baseline::Baseline;
+use crate::scope::Scope;
+
+/// A node that can be a canary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Able {
-    /// Which one.
+pub struct Eligible {
+    /// Its ID.
     pub node: NodeId,
     /// The version of its HAProxy.
     pub version: String,
-    /// Others are to be taken first: it leads, or has no clients.
+    /// How much of the change its traffic exercises; see [`Scope::coverage`].
+    pub coverage: usize,
+    /// Among nodes with equal coverage, others go first: this one is the leader.
     pub is_spared: bool,
 }
 
-/// What comes after a wave.
+impl Eligible {
+    /// Returns a key by which better canaries sort first.
+    pub fn rank(&self) -> (Reverse<usize>, bool) {
+        (Reverse(self.coverage), self.is_spared)
+    }
+}
+
+impl Scope {
+    /// Counts for each node the affected proxies for which it has at least a quarter of the busiest node's traffic. Changed proxies
+    /// outweigh all others. Health probes to a passive node therefore do not make it a canary.
+    pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
+        let mut busiest = BTreeMap::new();
+        for (proxy, baseline) in baselines.values().flat_map(|one| &one.proxies) {
+            let rate = busiest.entry(proxy).or_insert(0.0);
+            *rate = baseline.rate.max(*rate);
+        }
+        let weight = |proxy| match self.changed.contains(proxy) || self.donors.contains(proxy) {
+            true => busiest.len() * busiest.len(),
+            false if self.covers(proxy) => busiest.len(),
+            // A new proxy has no traffic yet, and will get it where the other proxies do.
+            false => 1,
+        };
+        let coverage = baselines.iter().map(|(node, baseline)| {
+            let proxies = busiest.iter();
+            let busy = proxies.filter(|(proxy, most)| baseline.get(proxy).rate * 4.0 > **most);
+            (node.clone(), busy.map(|(proxy, _)| weight(*proxy)).sum())
+        });
+        coverage.collect()
+    }
+}
+
+/// What follows a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// These nodes run the text, as the wave at this place has it.
+    /// The wave with this index, and all nodes that run the new spec in it.
     Wave(usize, BTreeSet<NodeId>),
-    /// The text becomes the spec of all.
+    /// The new spec becomes the fleet's.
     All,
 }
 
-/// What comes after the nodes `has` have run a text, where `from` is the place of the first of `waves` that may follow. A wave that adds
-/// nobody is left out, and one node is kept to compare with until the last wave.
-pub fn next(waves: &[Wave], from: usize, has: &BTreeSet<NodeId>, able: &[Able]) -> Next {
+/// Returns the first wave from index `from` that adds to the `current` canaries. One node keeps the old spec until the last wave.
+pub fn next(
+    waves: &[Wave],
+    from: usize,
+    current: &BTreeSet<NodeId>,
+    eligible: &[Eligible],
+) -> Next {
     let last = waves.len().saturating_sub(1);
-    let has: BTreeSet<_> = ids(able).filter(|node| has.contains(node)).collect();
-    for (place, wave) in waves.iter().enumerate().take(last).skip(from) {
-        let mut nodes = after(wave, &has, able);
-        if nodes.len() >= able.len() {
-            let others = able.iter().filter(|one| !has.contains(&one.node));
-            let kept = others.max_by_key(|one| (one.is_spared, one.node.clone()));
+    let current: BTreeSet<_> = ids(eligible)
+        .filter(|node| current.contains(node))
+        .collect();
+    for (index, wave) in waves.iter().enumerate().take(last).skip(from) {
+        let mut nodes = extend(wave, &current, eligible);
+        if nodes.len() >= eligible.len() {
+            let others = eligible.iter().filter(|one| !current.contains(&one.node));
+            let kept = others.max_by_key(|one| (one.rank(), one.node.clone()));
             nodes.retain(|node| kept.is_none_or(|kept| kept.node != *node));
         }
-        if nodes.len() > has.len() {
-            return Next::Wave(place, nodes);
+        if nodes.len() > current.len() {
+            return Next::Wave(index, nodes);
         }
     }
     Next::All
 }
 
-fn ids(able: &[Able]) -> impl Iterator<Item = NodeId> {
-    able.iter().map(|one| one.node.clone())
+fn ids(eligible: &[Eligible]) -> impl Iterator<Item = NodeId> {
+    eligible.iter().map(|one| one.node.clone())
 }
 
-/// Who has the text after `wave`, where those in `has` had it before.
-fn after(wave: &Wave, has: &BTreeSet<NodeId>, able: &[Able]) -> BTreeSet<NodeId> {
-    let mut nodes = has.clone();
+/// Adds the nodes of `wave` to `current`.
+fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[Eligible]) -> BTreeSet<NodeId> {
+    let mut nodes = current.clone();
     let wanted = match wave {
         Wave::Count(count) => *count,
-        Wave::Share(share) => (able.len() * usize::from(*share) / 100).max(1),
+        Wave::Share(share) => (eligible.len() * usize::from(*share) / 100).max(1),
         Wave::Nodes(names) => {
-            nodes.extend(ids(able).filter(|node| names.contains(node)));
+            nodes.extend(ids(eligible).filter(|node| names.contains(node)));
             return nodes;
         }
     };
     while nodes.len() < wanted {
-        let is_in = |one: &&Able| nodes.contains(&one.node);
-        let versions: BTreeSet<_> = able.iter().filter(is_in).map(|one| &one.version).collect();
-        let others = able.iter().filter(|one| !is_in(one));
-        // Each version of HAProxy is soon among them.
+        let is_in = |one: &&Eligible| nodes.contains(&one.node);
+        let versions: BTreeSet<_> = eligible
+            .iter()
+            .filter(is_in)
+            .map(|one| &one.version)
+            .collect();
+        let others = eligible.iter().filter(|one| !is_in(one));
+        // Every HAProxy version should see the spec early.
         let next = others.min_by_key(|one| {
             let has_version = versions.contains(&one.version);
-            (one.is_spared, has_version, one.node.clone())
+            (one.rank(), has_version, one.node.clone())
         });
         let Some(next) = next else {
             break;
@@ -80,10 +127,11 @@ fn after(wave: &Wave, has: &BTreeSet<NodeId>, able: &[Able]) -> BTreeSet<NodeId>
 mod tests {
     use super::*;
 
-    fn fleet(nodes: usize) -> Vec<Able> {
-        let able = |number| Able {
+    fn fleet(nodes: usize) -> Vec<Eligible> {
+        let able = |number| Eligible {
             node: NodeId::new(format!("lb{number}")).unwrap(),
             version: if number == 5 { "3.2" } else { "3.0" }.into(),
+            coverage: 0,
             is_spared: number == 1,
         };
         (1..=nodes).map(able).collect()
@@ -94,7 +142,6 @@ mod tests {
         names.map(|name| NodeId::new(name).unwrap()).collect()
     }
 
-    /// All waves of a fleet, in words.
     fn waves(rules: &[Wave], nodes: usize) -> Vec<String> {
         let (able, mut has, mut from) = (fleet(nodes), BTreeSet::new(), 0);
         let mut told = Vec::new();
@@ -108,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn waves_grow_until_all_have_it() {
+    fn waves_grow_and_keep_one_node_on_the_old_spec() {
         let usual = [Wave::Count(1), Wave::Share(25), Wave::ALL];
         assert_eq!(waves(&usual, 9), ["lb2", "lb2 lb5"]);
         assert_eq!(waves(&usual, 3), ["lb2"]);
@@ -124,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_gone_leaves_the_wave() {
+    fn lost_node_leaves_the_wave() {
         let rules = [Wave::Count(1), Wave::Count(2), Wave::ALL];
         let next = next(&rules, 1, &named(&["lb9"]), &fleet(5));
         assert_eq!(next, Next::Wave(1, named(&["lb2", "lb5"])));

@@ -99,7 +99,7 @@ fn a_spec_that_takes_a_backend_down_fails_and_goes_back() {
     let options = ["--wait", "30s", "--rollback-on-failure"];
     let back = client.apply(&checked(&fleet, 8199), &options);
     assert_eq!(back.code, Some(1), "{back}");
-    assert!(back.stderr.contains("went back to"), "{back}");
+    assert!(back.stderr.contains("rolled back to"), "{back}");
     let spec = client.run(&["spec", "get"]).expect_code(0);
     assert!(spec.stdout.contains("8101"), "{spec}");
 }

@@ -81,6 +81,7 @@ mod trials;
 mod tried_alone;
 mod typed_pages;
 mod update;
+mod verdicts;
 mod waves;
 mod without_ec2;
 mod writes;

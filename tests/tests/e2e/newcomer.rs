@@ -169,7 +169,7 @@ fn three_load_balancers_that_serve_become_a_fleet() {
     let back = bad
         .text
         .lines()
-        .find_map(|line| line.strip_prefix("to go back: "));
+        .find_map(|line| line.strip_prefix("to roll back: "));
     let back = back.unwrap_or_else(|| panic!("{}", bad.text)).to_owned();
     typed.types(lb1, &back, 0);
     for machine in machines.iter().chain([&lb4]) {

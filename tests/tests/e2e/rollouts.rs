@@ -126,7 +126,7 @@ fn a_spec_that_does_harm_is_taken_back_and_no_other_node_notices() {
     let bad = marked("bad", &[(fleet.outside_address(), 9).into()]);
     let words = ["--nodes", &id, "--wait", "60s"];
     let tried = fleet.client().apply(&bad, &words).expect_code(1);
-    assert!(tried.stderr.contains("taken back: "), "{tried}");
+    assert!(tried.stderr.contains("rolled back: "), "{tried}");
     assert!(tried.stderr.contains(&id), "{tried}");
     fleet.assert_serves(canary, "first");
     let outcome = there.stop();
@@ -135,10 +135,10 @@ fn a_spec_that_does_harm_is_taken_back_and_no_other_node_notices() {
     let outcome = elsewhere.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
     let status = fleet.client().run(&["status"]);
-    assert!(status.stdout.contains("was taken back"), "{status}");
+    assert!(status.stdout.contains("was rolled back"), "{status}");
     assert!(rollout(&fleet).taken_back.unwrap_or_default().harmful);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
-    let words = format!("taken back from {id}: ");
+    let words = format!("rolled back on {id}: ");
     assert!(history.stdout.contains(&words), "{history}");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "http://127.0.0.1:7443/metrics?scope="]);
@@ -201,7 +201,10 @@ fn another_spec_ends_a_trial_for_good_and_says_whose_it_was() {
     let third = fleet.spec("third");
     let applied = fleet.client().apply(&third, &["--wait", "30s"]);
     let applied = applied.expect_code(0);
-    assert!(applied.stderr.contains("ada (admin) tried"), "{applied}");
+    assert!(
+        applied.stderr.contains("the canary of ada (admin)"),
+        "{applied}"
+    );
     fleet.wait_served("third");
     // Beside the first spec it does not begin again.
     fleet
@@ -273,7 +276,10 @@ fn edits_reach_both_specs_and_end_a_trial_that_cannot_have_them() {
     fleet.assert_serves(canary, "fourth");
     let set = ["server", "set", "app/n3", "weight=50"];
     let edited = fleet.client().run(&set).expect_code(0);
-    assert!(edited.stderr.contains("ada (admin) tried"), "{edited}");
+    assert!(
+        edited.stderr.contains("the canary of ada (admin)"),
+        "{edited}"
+    );
     fleet.wait_served_by(&[canary], "third");
     let last = rollout(&fleet).taken_back.unwrap_or_default();
     assert!(last.reason.contains("set server app/n3"), "{last:?}");

@@ -59,9 +59,9 @@ fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
     let options = ["--wait", "60s", "--rollback-on-failure"];
     let bad = client.apply(&routed(&fleet, "/shop", 8101), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
-    assert!(bad.stderr.contains("fit no route"), "{bad}");
+    assert!(bad.stderr.contains("no route"), "{bad}");
     assert!(
-        bad.stderr.contains(&format!("went back to {good}")),
+        bad.stderr.contains(&format!("rolled back to {good}")),
         "{bad}"
     );
     wait_told(&fleet, "requests-unanswered", false);
@@ -69,7 +69,7 @@ fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
     // A server that does not listen: no health check says so.
     let bad = client.apply(&routed(&fleet, "/", 8199), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
-    assert!(bad.stderr.contains("no server answers"), "{bad}");
+    assert!(bad.stderr.contains("backend app"), "{bad}");
     wait_told(&fleet, "requests-unanswered", false);
 
     // What changes nothing for clients is let pass.

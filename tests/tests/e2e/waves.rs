@@ -60,7 +60,7 @@ fn one_node_has_a_change_first_and_the_others_follow() {
     let third = in_waves(&fleet.spec("third"), 3);
     let refused = fleet.client().apply(&third, &[]).expect_code(3);
     assert!(
-        refused.stderr.contains("ada (admin) has begun"),
+        refused.stderr.contains("a rollout by ada (admin)"),
         "{refused}"
     );
     let applied = fleet.client().apply(&third, &["--wait", "60s"]);
@@ -86,7 +86,7 @@ fn a_change_that_does_harm_reaches_one_node_alone_and_a_person_has_the_last_word
         .client()
         .apply(&bad, &["--wait", "60s"])
         .expect_code(1);
-    assert!(applied.stderr.contains("taken back: "), "{applied}");
+    assert!(applied.stderr.contains("rolled back: "), "{applied}");
     fleet.wait_served("first");
     let outcome = others.stop();
     assert!(outcome.failed() < 1_000, "{outcome}");

@@ -80,6 +80,7 @@ use crate::trust::joins::Issuing;
 use crate::trust::revocations::RevocationStore;
 pub(crate) use edits::Edits;
 pub(crate) use leaving::Leaving;
+pub(crate) use rollouts::Ending;
 pub(crate) use turns::Turns;
 
 /// For how long a live node must not have answered before calls go round.
@@ -111,6 +112,8 @@ pub(crate) struct AdminApi {
     /// What may have brought about what befalls backends.
     pub(crate) changes: Changes,
     pub(crate) activity: Activity,
+    /// The traffic monitor of this node.
+    pub(crate) monitor: crate::health::traffic::SharedMonitor,
     pub(crate) audit: AuditLog,
     pub(crate) revocations: RevocationStore,
     pub(crate) issuing: Arc<Issuing>,

@@ -195,7 +195,10 @@ impl AgentQuestions {
             let old = seen.old_processes.iter();
             old.map(|old| u64::from(old.connections)).sum()
         };
+        let baseline =
+            (wanted.baseline).then(|| occupy(|| self.api.monitor.lock().baseline().to_json()));
         let facts = v1::NodePart {
+            baseline: baseline.unwrap_or_default(),
             drained: self
                 .api
                 .documents

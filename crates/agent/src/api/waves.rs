@@ -1,4 +1,4 @@
-//! Specs that go out in waves, as the fleet's spec asks for: begun by `ApplySpec`, and led on by the leader's loop or by hand.
+//! Staged rollouts: `ApplySpec` begins them, and the leader's loop or an admin advances them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,51 +8,63 @@ use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Expect, Written as Stored};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Plan, Rollout};
-use hafleet_model::spec::{Discovery, Publication};
-use hafleet_model::{Digest, Document, Overrides, Revision, Spec, Texts};
+use hafleet_model::spec::{Discovery, Publication, Then};
+use hafleet_model::{Digest, Document, Overrides, Spec, Texts};
 use hafleet_query::Level;
-use hafleet_rollout::{Able, Next, next};
+use hafleet_rollout::{Next, next};
 
 use super::AdminApi;
-use super::rollouts::{Trial, message, obstacle};
+use super::rollouts::{Trial, message};
 use crate::leader::overrides::write::Rewrite;
 use crate::leader::written::{Written, expect_leader};
 use crate::node::candidate::Origin;
 use crate::node::overrides::now_ms;
 
-/// How somebody wants a spec to go out.
-pub(super) struct Wish {
+/// The options of `ApplySpec` that concern rollouts.
+pub(super) struct ApplyOptions {
     can_follow: bool,
     now: bool,
     again: bool,
     replace: bool,
+    require_pass: bool,
     accept: BTreeSet<String>,
 }
 
-impl Wish {
+impl ApplyOptions {
     pub(super) fn of(request: &mut v1::ApplySpecRequest) -> Self {
         Self {
             can_follow: request.can_follow,
             now: request.now || request.force_without_majority,
             again: request.again,
             replace: request.replace,
+            require_pass: request.require_pass,
             accept: std::mem::take(&mut request.accept).into_iter().collect(),
         }
     }
 }
 
+/// How an applied spec reaches the load balancers.
+pub(super) enum Delivery {
+    /// The caller commits it for all of them.
+    Direct,
+    /// The same, because there is no second load balancer. The leader then analyses it with this plan.
+    Guarded(Box<Plan>),
+    /// A rollout has begun.
+    Staged(Box<v1::WriteSpecResponse>),
+}
+
 impl AdminApi {
-    /// Has `spec` go out in waves, where the fleet changes so. None where it is to be written at once.
-    pub(super) async fn apply_in_waves(
+    /// Begins a rollout of `spec` if the fleet's spec asks for one.
+    pub(super) async fn stage(
         &self,
         (spec, origin): (&str, Origin),
         expect: Expect,
         intent: &Intent,
-        wish: Wish,
-    ) -> Result<Option<v1::WriteSpecResponse>, Failure> {
+        options: ApplyOptions,
+    ) -> Result<Delivery, Failure> {
         expect_leader(&self.cluster.view().borrow())?;
-        let Some(current) = self.documents.specs.document().filter(|_| !wish.now) else {
-            return Ok(None);
+        let Some(current) = self.documents.specs.document().filter(|_| !options.now) else {
+            return Ok(Delivery::Direct);
         };
         let digest = Digest::of(spec.as_bytes());
         let under_way = self.in_waves(&current);
@@ -61,28 +73,38 @@ impl AdminApi {
                 let reason = format!("{} applied the fleet's spec again", intent.author);
                 self.end_rollout(&rollout, &intent.author, &reason).await?;
             }
-            return Ok(None);
+            return Ok(Delivery::Direct);
         }
         match under_way {
-            Some(rollout) if rollout.given == digest && wish.can_follow => {
-                return Ok(Some(self.how_far(&current, &rollout, None)));
+            Some(rollout) if rollout.given == digest && options.can_follow => {
+                return Ok(Delivery::Staged(
+                    self.how_far(&current, &rollout, None).into(),
+                ));
             }
-            Some(rollout) if !wish.replace => return Err(under_way_already(&rollout)),
+            Some(rollout) if !options.replace => return Err(under_way_already(&rollout)),
             _ => {}
         }
-        let Some(plan) = self.plan_of(&current, spec, wish.accept) else {
-            return Ok(None);
+        let Some(mut plan) = self.plan_of(&current, spec, options.accept) else {
+            return Ok(Delivery::Direct);
         };
-        let first = next(&plan.rules.waves, 0, &BTreeSet::new(), &self.able());
-        let Next::Wave(wave, nodes) = first else {
-            return Ok(None);
+        if options.require_pass {
+            plan.rules.then = Then::Pause;
+        }
+        let eligible = self.eligible(spec).await;
+        if !options.replace {
+            // Another rollout may have begun while the baselines were fetched.
+            self.expect_no_waves()?;
+        }
+        let Next::Wave(wave, nodes) = next(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
+        else {
+            return Ok(Delivery::Guarded(plan.into()));
         };
-        if !wish.can_follow {
+        if !options.can_follow {
             return Err(Failure::CannotFollow);
         }
         let tried = self.documents.overrides.newest().overrides.tried.clone();
         let unwanted = tried.filter(|tried| tried.does_harm || tried.is_aborted);
-        if let Some(tried) = unwanted.filter(|tried| tried.spec == digest && !wish.again) {
+        if let Some(tried) = unwanted.filter(|tried| tried.spec == digest && !options.again) {
             return Err(Failure::TakenBack(tried.reason));
         }
         let expected = match expect {
@@ -99,10 +121,15 @@ impl AdminApi {
                 until_ms: None,
             },
         };
+        let replaced = self.documents.promoted();
         let (rollout, written, warnings) = self.begin((spec, origin), expected, trial).await?;
+        if let Some(replaced) = replaced {
+            self.interrupt_last_wave(&replaced, &intent.author, false)
+                .await;
+        }
         let mut answer = self.how_far(&current, &rollout, written);
         answer.warnings = warnings.into_iter().map(Into::into).collect();
-        Ok(Some(answer))
+        Ok(Delivery::Staged(answer.into()))
     }
 
     /// What goes out in waves beside `current`, or has become that and is watched.
@@ -111,7 +138,8 @@ impl AdminApi {
         let rollout = self.documents.overrides.holding().rollout?;
         let is_beside = rollout.change_of(stamp.digest).is_some();
         let is_led = rollout.plan.is_some() && (is_beside || rollout.has_become(stamp));
-        is_led.then_some(rollout)
+        // A single load balancer accepts the next spec at once.
+        (is_led && !rollout.skipped_canary()).then_some(rollout)
     }
 
     /// Refuses to begin anything else while a spec goes out in waves.
@@ -139,12 +167,9 @@ impl AdminApi {
         let rules = (before.spec.rollout.as_ref()).or(after.spec.rollout.as_ref())?;
         let is_other = served(&before.spec) != served(&after.spec);
         is_other.then(|| Plan {
-            rules: rules.clone(),
             accept,
             known: self.critical(),
-            wave: 0,
-            paused: None,
-            promoted: None,
+            ..Plan::new(rules.clone())
         })
     }
 
@@ -157,20 +182,6 @@ impl AdminApi {
         named.map(|name| name.trim_end().to_owned()).collect()
     }
 
-    /// The load balancers that can run a spec before the others.
-    pub(crate) fn able(&self) -> Vec<Able> {
-        let view = Arc::clone(&self.cluster.view().borrow());
-        let drained = self.documents.overrides.holding().nodes;
-        let leader = view.leadership.leader.as_ref();
-        let able = view.members.iter().filter(|one| obstacle(one).is_none());
-        let able = able.map(|member| Able {
-            node: member.report.id.clone(),
-            version: member.report.data_plane.version.clone().unwrap_or_default(),
-            is_spared: leader == Some(&member.report.id) || drained.contains_key(&member.report.id),
-        });
-        able.collect()
-    }
-
     /// Gives what `rollout` tries to its next wave, or to all. Returns the new spec if it has become that.
     pub(crate) async fn go_on(
         &self,
@@ -179,10 +190,14 @@ impl AdminApi {
         intent: Intent,
     ) -> Result<Option<Written>, Failure> {
         let plan = rollout.plan.as_ref().filter(|_| !to_all);
+        let eligible = match plan.and(self.documents.rollout()) {
+            Some((_, spec)) => self.eligible(&spec).await,
+            None => Vec::new(),
+        };
         let following = plan.map(|plan| {
             // Without nodes the current wave has not begun, or is to begin anew.
             let from = plan.wave + usize::from(!rollout.nodes.is_empty());
-            next(&plan.rules.waves, from, &rollout.nodes, &self.able())
+            next(&plan.rules.waves, from, &rollout.nodes, &eligible)
         });
         if following == Some(Next::All) && rollout.nodes.is_empty() {
             // Nobody has tried it.
@@ -204,24 +219,13 @@ impl AdminApi {
         let change = |rollout: &mut Rollout| {
             rollout.nodes.clone_from(&nodes);
             if let Some(plan) = &mut rollout.plan {
-                (plan.wave, plan.paused) = (wave, None);
+                (plan.wave, plan.paused, plan.conclusion) = (wave, None, None);
             }
         };
         let authored = (intent.author.as_str(), comment.as_str());
         self.change_rollout(authored, |stored| same_wave(stored, rollout), change)
             .await?;
         Ok(None)
-    }
-
-    /// Makes the revision before `bad` the newest again, if `bad` is still the newest.
-    pub(crate) async fn go_back(&self, bad: Revision, intent: Intent) -> Result<(), Failure> {
-        let parent = self.revision(Some(bad))?.header().parent;
-        let parent = parent.ok_or(Failure::UnknownRevision(bad))?;
-        let earlier = self.revision(Some(parent.revision))?;
-        self.documents.specs.offer(earlier.texts());
-        let spec = (earlier.body(), Origin::Stored);
-        let written = self.write(spec, Expect::Revision(bad), intent);
-        written.await.map(drop)
     }
 
     /// Does `change` to the rollout that is stored, if `is_meant` takes it for the right one, and has it hold for as long as its plan says.

@@ -152,6 +152,7 @@ pub(super) fn start(
         last_seen: watch::Sender::default().subscribe(),
         served: watch::Sender::new(Arc::default()).subscribe(),
         activity: Activity::default(),
+        monitor: Arc::default(),
         audit: parts.audit,
         revocations: parts.revocations,
         issuing: Arc::clone(&issuing),
@@ -296,7 +297,8 @@ fn spawn_haproxy(
     api.blocks = blocked.handle();
     tasks.reconcile(blocked, blocks::PACE);
     let noted = config.data_dir.join("traffic.json");
-    let traffic = Traffic::open(cluster.clone(), documents.specs.clone(), noted);
+    let (specs, monitor) = (documents.specs.clone(), api.monitor.clone());
+    let traffic = Traffic::open(cluster.clone(), specs, monitor, noted);
     let (inspector, activity) = (documents.inspector.clone(), api.activity.clone());
     let health = HealthLoop::new(
         inspector.clone(),

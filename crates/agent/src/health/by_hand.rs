@@ -90,7 +90,7 @@ impl Scene<'_> {
         }
         let nodes: Vec<_> = tried.nodes.iter().map(ToString::to_string).collect();
         let sentence = format!(
-            "The spec that {} tried on {} was taken back",
+            "The spec that {} tried on {} was rolled back",
             tried.provenance.author,
             named(&nodes)
         );

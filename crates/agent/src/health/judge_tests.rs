@@ -336,7 +336,7 @@ fn a_spec_that_was_taken_back_is_told_until_there_is_another_or_a_day_is_over() 
         problems.first().map(|problem| problem.sentence.clone())
     };
     spec.written_at_ms = NOW - 2 * FORGOTTEN_MS;
-    let words = "The spec that ada tried on lb3 was taken back";
+    let words = "The spec that ada tried on lb3 was rolled back";
     assert_eq!(told(&spec, tried(NOW - 9, true)).as_deref(), Some(words));
     assert_eq!(told(&spec, tried(NOW - 9, false)), None);
     assert_eq!(told(&spec, tried(NOW - FORGOTTEN_MS - 1, true)), None);
@@ -361,6 +361,7 @@ fn a_rollout_that_waits_for_a_person_is_a_warning_after_an_hour() {
                 wave: 0,
                 paused: Some("bob paused it".into()),
                 promoted: None,
+                conclusion: None,
             }),
             provenance: Provenance {
                 author: "ada".into(),

@@ -11,7 +11,7 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_haproxy::Inspector;
 use hafleet_kit::occupy;
 use hafleet_model::Revision;
-use hafleet_model::report::{BackendTrouble, TroubledBackends};
+use hafleet_model::report::{BackendTrouble, Tries, TroubledBackends};
 use hafleet_query::{Row, RowKind, ServerState, Statistics};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -56,8 +56,13 @@ pub(crate) struct HealthLoop {
     traffic: Traffic,
 }
 
-/// The spec and the endpoints that HAProxy runs, and its process.
-pub(super) type Runs = (Option<Revision>, Option<Revision>, Option<u32>);
+/// The spec and the endpoints that HAProxy runs, its process, and the canary spec that replaces the fleet's.
+pub(super) type Runs = (
+    Option<Revision>,
+    Option<Revision>,
+    Option<u32>,
+    Option<Tries>,
+);
 
 /// A backend, as it was when its servers were last looked at.
 struct Seen {
@@ -106,7 +111,7 @@ impl HealthLoop {
             seen: BTreeMap::new(),
             begun: Begun::default(),
             looks: 0,
-            runs: (None, None, None),
+            runs: Runs::default(),
             closely_until: Instant::now(),
             last_look: Instant::now(),
             activity,
@@ -124,7 +129,7 @@ impl HealthLoop {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
         let page = self.ask(mask).await?;
         self.activity.see(&page);
-        self.traffic.see(&page, self.runs.0);
+        self.traffic.observe(&page, self.runs.0, self.runs.2);
         self.looks = self.looks.wrapping_add(1);
         let backends = || page.of(RowKind::Backend);
         let (well, lacking): (Vec<_>, Vec<_>) = backends().partition(|row| self.is_whole(*row));
@@ -221,9 +226,14 @@ fn figures(backend: Row<'_>) -> [String; 4] {
 
 pub(super) fn runs(view: &View) -> Runs {
     let own = view.own().map(|own| &own.report);
-    own.map_or((None, None, None), |own| {
+    own.map_or_else(Runs::default, |own| {
         let process = own.data_plane.pid;
-        (own.apply.running(), own.endpoints.applied, process)
+        (
+            own.apply.running(),
+            own.endpoints.applied,
+            process,
+            own.tries,
+        )
     })
 }
 
@@ -350,12 +360,14 @@ impl Reconcile for HealthLoop {
             self.closely_until = Instant::now() + CLOSELY;
         }
         self.last_look = Instant::now();
-        if self.look().await.is_none() {
+        let has_answered = self.look().await.is_some();
+        if !has_answered {
             // What HAProxy does not say is not known, and never well or ill: the data plane's health says that it is silent.
             self.seen.clear();
         }
         self.report();
-        if Instant::now() < self.closely_until {
+        let is_sampled = has_answered && self.traffic.is_analysing();
+        if Instant::now() < self.closely_until || is_sampled {
             return Outcome::later(
                 CLOSE_INTERVAL,
                 "the checks of a new configuration are watched closely",

@@ -1,14 +1,8 @@
-//! What becomes of clients' requests, as HAProxy counts them: errors that a change brought, and load balancers that do worse
-//! than others.
+//! Feeds HAProxy's counters to the node's traffic [`Monitor`], and gossips what it finds.
 //!
-//! [`Traffic`] reads the page that [`super::look`] asks for, and reports what is notable. [`judge`] compares all reports.
+//! [`judge`] turns the reports of all nodes into problems.
 
-mod chance;
-mod counts;
 mod judge;
-mod line;
-mod touched;
-mod watch;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,149 +10,192 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_kit::file;
-use hafleet_model::report::{Answers, ApplyState, BackendPace};
+use hafleet_gateways::elb;
+use hafleet_kit::{file, occupy};
+use hafleet_model::report::{Answers, ApplyState, BackendPace, ChangeReport, NodeReport};
 use hafleet_model::spec::LoadedSpec;
-use hafleet_model::{DocumentKind, Revision};
+use hafleet_model::{Digest, DocumentKind, Revision};
 use hafleet_query::Statistics;
+use hafleet_rollout::{Monitor, Sample, SavedIncident, Scope};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::chance::Tally;
-use self::counts::Name;
-use self::line::Fault;
-use self::touched::Touched;
-use self::watch::Watch;
+use crate::node::overrides::now_ms;
 use crate::node::spec::SpecCache;
-use hafleet_kit::occupy;
 
 pub(super) use judge::judge;
 
-/// Figures are told again after so long, where nothing but they has changed.
-const FIGURES: Duration = Duration::from_secs(10);
+/// A report in which only numbers have changed is gossiped at most this often.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-type Told = (Answers, Vec<BackendPace>);
+/// The node's monitor. The API reads its baseline.
+pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
-/// Watches what this node's HAProxy does with requests.
+#[derive(PartialEq)]
+struct Report {
+    answers: Answers,
+    paces: Vec<BackendPace>,
+    analysis: Option<ChangeReport>,
+}
+
+/// Drives the monitor from the health loop.
 pub(crate) struct Traffic {
     cluster: Cluster,
     specs: SpecCache,
-    /// What survives a restart of the agent: a fault that it forgot would look like what always was.
+    monitor: SharedMonitor,
+    started: Instant,
+    /// Where open incidents survive a restart of the agent.
     file: PathBuf,
-    kept: Vec<(Name, Tally, Fault)>,
-    runs: Option<(Revision, Option<Arc<LoadedSpec>>)>,
-    watch: Watch,
-    told: Option<Told>,
-    told_at: Instant,
+    saved: Vec<SavedIncident>,
+    running: Option<(Revision, Option<Arc<LoadedSpec>>)>,
+    /// The digest of the canary spec that HAProxy ran at the previous sample.
+    canary: Option<Digest>,
+    reported: Option<(Instant, Report)>,
 }
 
 impl Traffic {
-    /// One that goes on with what `file` has.
-    pub(crate) fn open(cluster: Cluster, specs: SpecCache, file: PathBuf) -> Self {
-        let kept = read(&file);
+    /// Restores the incidents in `file`. An unreadable file loses only the record of which change caused them.
+    pub(crate) fn open(
+        cluster: Cluster,
+        specs: SpecCache,
+        monitor: SharedMonitor,
+        file: PathBuf,
+    ) -> Self {
+        let text = std::fs::read(&file).unwrap_or_default();
+        let saved: Vec<_> = serde_json::from_slice(&text).unwrap_or_default();
+        monitor.lock().restore(&saved);
         Self {
             cluster,
             specs,
+            monitor,
+            started: Instant::now(),
             file,
-            watch: Watch::resumed(kept.clone()),
-            kept,
-            runs: None,
-            told: None,
-            told_at: Instant::now(),
+            saved,
+            running: None,
+            canary: None,
+            reported: None,
         }
     }
 
-    /// Takes in the rows of frontends and backends. `running` is the spec that HAProxy ran when it was asked for them.
-    pub(crate) fn see(&mut self, page: &Statistics, running: Option<Revision>) {
+    /// Returns whether a revision is being analysed, which needs a sample every second.
+    pub(crate) fn is_analysing(&self) -> bool {
+        let monitor = self.monitor.lock();
+        (monitor.change_report()).is_some_and(|report| report.conclusion.is_none())
+    }
+
+    /// Takes the rows of frontends and backends. `revision` and `process` are what the node ran when they were requested.
+    pub(crate) fn observe(
+        &mut self,
+        page: &Statistics,
+        revision: Option<Revision>,
+        process: Option<u32>,
+    ) {
         let view = self.cluster.view().borrow().clone();
         let Some(own) = view.own() else { return };
-        // Which spec these requests met is known when it is applied. The old process may have told its last ones meanwhile.
-        let apply = &own.report.apply;
-        if matches!(apply, ApplyState::Applying { .. }) || apply.running() != running {
+        let report = &own.report;
+        // During a change it is unknown which spec the counters belong to.
+        let is_changing = matches!(report.apply, ApplyState::Applying { .. });
+        if is_changing || (report.apply.running(), report.data_plane.pid) != (revision, process) {
             return;
         }
-        let now = Instant::now();
-        let now_ms = jiff::Timestamp::now().as_millisecond();
-        if let Some(runs) = running {
-            self.run(runs, now, now_ms);
+        if let Some(revision) = revision {
+            self.follow(revision, report);
         }
-        self.watch.see(page, now, now_ms);
-        self.keep();
-        self.report(&view, now);
+        let sample = occupy(|| Sample::parse(page, process.unwrap_or_default().into()));
+        let is_canary = report.tries.is_some();
+        (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
+        self.save();
+        self.gossip(&view);
     }
 
-    fn run(&mut self, revision: Revision, now: Instant, now_ms: i64) {
-        let before = match &self.runs {
-            Some((known, _)) if *known == revision => return,
-            Some((_, before)) => Some(before.clone()),
-            None => None,
+    /// Starts the analysis if HAProxy has begun to run another revision.
+    fn follow(&mut self, revision: Revision, report: &NodeReport) {
+        if let Some(tries) = report.tries.filter(|tries| tries.runs) {
+            self.canary = Some(tries.spec);
+        }
+        let canary = match report.tries {
+            Some(_) => self.canary,
+            None => self.canary.take(),
         };
-        let spec = occupy(|| {
-            let document = self.cluster.revision(DocumentKind::Spec, revision);
-            self.specs.read(&document.ok()??).ok()
-        });
-        let touched = match (before, &spec) {
-            // It ran this before the agent did.
-            (None, _) => Touched::none(),
-            (Some(Some(before)), Some(after)) => Touched::between(&before.spec, &after.spec),
-            (Some(_), _) => Touched::All,
-        };
-        self.watch.change(revision, touched, now, now_ms);
-        self.runs = Some((revision, spec));
-    }
-
-    fn keep(&mut self) {
-        let kept = self.watch.to_resume();
-        let is_same = self
-            .kept
-            .iter()
-            .map(|(name, _, fault)| (name, fault))
-            .eq(kept.iter().map(|(name, _, fault)| (name, fault)));
-        if is_same {
-            return;
-        }
-        if let Err(error) = occupy(|| write(&self.file, &kept)) {
-            tracing::warn!(%error, file = %self.file.display(), "what clients notice was not noted");
-        }
-        self.kept = kept;
-    }
-
-    fn report(&mut self, view: &View, now: Instant) {
-        let named = view.live_peers().flat_map(|member| &member.report.paces);
-        let named: BTreeSet<_> = named
-            .filter(|pace| pace.is_notable())
-            .map(|pace| pace.backend.as_str())
-            .collect();
-        let told = (self.watch.answers(), self.watch.paces(&named));
-        let is_due = now.duration_since(self.told_at) >= FIGURES;
-        let known = self.told.as_ref();
-        if known
-            .is_some_and(|known| told == *known || (subjects(&told) == subjects(known) && !is_due))
+        if self
+            .running
+            .as_ref()
+            .is_some_and(|(known, _)| *known == revision)
         {
             return;
         }
-        self.cluster.report(|report| {
-            report.answers = Some(told.0.clone());
-            report.paces.clone_from(&told.1);
+        let document = occupy(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
+        let spec = (document.as_ref()).and_then(|one| occupy(|| self.specs.read(one).ok()));
+        let is_promoted = document.is_some_and(|one| Some(one.stamp().digest) == canary);
+        let previous = self.running.replace((revision, spec.clone()));
+        let scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
+            let specs = before.zip(spec.as_ref());
+            specs.map_or_else(Scope::global, |(before, after)| scope(&before, after))
         });
-        (self.told, self.told_at) = (Some(told), now);
+        let rules = spec.as_ref().and_then(|spec| spec.spec.rollout.as_ref());
+        let stop_at = rules.map(|rules| rules.stop_at).unwrap_or_default();
+        (self.monitor.lock()).begin(self.started.elapsed(), revision, scope, stop_at);
+    }
+
+    fn save(&mut self) {
+        let incidents = self.monitor.lock().incidents();
+        let keys = |incidents: &[SavedIncident]| -> Vec<_> {
+            let keys = incidents.iter();
+            keys.map(|(proxy, _, one)| (proxy.clone(), one.since_ms()))
+                .collect()
+        };
+        if keys(&incidents) == keys(&self.saved) {
+            return;
+        }
+        if let Err(error) = occupy(|| write(&self.file, &incidents)) {
+            tracing::warn!(%error, file = %self.file.display(), "failed to save traffic incidents");
+        }
+        self.saved = incidents;
+    }
+
+    fn gossip(&mut self, view: &View) {
+        let paces = view.live_peers().flat_map(|member| &member.report.paces);
+        let notable = paces.filter(|pace| pace.is_notable());
+        let requested = notable.map(|pace| pace.backend.as_str()).collect();
+        let monitor = self.monitor.lock();
+        let new = Report {
+            answers: monitor.answers(),
+            paces: monitor.paces(&requested),
+            analysis: monitor.change_report().cloned(),
+        };
+        drop(monitor);
+        if let Some((at, old)) = &self.reported {
+            let is_due = at.elapsed() >= REPORT_INTERVAL;
+            let is_similar = (&new.analysis, new.subjects()) == (&old.analysis, old.subjects());
+            if new == *old || (is_similar && !is_due) {
+                return;
+            }
+        }
+        self.cluster.report(|report| {
+            report.answers = Some(new.answers.clone());
+            report.paces.clone_from(&new.paces);
+            report.analysis.clone_from(&new.analysis);
+        });
+        self.reported = Some((Instant::now(), new));
     }
 }
 
-/// What is told but for the figures.
-fn subjects((answers, paces): &Told) -> (Option<Revision>, BTreeSet<(&str, i64)>) {
-    let unanswered = answers.unanswered.iter();
-    let unanswered = unanswered.map(|one| (one.name.as_str(), one.since_ms));
-    let paces = paces.iter();
-    let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_notable())));
-    (answers.watched, unanswered.chain(paces).collect())
+impl Report {
+    /// Returns what the report is about, without its numbers.
+    fn subjects(&self) -> BTreeSet<(&str, i64)> {
+        let incidents = self.answers.unanswered.iter().chain(&self.answers.failing);
+        let incidents = incidents.map(|one| (one.name.as_str(), one.since_ms));
+        let paces = self.paces.iter();
+        let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_notable())));
+        incidents.chain(paces).collect()
+    }
 }
 
-/// What was noted. A note that cannot be read is as good as none: what lasts is found again, but for the change that brought it.
-fn read(file: &Path) -> Vec<(Name, Tally, Fault)> {
-    let text = std::fs::read(file).unwrap_or_default();
-    serde_json::from_slice(&text).unwrap_or_default()
+/// Returns what the change from `before` to `after` affects.
+pub(crate) fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
+    occupy(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
 }
 
-fn write(path: &Path, kept: &[(Name, Tally, Fault)]) -> std::io::Result<()> {
-    file::write(path, &serde_json::to_vec(kept)?, file::PRIVATE)
+fn write(path: &Path, incidents: &[SavedIncident]) -> std::io::Result<()> {
+    file::write(path, &serde_json::to_vec(incidents)?, file::PRIVATE)
 }

@@ -167,6 +167,7 @@ pub fn wanted(message: v1::GetPartRequest) -> Result<Wanted, Failure> {
         figures: message.connections,
         certificates_until: until.transpose()?,
         problems: message.problems,
+        baseline: message.baseline,
         table,
         info: columns(message.info),
     })

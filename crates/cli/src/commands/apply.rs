@@ -52,8 +52,10 @@ pub(crate) async fn apply(
         without_tests: args.without_tests,
         ..v1::ApplySpecRequest::default()
     };
-    args.waves.add_to(&mut request);
-    let written = waves::apply_in_turn(&mut client, &request, args.write.wait).await;
+    args.waves.add_to(&mut request, &args.write);
+    let seen = following.as_ref().filter(|_| !args.waves.overwrite);
+    let seen = seen.map(|following| following.seen_revision.as_str());
+    let written = waves::apply_in_turn(&mut client, request, seen, args.write.wait).await;
     let written = written.map_err(|status| refused(&file, &status))?;
     warn(&written.warnings, &file);
     if written.rollout.is_some() {
@@ -88,6 +90,11 @@ pub(crate) async fn rollback(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
+    if revision.is_none()
+        && let Some(canary) = rollout::before_last_wave(&mut client).await
+    {
+        return abort_only(&mut client, &canary, write, printer).await;
+    }
     let (revision, offer) = match revision {
         Some(revision) => (revision.to_string(), None),
         None => {
@@ -109,6 +116,52 @@ pub(crate) async fn rollback(
     });
     let written = answer(client.admin.rollback_spec(request).await)?;
     finish(client, &written, write, following, printer).await
+}
+
+/// Aborts `canary` and leaves the fleet's spec alone: the change to undo has not become a revision yet.
+async fn abort_only(
+    client: &mut Client,
+    canary: &v1::Rollout,
+    write: &WriteArgs,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let author = canary.provenance.clone().unwrap_or_default().author;
+    if !write.consent.yes {
+        if !printer.can_ask() {
+            return Err(Failure::invalid(format_args!(
+                "a rollout by {author} is in progress. Abort it with --yes or `hafleet rollout abort`, or name the revision to restore"
+            )));
+        }
+        question::confirm(&format!("Abort the rollout by {author}?"))?;
+    }
+    let request = client.request(v1::GetSpecRequest::default());
+    let current = answer(client.admin.get_spec(request).await)?.revision;
+    let revision = current.clone().unwrap_or_default().revision;
+    if let Some(expected) = write.expect.filter(|one| one.to_string() != revision) {
+        let message = format!("the current revision is {revision}, not {expected}");
+        return Err(Failure::new(Exit::Refused, message));
+    }
+    let request = client.request(v1::AbortRolloutRequest {
+        expected_digest: canary.digest.clone(),
+        comment: write.comment.clone(),
+        force_without_majority: write.force_without_majority,
+    });
+    let aborted = answer(client.admin.abort_rollout(request).await)?;
+    let written = v1::WriteSpecResponse {
+        revision: current,
+        stored_by: aborted.stored_by,
+        known_nodes: aborted.known_nodes,
+        committed: aborted.committed,
+        unchanged: true,
+        ..v1::WriteSpecResponse::default()
+    };
+    printer.answer(&written, |_| {
+        format!("aborted the rollout by {author}; the fleet stays at revision {revision}")
+    })?;
+    if let Some(wait) = write.wait {
+        rollout::wait_for_rollback(client, canary, wait).await?;
+    }
+    committed(&written, write)
 }
 
 /// Asks where nobody has named the revision, since after a rollback the one before may be the bad one, and where clients lose
@@ -186,12 +239,17 @@ pub(crate) async fn finish(
 ) -> Result<(), Failure> {
     printer.answer(written, for_people)?;
     if let Some(following) = following {
-        let watched = following.watch(&mut client, written).await;
+        let watched = following.watch(&mut client, written, write).await;
         if write.explain {
             let revision = written.revision.clone().unwrap_or_default().revision;
             explain::show(&mut client, &revision, printer).await?;
         }
         let is_bad = |failure: &Failure| failure.exit == Exit::Failed;
+        if watched.as_ref().is_err_and(is_bad) {
+            // The fleet may already have rolled it back.
+            let revision = written.revision.clone().unwrap_or_default();
+            waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
+        }
         match watched {
             Err(failure) if write.rollback_on_failure && is_bad(&failure) => {
                 return Err(go_back(&mut client, written, failure).await);
@@ -200,6 +258,10 @@ pub(crate) async fn finish(
             watched => watched?,
         }
     }
+    committed(written, write)
+}
+
+fn committed(written: &v1::WriteSpecResponse, write: &WriteArgs) -> Result<(), Failure> {
     if written.committed {
         return Ok(());
     }
@@ -218,7 +280,7 @@ fn with_way_back(failure: &Failure, written: &v1::WriteSpecResponse) -> Failure 
         .map_or("", |info| info.parent.as_str());
     let way = match (written.unchanged, parent) {
         (true, _) | (_, "") => String::new(),
-        (false, parent) => format!("\nto go back: hafleet rollback {parent} --wait 30s"),
+        (false, parent) => format!("\nto roll back: hafleet rollback {parent} --wait 30s"),
     };
     Failure::new(failure.exit, format!("{failure}{way}"))
 }
@@ -233,7 +295,7 @@ async fn go_back(
     if written.unchanged || bad.parent.is_empty() {
         return Failure::new(
             failure.exit,
-            format!("{failure}\nthere is no revision before it to go back to"),
+            format!("{failure}\nthere is no earlier revision to roll back to"),
         );
     }
     let request = client.request(v1::RollbackSpecRequest {
@@ -246,9 +308,9 @@ async fn go_back(
     let outcome = match answer(client.admin.rollback_spec(request).await) {
         Ok(back) => {
             let back = back.revision.unwrap_or_default().revision;
-            format!("went back to {}, as revision {back}", bad.parent)
+            format!("rolled back to {}, as revision {back}", bad.parent)
         }
-        Err(error) => format!("could not go back to {}: {error}", bad.parent),
+        Err(error) => format!("could not roll back to {}: {error}", bad.parent),
     };
     Failure::new(failure.exit, format!("{failure}\n{outcome}"))
 }

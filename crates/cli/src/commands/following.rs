@@ -1,5 +1,4 @@
-//! What `--wait` waits for after a write: that every live node runs the revision, and that no backend has lost its servers
-//! by it. Where it is to go back by itself, it looks at the answers that clients get, too.
+//! What `--wait` waits for after a write that reaches all nodes at once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +9,8 @@ use hafleet_model::spec::{self, Backend, Spec};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt as _;
 
-use super::answers;
+use super::rollout::waves;
+use super::verdict;
 use crate::client::{Client, answer};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
@@ -31,7 +31,8 @@ pub(crate) struct Following {
     limit: Duration,
     /// The backends that had no server up before it.
     down_before: BTreeSet<String>,
-    with_answers: bool,
+    /// The newest revision before the write. Empty if there was none.
+    pub(super) seen_revision: String,
 }
 
 impl Following {
@@ -50,29 +51,37 @@ impl Following {
             down_before: down(&status)
                 .map(|problem| problem.subject.clone())
                 .collect(),
-            with_answers: write.rollback_on_failure,
+            seen_revision: status.spec.map(|spec| spec.revision).unwrap_or_default(),
         }))
     }
 
-    /// Waits until every live node runs what was written, and sees what the health checks of the backends say that it touched.
+    /// Waits until every live node runs what was written, then for the health checks of the changed backends, and then for the traffic
+    /// analysis if `write` or the fleet acts on it.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
         written: &v1::WriteSpecResponse,
+        write: &WriteArgs,
     ) -> Result<(), Failure> {
         let info = written.revision.clone().unwrap_or_default();
         let revision = info.revision.parse().map_err(anyhow::Error::from)?;
         let deadline = Instant::now() + self.limit;
         wait(client, revision, self.limit).await?;
-        if written.unchanged {
+        if written.unchanged && !write.require_pass {
             return Ok(());
         }
-        let touched = touched(client, &info).await?;
-        self.see(client, &touched, revision, deadline).await?;
-        match self.with_answers {
-            true => answers::watch(client, revision, deadline).await,
-            false => Ok(()),
+        if !written.unchanged {
+            let touched = touched(client, &info).await?;
+            self.see(client, &touched, revision, deadline).await?;
         }
+        let analysis = match waves::wait_for_guard(client, &info, deadline).await? {
+            Some(analysis) => analysis,
+            None if write.rollback_on_failure || write.require_pass => {
+                verdict::wait(client, revision, &write.accept, deadline).await
+            }
+            None => return Ok(()),
+        };
+        verdict::report(&analysis, write)
     }
 
     async fn see(

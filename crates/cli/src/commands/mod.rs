@@ -2,7 +2,6 @@
 
 pub(crate) mod adopt;
 pub(crate) mod agent;
-mod answers;
 pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod blocks;
@@ -46,6 +45,7 @@ pub(crate) mod status;
 pub(crate) mod support;
 pub(crate) mod top;
 pub(crate) mod update;
+mod verdict;
 
 use std::io::Read as _;
 use std::path::Path;

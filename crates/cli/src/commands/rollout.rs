@@ -10,12 +10,13 @@ use clap::{Args, Subcommand};
 use hafleet_api::convert::duration as sent;
 use hafleet_api::v1::{self, rollout_node::State};
 use hafleet_model::NodeId;
+use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::following::Following;
 use super::spec::time_words;
-use super::{apply, overrides};
+use super::{apply, overrides, verdict};
 use crate::args::ApplyArgs;
 use crate::client::{Client, answer};
 use crate::failure::{Exit, Failure};
@@ -28,19 +29,21 @@ pub(crate) use waves::WavesArgs;
 
 /// How long nodes get to run it where `--wait` does not say it.
 const WAIT: Duration = Duration::from_secs(30);
+/// How long a failed command waits for the nodes to roll back.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 /// Between two looks at them.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Where a spec is tried before the whole fleet gets it.
 #[derive(Debug, Args)]
 pub(crate) struct TrialArgs {
-    /// Apply it to one load balancer only, which the fleet chooses, until `rollout promote` or --for
-    #[arg(long, group = "trial", conflicts_with_all = ["force_without_majority", "rollback_on_failure", "explain"])]
+    /// Apply only to the load balancer with the most traffic for the change, until `rollout promote` or --for
+    #[arg(long, group = "trial", conflicts_with_all = ["force_without_majority", "rollback_on_failure", "require_pass", "accept", "explain"])]
     pub canary: bool,
     /// Apply it to these load balancers only
     #[arg(
         long, group = "trial", value_delimiter = ',', value_name = "NODE",
-        conflicts_with_all = ["force_without_majority", "rollback_on_failure", "explain"]
+        conflicts_with_all = ["force_without_majority", "rollback_on_failure", "require_pass", "accept", "explain"]
     )]
     pub nodes: Vec<NodeId>,
     /// With --canary or --nodes: when they go back to the fleet's spec by themselves [default: 1h]
@@ -85,7 +88,7 @@ pub(crate) enum RolloutCommand {
     Pause(HoldArgs),
     /// Go on by itself
     Resume(HoldArgs),
-    /// Go back to the fleet's spec
+    /// Roll back to the previous spec, also during the last wave
     Abort {
         /// Words and conditions.
         #[command(flatten)]
@@ -110,7 +113,7 @@ pub(crate) async fn run(
     let mut client = Client::connect(target).await?;
     match command.unwrap_or(RolloutCommand::Status) {
         RolloutCommand::Status => {
-            let request = client.request(v1::GetRolloutRequest { brief: false });
+            let request = client.request(v1::GetRolloutRequest::default());
             let rollout = answer(client.admin.get_rollout(request).await)?;
             printer.answer(&rollout, for_people)
         }
@@ -120,6 +123,8 @@ pub(crate) async fn run(
                 comment,
                 wait,
                 rollback_on_failure: false,
+                require_pass: false,
+                accept: Vec::new(),
                 explain: false,
                 force_without_majority: false,
                 consent: Consent { yes: true },
@@ -142,7 +147,8 @@ pub(crate) async fn run(
                 comment: args.comment,
             });
             let written = answer(client.admin.pause_rollout(request).await)?;
-            let done = "it stays at this wave, for a day at most: hafleet rollout resume";
+            let done =
+                "the rollout is paused for up to a day; continue with `hafleet rollout resume`";
             printer.answer(&written, |_| done.to_owned())
         }
         RolloutCommand::Resume(args) => {
@@ -151,7 +157,7 @@ pub(crate) async fn run(
                 comment: args.comment,
             });
             let written = answer(client.admin.resume_rollout(request).await)?;
-            printer.answer(&written, |_| "it goes on by itself".to_owned())
+            printer.answer(&written, |_| "the rollout continues".to_owned())
         }
         RolloutCommand::Abort { write } => {
             let request = client.request(v1::AbortRolloutRequest {
@@ -160,7 +166,7 @@ pub(crate) async fn run(
                 force_without_majority: write.force_without_majority,
             });
             let written = answer(client.admin.abort_rollout(request).await)?;
-            let done = "all load balancers go back to the fleet's spec";
+            let done = "the rollout is aborted, and all load balancers return to the previous spec";
             overrides::finish(&written, done, &write, printer)
         }
     }
@@ -199,7 +205,68 @@ pub(crate) async fn start(
     printer.answer(&started, |_| begun(&rollout))
 }
 
-/// Waits until the nodes of `begun` run it; where `--wait` says for how long, also until they have been compared with the others.
+/// Returns the current rollout without its diff, and how the last ones ended.
+async fn current(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
+    let request = client.request(v1::GetRolloutRequest {
+        brief: true,
+        ..v1::GetRolloutRequest::default()
+    });
+    answer(client.admin.get_rollout(request).await)
+}
+
+fn is_last_wave(rollout: &v1::Rollout) -> bool {
+    rollout.wave > 0 && usize::try_from(rollout.wave) == Ok(rollout.waves.len())
+}
+
+/// Returns the rollout or canary in progress, unless its spec has become the fleet's.
+pub(super) async fn before_last_wave(client: &mut Client) -> Option<v1::Rollout> {
+    let rollout = current(client).await.ok()?.rollout;
+    rollout.filter(|rollout| !is_last_wave(rollout))
+}
+
+/// Waits until no live node runs the aborted `canary`.
+pub(super) async fn wait_for_rollback(
+    client: &mut Client,
+    canary: &v1::Rollout,
+    wait: Duration,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + wait;
+    let progress = Progress::begin("waiting for the rollback");
+    while Instant::now() < deadline {
+        let request = client.request(v1::GetStatusRequest {});
+        let status = answer(client.admin.get_status(request).await)?;
+        // Nodes may already run the candidate of the next rollout.
+        let is_next = status
+            .rollout
+            .is_some_and(|next| next.digest != canary.digest);
+        let mut live = status
+            .nodes
+            .iter()
+            .filter(|one| one.liveness() == v1::node_status::Liveness::Live);
+        if is_next || live.all(|node| node.tries.is_empty()) {
+            drop(progress);
+            return super::following::everywhere(
+                client,
+                deadline.saturating_duration_since(Instant::now()),
+            )
+            .await;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Err(Failure::new(
+        Exit::Unreachable,
+        "not all load balancers have rolled back yet",
+    ))
+}
+
+/// Gives the nodes time to leave the spec of `rollout`, so that clients are served again when the command reports the rollback.
+async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
+    if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_WAIT).await {
+        print::note(&format!("{failure} (warning)"));
+    }
+}
+
+/// Waits until the nodes of `begun` run it. With `wait`, also waits for the verdict.
 async fn follow(
     client: &mut Client,
     begun: &v1::Rollout,
@@ -208,71 +275,77 @@ async fn follow(
     let names = names(begun);
     let mut progress = Progress::begin(format!("waiting for {names} to run it"));
     let mut deadline = Instant::now() + wait.unwrap_or(WAIT);
-    let mut seen = None;
+    let (mut line, mut has_alarm) = (None, false);
+    let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
     while Instant::now() < deadline {
-        let request = client.request(v1::GetRolloutRequest { brief: true });
-        // Another leader may be about to answer.
-        if let Ok(answer) = answer(client.admin.get_rollout(request).await) {
-            let rollout = (answer.rollout.as_ref()).filter(|one| one.digest == begun.digest);
-            let Some(rollout) = rollout else {
+        // An error may mean that a leader is being elected.
+        if let Ok(response) = current(client).await {
+            let Some(rollout) =
+                (response.rollout.as_ref()).filter(|one| one.digest == begun.digest)
+            else {
+                let since = begun.provenance.as_ref().and_then(|one| one.since);
+                let message =
+                    "the canary has ended; `hafleet spec history` shows whether it was promoted";
+                let failure = rolled_back(&response, &begun.digest, since);
                 drop(progress);
-                let words =
-                    "the trial is over: `hafleet spec history` shows whether it was promoted";
-                let promoted = || Failure::new(Exit::Failed, words);
-                return Err(ended(&answer, begun).unwrap_or_else(promoted));
+                if failure.is_some() {
+                    await_recovery(client, begun).await;
+                }
+                return Err(failure.unwrap_or_else(|| Failure::new(Exit::Failed, message)));
             };
-            let runs = |node: &v1::RolloutNode| node.state() == State::Running;
-            let comparison = answer.comparison.clone().unwrap_or_default();
-            let is_running = rollout.nodes.iter().all(runs);
+            let comparison = response.comparison.unwrap_or_default();
+            let is_running = rollout
+                .nodes
+                .iter()
+                .all(|node| node.state() == State::Running);
             if is_running && wait.is_none() {
                 progress.end(&format!("it runs on {names}"));
                 return Ok(());
             }
-            if is_running || seen.is_some() {
-                let words = match comparison.suspicion.as_str() {
-                    "" => comparison::line(&names, &comparison),
-                    words => {
-                        // It is decided soon.
-                        deadline = deadline.max(Instant::now() + 2 * PAUSE);
-                        format!("{words}; looking whether that is better without it")
-                    }
-                };
+            if is_running || line.is_some() {
+                let text = line.insert(comparison::line(&names, &comparison));
                 if print::is_watched() {
-                    progress.say(words.clone());
+                    progress.say(text.clone());
                 }
                 if comparison.settled && is_running {
-                    progress.end(&format!("nothing worse was found: {words}"));
-                    return Ok(());
+                    let too_old =
+                        || verdict::inconclusive("the leader is too old to give a verdict");
+                    analysis = response.analysis.unwrap_or_else(too_old);
+                    break;
                 }
-                seen = Some(words);
+            }
+            // After an alarm, the command outlasts `wait` until the retry has confirmed or cleared it.
+            has_alarm |= !comparison.suspicion.is_empty();
+            if has_alarm {
+                deadline = deadline.max(Instant::now() + 2 * PAUSE);
             }
         }
         tokio::time::sleep(PAUSE).await;
     }
-    if let Some(words) = seen {
-        progress.end(&words);
-        return Ok(());
-    }
-    drop(progress);
-    let message =
-        format!("it is not known to run on {names} yet; `hafleet rollout` shows how far it is");
-    Err(Failure::new(Exit::Unreachable, message))
+    let Some(line) = line else {
+        let message = format!("{names} does not run it yet; follow it with `hafleet rollout`");
+        return Err(Failure::new(Exit::Unreachable, message));
+    };
+    progress.end(&line);
+    print::note(&verdict::describe(&analysis));
+    Ok(())
 }
 
-/// That what `begun` says was taken back, and why; none where it was not.
-fn ended(answer: &v1::GetRolloutResponse, begun: &v1::Rollout) -> Option<Failure> {
-    let since = (begun.provenance.as_ref()).and_then(|begun| begun.since.as_ref());
-    let seconds = |at: Option<&pbjson_types::Timestamp>| at.map_or(0, |at| at.seconds);
-    let last = answer.taken_back.as_ref();
-    let last = last
-        .filter(|last| last.digest == begun.digest && seconds(last.at.as_ref()) >= seconds(since));
-    last.map(|last| {
-        let message = format!(
-            "taken back: {}\nall load balancers go back to the fleet's spec",
-            last.reason
-        );
-        Failure::new(Exit::Failed, message)
-    })
+fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
+    let key = |time: Option<Timestamp>| time.map(|time| (time.seconds, time.nanos));
+    key(time) < key(other)
+}
+
+/// Returns the failure if the rollout with `digest`, which began at `since`, is on record as rolled back.
+fn rolled_back(
+    response: &v1::GetRolloutResponse,
+    digest: &str,
+    since: Option<Timestamp>,
+) -> Option<Failure> {
+    let last = response.taken_back.as_ref();
+    let last = last.filter(|last| last.digest == digest && !is_before(last.at, since))?;
+    let reason = print::within_line(&last.reason);
+    Some(Failure::new(Exit::Failed, format!("rolled back: {reason}")))
 }
 
 fn names(rollout: &v1::Rollout) -> String {
@@ -283,8 +356,8 @@ fn names(rollout: &v1::Rollout) -> String {
 fn begun(rollout: &v1::Rollout) -> String {
     let provenance = rollout.provenance.clone().unwrap_or_default();
     format!(
-        "{} tries it until {}; the other load balancers keep the fleet's spec\n\
-         for all: hafleet rollout promote\nto go back now: hafleet rollout abort",
+        "{} runs it until {}; the other load balancers keep the fleet's spec\n\
+         to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
         names(rollout),
         time_words(provenance.until.as_ref())
     )
@@ -292,9 +365,7 @@ fn begun(rollout: &v1::Rollout) -> String {
 
 fn for_people(answer: &v1::GetRolloutResponse) -> String {
     let Some(rollout) = &answer.rollout else {
-        let last = answer.taken_back.as_ref().map(taken_back);
-        let last = last.unwrap_or_default();
-        return format!("no load balancer tries another spec than the fleet's{last}");
+        return format!("no rollout is in progress{}", last_outcome(answer));
     };
     let provenance = rollout.provenance.clone().unwrap_or_default();
     let comment = match provenance.comment.as_str() {
@@ -304,7 +375,7 @@ fn for_people(answer: &v1::GetRolloutResponse) -> String {
     let rows = rollout.nodes.iter().map(|node| {
         let (state, tone) = match node.state() {
             State::Running => ("runs it", Tone::Good),
-            State::Refused => ("refused it", Tone::Bad),
+            State::Refused => ("rejected it", Tone::Bad),
             State::Silent => ("does not answer", Tone::Bad),
             State::Apart => ("has a configuration of its own", Tone::Warning),
             State::Waiting | State::Unspecified => ("is about to run it", Tone::Warning),
@@ -318,45 +389,59 @@ fn for_people(answer: &v1::GetRolloutResponse) -> String {
     let table = print::table(&["node", "state", "error"], rows.collect());
     let comparison = answer.comparison.as_ref();
     let comparison = comparison.map(|one| comparison::table(&names(rollout), one));
-    let comparison = comparison.unwrap_or_default();
+    let analysis = answer
+        .analysis
+        .iter()
+        .map(|one| verdict::describe(one) + "\n");
+    let comparison: String = comparison.into_iter().chain(analysis).collect();
     let begun = format!(
-        "begun by {} at {}{comment}",
+        "started by {} at {}{comment}",
         provenance.author,
         time_words(provenance.since.as_ref())
     );
-    if !rollout.waves.is_empty() && rollout.wave as usize == rollout.waves.len() {
-        let stand = waves::stand(rollout, None);
-        return format!("{begun}\n{stand}\n\nto go back: hafleet rollback");
+    if is_last_wave(rollout) {
+        let summary = waves::summary(rollout, None);
+        return format!("{begun}\n{summary}\n\nto roll back: hafleet rollout abort");
     }
     if !rollout.waves.is_empty() {
         let next = match (rollout.paused, &rollout.next) {
-            (true, _) => "\nto go on: hafleet rollout resume".to_owned(),
+            (true, _) => "\nto continue: hafleet rollout resume".to_owned(),
             (false, Some(next)) => format!("\nthe next wave at {}", time_words(Some(next))),
             (false, None) => String::new(),
         };
         return format!(
             "{begun}\n{}{next}\n\n{table}\n{comparison}\n{}\n\
-             the next wave now: hafleet rollout promote\nto go back now: hafleet rollout abort",
-            waves::stand(rollout, None),
+             to advance now: hafleet rollout promote\nto roll back: hafleet rollout abort",
+            waves::summary(rollout, None),
             answer.diff
         );
     }
     format!(
-        "{begun}\nends by itself at {}\n\n{table}\n{comparison}\n{}\n\
-         for all: hafleet rollout promote\nto go back now: hafleet rollout abort",
+        "{begun}\nexpires at {}\n\n{table}\n{comparison}\n{}\n\
+         to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
         time_words(provenance.until.as_ref()),
         answer.diff
     )
 }
 
-fn taken_back(last: &v1::TakenBack) -> String {
-    let author = last.provenance.clone().unwrap_or_default().author;
-    format!(
-        "\nthe last one, by {author} on {}, was taken back at {}: {}",
-        last.node_ids.join(", "),
-        time_words(last.at.as_ref()),
-        print::within_line(&last.reason)
-    )
+/// Describes how the most recent rollout ended.
+fn last_outcome(response: &v1::GetRolloutResponse) -> String {
+    let rolled_back_at = response.taken_back.as_ref().and_then(|last| last.at);
+    match (&response.promotion, &response.taken_back) {
+        (Some(last), _) if !is_before(last.at, rolled_back_at) => format!(
+            "\nthe last one completed at {} as revision {}\n{}",
+            time_words(last.at.as_ref()),
+            last.revision,
+            verdict::describe(&last.analysis.clone().unwrap_or_default())
+        ),
+        (_, Some(last)) => format!(
+            "\nthe last one, by {}, was rolled back at {}: {}",
+            last.provenance.clone().unwrap_or_default().author,
+            time_words(last.at.as_ref()),
+            print::within_line(&last.reason)
+        ),
+        _ => String::new(),
+    }
 }
 
 #[cfg(test)]
@@ -397,6 +482,8 @@ mod tests {
                 reason: "its time was over".into(),
                 ..Default::default()
             }),
+            analysis: Some(v1::TrafficAnalysis::default()),
+            promotion: None,
         };
         let text = for_people(&answer);
         for words in [
@@ -407,7 +494,7 @@ mod tests {
             "+ new",
             "rollout promote",
             "118",
-            "differences are being looked for",
+            "traffic analysis in progress",
         ] {
             assert!(text.contains(words), "{words:?} is not in\n{text}");
         }
@@ -415,9 +502,12 @@ mod tests {
             (rollout.waves, rollout.wave) = (vec!["1".into(), "100%".into()], 2);
         }
         let text = for_people(&answer);
-        assert!(text.ends_with("to go back: hafleet rollback"), "{text}");
+        assert!(
+            text.ends_with("to roll back: hafleet rollout abort"),
+            "{text}"
+        );
         answer.rollout = None;
         let text = for_people(&answer);
-        assert!(text.contains("on lb3, was taken back"), "{text}");
+        assert!(text.contains("was rolled back"), "{text}");
     }
 }

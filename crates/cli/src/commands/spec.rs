@@ -174,7 +174,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
 fn tried(tried: &v1::TakenBack) -> v1::RevisionInfo {
     let by = tried.provenance.clone().unwrap_or_default();
     let nodes = tried.node_ids.join(", ");
-    let ended = format!("taken back from {nodes}: {}", tried.reason);
+    let ended = format!("rolled back on {nodes}: {}", tried.reason);
     let words = [by.comment, ended];
     let words = words.iter().filter(|words| !words.is_empty());
     v1::RevisionInfo {

@@ -32,7 +32,10 @@ impl Tried {
                 questions: Vec::new(),
             };
         }
-        let request = v1::GetRolloutRequest { brief: true };
+        let request = v1::GetRolloutRequest {
+            brief: true,
+            ..Default::default()
+        };
         let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.get_rollout(request).await
         };
@@ -70,7 +73,7 @@ impl Tried {
                         tr { th scope="row" { (name) } td.num { (here) } td.num { (there) } }
                     } }
                 }
-                p { (verdict(&rollout, &comparison)) " " (waves(&rollout)) }
+                p { (verdict(&rollout, &comparison, self.answer.analysis.as_ref())) " " (waves(&rollout)) }
             }
         }
     }
@@ -174,8 +177,13 @@ fn percent(count: u64, all: u64) -> String {
     format!("{}.{} %", tenths / 10, tenths % 10)
 }
 
-fn verdict(rollout: &v1::Rollout, comparison: &v1::RolloutComparison) -> String {
+fn verdict(
+    rollout: &v1::Rollout,
+    comparison: &v1::RolloutComparison,
+    analysis: Option<&v1::TrafficAnalysis>,
+) -> String {
     use v1::rollout_node::State;
+    use v1::traffic_analysis::Verdict;
     let refused = rollout
         .nodes
         .iter()
@@ -185,11 +193,16 @@ fn verdict(rollout: &v1::Rollout, comparison: &v1::RolloutComparison) -> String 
     }
     let lasted = comparison.lasted.as_ref();
     let lasted = words::span(lasted.map_or(0, |lasted| lasted.seconds.unsigned_abs()));
-    match comparison.suspicion.as_str() {
-        "" if comparison.settled => format!("For {lasted}. Nothing worse was found."),
-        "" => format!("For {lasted}. Differences are being looked for."),
-        words => format!(
-            "{words}. It runs the fleet's spec for some seconds, to see whether that is better."
-        ),
+    if !comparison.suspicion.is_empty() {
+        let alarm = &comparison.suspicion;
+        return format!("Rolled back until a retry confirms this alarm: {alarm}.");
+    }
+    match analysis.map(|analysis| (analysis.verdict(), &analysis.reason)) {
+        Some((Verdict::Passed, reason)) => format!("Passed: {reason}."),
+        Some((Verdict::Failed, reason)) => format!("Failed: {reason}."),
+        Some((Verdict::Inconclusive, reason)) => format!("Inconclusive: {reason}."),
+        Some((Verdict::Unspecified, _)) | None => {
+            format!("Analysing traffic, for {lasted} so far.")
+        }
     }
 }

@@ -1,33 +1,63 @@
-//! What a node says of the requests to its HAProxy. Gossip carries it, so it is only what others need.
+//! What a node gossips about the requests to its HAProxy.
 
 use serde::{Deserialize, Serialize};
 
 use crate::revision::Revision;
+use crate::rollout::Conclusion;
 
-/// What became of the requests to one HAProxy.
+/// The proxies at which one HAProxy fails more requests than usual.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answers {
-    /// The newest spec after which it has watched the first answers; none before there is one.
+    /// The running revision, once its analysis is over. Clients of release 0.3.0 wait for this.
     pub watched: Option<Revision>,
-    /// Where clients get errors from HAProxy itself.
+    /// Frontends whose requests match no route, and backends whose servers do not answer.
     pub unanswered: Vec<Unanswered>,
+    /// Backends whose servers respond with 5xx.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing: Vec<Unanswered>,
 }
 
-/// A frontend of which requests fit no route, or a backend of which no server answers them.
+/// The failed requests of one proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unanswered {
-    /// Its name.
+    /// The name of the proxy.
     pub name: String,
-    /// A frontend, and no backend.
+    /// Whether it is a frontend.
     pub is_frontend: bool,
-    /// Its requests of the last minute, or since that began if it is less; of mode tcp, its connections.
+    /// Its requests, or TCP connections, since the failures began, for at most the last minute.
     pub requests: u64,
-    /// Those of them without an answer.
+    /// How many of them failed.
     pub unanswered: u64,
-    /// Since when, in milliseconds since 1970 by the node's clock.
+    /// When the failures began, in milliseconds since 1970 by the node's clock.
     pub since_ms: i64,
-    /// The spec with which it began, if that changed something about it.
+    /// The revision that had just changed the proxy at that time.
     pub change: Option<Revision>,
+}
+
+/// One node's analysis of the revision that its HAProxy runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeReport {
+    /// The revision.
+    pub revision: Revision,
+    /// The node's requests per second before the change.
+    pub load: u64,
+    /// Passed or inconclusive; absent during the analysis. Whether `alarms` fail the change depends on the other nodes.
+    pub conclusion: Option<Conclusion>,
+    /// The metrics that have become worse.
+    pub alarms: Vec<TrafficAlarm>,
+}
+
+/// A metric of a proxy that became worse after a change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrafficAlarm {
+    /// The names with which `--accept` excuses it. The first is the proxy's own.
+    pub names: Vec<String>,
+    /// What was measured.
+    pub description: String,
+    /// It began with the change, and is not the intended effect of a deny rule or a timeout.
+    pub is_attributable: bool,
+    /// At least half of the proxy's requests fail.
+    pub is_outage: bool,
 }
 
 /// How well one HAProxy reaches the servers of a backend, told where it does badly, or another node has said so of itself.

@@ -24,8 +24,7 @@ pub fn caveats(before: &Spec, after: &Spec, accepted: &BTreeSet<String>) -> Vec<
             found.extend(meant.map(|(field, what)| {
                 let name = &frontend.name;
                 let message = format!(
-                    "{name} {what}. Requests that it refuses more often than before count as harm while load balancers are compared. In a \
-                     fleet that changes in waves, `hafleet apply --accept {name}` prevents that"
+                    "{name} {what}. More rejected requests can fail a rollout; if they are intended, use `hafleet apply --accept {name}`"
                 );
                 Finding::new(format!("{path}.{field}"), message)
             }));

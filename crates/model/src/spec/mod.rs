@@ -33,6 +33,7 @@ mod server_limit;
 mod source;
 mod switch;
 mod time;
+mod undo;
 mod unknown;
 mod validate;
 mod whole;
@@ -78,6 +79,7 @@ pub use source::{
     EtcdSource, FileSource, Resolver, ServicesSource, Source, Standby,
 };
 pub use time::TimeSpan;
+pub use undo::Items;
 pub use validate::{collisions, faults_of_load_balancer, nearest};
 pub use whole::of_haproxy_cfg;
 

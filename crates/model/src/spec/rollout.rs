@@ -1,4 +1,4 @@
-//! How a changed spec reaches the load balancers: one after the other, in waves.
+//! The `rollout` section of a spec.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,23 +14,23 @@ use super::TimeSpan;
 use crate::TextError;
 use crate::name::NodeId;
 
-/// A changed spec goes out in waves: some load balancers run it first, and are compared with the others.
+/// Rolls out each change in waves. The traffic of each wave is analysed before the next one begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RolloutRules {
-    /// Who has it after each wave: a number of load balancers, a share such as 25%, or names. The last wave is 100%.
+    /// The load balancers that have the change after each wave: a number, a share such as 25%, or names. The last wave is 100%.
     #[serde(default = "waves")]
     pub waves: Vec<Wave>,
-    /// How long each wave is compared with the others, from when it runs the spec.
+    /// The shortest time for which each wave is analysed.
     #[serde(default = "settle")]
     pub settle: TimeSpan,
-    /// For how long at most, while load balancers that have clients have had fewer than 1000 requests.
+    /// The longest time to wait for 100 successful requests at each changed frontend and backend.
     #[serde(default = "patience")]
     pub patience: TimeSpan,
-    /// What follows when there were fewer after that.
+    /// What follows an inconclusive wave.
     #[serde(default)]
     pub then: Then,
-    /// How much more often than the others a load balancer may fail.
+    /// How many times the usual rate of failures is tolerated.
     #[serde(default)]
     pub stop_at: StopAt,
 }
@@ -64,18 +64,18 @@ impl Default for RolloutRules {
     }
 }
 
-/// What follows where clients have shown little.
+/// What follows an inconclusive wave.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Then {
     /// The next wave.
     #[default]
     GoOn,
-    /// It waits until a person says more.
+    /// The rollout pauses until it is resumed, promoted or aborted.
     Pause,
 }
 
-/// How much more often than on the others requests may fail before a spec is taken back.
+/// How many times the usual rate of failures is tolerated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopAt {

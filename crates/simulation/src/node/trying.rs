@@ -10,7 +10,7 @@ use hafleet_model::rollout::{Change, Plan, Rollout, Wanted, wanted};
 use hafleet_model::spec::{RolloutRules, TimeSpan, Wave};
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, Stamp};
 
-use hafleet_rollout::{Able, Next as Following, next};
+use hafleet_rollout::{Eligible, Next as Following, next};
 
 use super::writing::OWN_WRITE;
 use super::{KINDS, Run, node_id};
@@ -256,9 +256,10 @@ impl Run {
             return;
         }
         let leader = self.view.leadership.leader.clone();
-        let able = self.view.live().map(|member| Able {
+        let able = self.view.live().map(|member| Eligible {
             node: member.report.id.clone(),
             version: String::new(),
+            coverage: 0,
             is_spared: leader.as_ref() == Some(&member.report.id),
         });
         let able: Vec<_> = able.collect();
@@ -344,6 +345,7 @@ fn plan() -> Plan {
         wave: 0,
         paused: None,
         promoted: None,
+        conclusion: None,
     }
 }
 

@@ -45,7 +45,7 @@ const WALKED: &[&[Entry]] = &[
 /// Those that other tests bring about, as they need HAProxies or clients of their own: `addresses`, `elastic_ips`, `judgement`,
 /// `traffic_judged` and `rollouts`; and those that the agent's unit tests know: one beside which `rollout` cannot be, two that take ten
 /// minutes and more, and one that is over before all are told.
-const ELSEWHERE: [&str; 15] = [
+const ELSEWHERE: [&str; 16] = [
     "address-not-served",
     "address-nowhere",
     "address-twice",
@@ -58,6 +58,7 @@ const ELSEWHERE: [&str; 15] = [
     "lb-worse",
     "no-leader",
     "requests-unanswered",
+    "backend-errors",
     "rollout-taken-back",
     "rollout-waits",
     "your-certificate-ends",

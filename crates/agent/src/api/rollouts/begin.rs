@@ -94,8 +94,12 @@ impl AdminApi {
         Ok((rollout, written, warnings))
     }
 
-    /// The nodes that `names` names and that can run a candidate; one that the fleet chooses if it is empty.
-    pub(super) fn canaries(&self, names: &[String]) -> Result<BTreeSet<NodeId>, Failure> {
+    /// Returns the nodes in `names`, or else the one with the most traffic for the change to `spec`.
+    pub(super) async fn canaries(
+        &self,
+        names: &[String],
+        spec: &str,
+    ) -> Result<BTreeSet<NodeId>, Failure> {
         let view = Arc::clone(&self.cluster.view().borrow());
         if !names.is_empty() {
             let named = names.iter().map(|name| -> Result<NodeId, Failure> {
@@ -109,17 +113,13 @@ impl AdminApi {
             });
             return named.collect();
         }
-        let drained = self.documents.overrides.holding().nodes;
-        let leader = view.leadership.leader.as_ref();
-        let able = view.members.iter().filter(|one| obstacle(one).is_none());
-        let able = able.map(|member| &member.report.id);
-        // The leader does more than others, and a drained node has no clients.
-        let chosen = able.min_by_key(|id| (drained.contains_key(*id), leader == Some(*id), *id));
+        let eligible = self.eligible(spec).await;
+        let chosen = eligible.iter().min_by_key(|one| (one.rank(), &one.node));
         let chosen = chosen.ok_or_else(|| Failure::InvalidArgument {
             field: "node_ids",
             problem: "no live load balancer follows the fleet".to_owned(),
         })?;
-        Ok([chosen.clone()].into())
+        Ok([chosen.node.clone()].into())
     }
 
     /// Has the overrides say that the nodes of `rollout` run its candidate, whose files these are, beside the spec `expected`.

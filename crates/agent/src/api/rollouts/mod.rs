@@ -1,6 +1,8 @@
 //! A spec that some nodes run before the others: begun, shown, made the fleet's, and taken back.
 
+mod analysis;
 mod begin;
+mod ending;
 mod shown;
 
 use std::collections::BTreeSet;
@@ -25,7 +27,8 @@ use crate::node::candidate::Origin;
 use crate::node::overrides::now_ms;
 
 pub(super) use begin::{Trial, obstacle};
-use shown::comparison;
+pub(crate) use ending::Ending;
+use shown::{analysis_message, comparison};
 pub(super) use shown::{message, taken_back_message};
 
 /// When nodes run the fleet's spec again if nobody says more.
@@ -38,11 +41,10 @@ pub(super) async fn start(
     let (note, author, request) = received(request)?;
     expect_leader(&api.cluster.view().borrow())?;
     api.expect_no_waves()?;
-    let nodes = api.canaries(&request.node_ids)?;
-    let names = words(&nodes);
-    note.about(names.as_str());
     let lasting = lasting(request.lasting)?.unwrap_or(LASTING);
     let whole = api.proposal(&request.spec, request.files, None).await?;
+    let nodes = api.canaries(&request.node_ids, &whole.text).await?;
+    note.about(words(&nodes));
     let expected = optional("expected_revision", &request.expected_revision)?;
     let since_ms = now_ms();
     let lasting = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);
@@ -69,16 +71,22 @@ pub(super) async fn get(
     api: &AdminApi,
     request: Request<v1::GetRolloutRequest>,
 ) -> Answer<v1::GetRolloutResponse> {
-    let taken_back = api.documents.overrides.newest().overrides.tried.clone();
-    let taken_back = taken_back.map(taken_back_message);
-    let Some((rollout, text)) = api.documents.rollout() else {
+    let request = request.into_inner();
+    // Read first: if the rollout ends in between, the answer has both the rollout and its record, rather than neither.
+    let (current, promoted) = (api.documents.rollout(), api.documents.promoted());
+    let stored = api.documents.overrides.newest();
+    let assess = |revision, accept| analysis_message(api.assess_revision(revision, &accept));
+    let requested = optional("revision", &request.revision)?;
+    let mut response = v1::GetRolloutResponse {
+        taken_back: stored.overrides.tried.clone().map(taken_back_message),
+        promotion: stored.overrides.promotion.clone().map(Into::into),
+        analysis: requested.map(|revision| assess(revision, request.accept.into_iter().collect())),
+        ..v1::GetRolloutResponse::default()
+    };
+    let Some((rollout, text)) = current else {
         let view = Arc::clone(&api.cluster.view().borrow());
-        let promoted = api.documents.promoted();
-        return Ok(Response::new(v1::GetRolloutResponse {
-            rollout: promoted.map(|rollout| message(&view, &rollout)),
-            taken_back,
-            ..v1::GetRolloutResponse::default()
-        }));
+        response.rollout = promoted.map(|rollout| message(&view, &rollout));
+        return Ok(Response::new(response));
     };
     let status = api.trial.borrow().clone();
     let status = status.filter(|status| status.spec == rollout.given);
@@ -87,7 +95,7 @@ pub(super) async fn get(
         // For a second look no node is named.
         rollout.nodes.clone_from(&status.nodes);
     }
-    let diff = match request.get_ref().brief {
+    let diff = match request.brief {
         true => String::new(),
         false => {
             let base = api.revision(None)?;
@@ -101,12 +109,14 @@ pub(super) async fn get(
         if !rollout.paused {
             rollout.waits.clone_from(&status.waits);
         }
+        let wave = || analysis_message(status.progress.assessment.clone());
+        response.analysis.get_or_insert_with(wave);
     }
     Ok(Response::new(v1::GetRolloutResponse {
         rollout: Some(rollout),
         diff,
-        taken_back,
         comparison: status.map(comparison),
+        ..response
     }))
 }
 
@@ -170,9 +180,16 @@ pub(super) async fn abort(
         "" => format!("{author} aborted it"),
         words => format!("{author} aborted it: {words}"),
     };
+    if let Some(rollout) = api.documents.promoted() {
+        expect_digest(&rollout, &request.expected_digest)?;
+        note.about("the last wave");
+        api.revert(&rollout, &author, &reason).await?;
+        let ending = Ending::Aborted(reason);
+        let written = api.record_ending(&rollout, &author, &ending).await?;
+        return Ok(Written::from(written.ok_or(Failure::NoRollout)?).answer(&note));
+    }
     let rewrite = |stored: &Overrides| -> Result<Option<Rewrite>, Failure> {
         let mut overrides = stored.clone();
-        // One that was promoted is there for some seconds more.
         let newest = api.documents.specs.document().ok_or(Failure::NoSpec)?;
         let rollout = stored.rollout_beside(newest.stamp().digest);
         let rollout = rollout.ok_or(Failure::NoRollout)?;
@@ -237,7 +254,7 @@ fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Failure> {
 pub(super) fn ended(rollout: &Rollout) -> String {
     let names = words(&rollout.nodes);
     let author = &rollout.provenance.author;
-    format!("this ends what {author} tried on {names}")
+    format!("this ends the canary of {author} on {names}")
 }
 
 fn words(nodes: &BTreeSet<NodeId>) -> String {

@@ -5,7 +5,7 @@ use hafleet_api::v1;
 use hafleet_cluster::{Member, View};
 use hafleet_model::NodeId;
 use hafleet_model::rollout::{Rollout, TakenBack};
-use hafleet_rollout::Traffic;
+use hafleet_rollout::{Assessment, Counts};
 
 use crate::leader::rollout::TrialStatus;
 
@@ -57,20 +57,30 @@ fn progress(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::St
 }
 
 pub(super) fn comparison(status: TrialStatus) -> v1::RolloutComparison {
-    let traffic = |of: Traffic| v1::RolloutTraffic {
-        requests: of.errors.all,
-        errors: of.errors.bad,
-        refused: of.refused.bad,
-        connections: of.connections.all,
-        failed_connections: of.connections.bad,
+    let traffic = |counts: Counts| v1::RolloutTraffic {
+        requests: counts.responses,
+        errors: counts.errors,
+        refused: counts.rejections,
+        connections: counts.connections,
+        failed_connections: counts.failed_handshakes.saturating_add(counts.unanswered),
     };
-    let compared = status.compared;
+    let progress = status.progress;
     v1::RolloutComparison {
-        lasted: Some(duration(compared.lasted)),
-        nodes: Some(traffic(compared.tried)),
-        others: Some(traffic(compared.others)),
-        settled: compared.is_settled,
-        suspicion: status.suspicion.unwrap_or_default(),
+        lasted: Some(duration(progress.elapsed)),
+        nodes: Some(traffic(progress.canaries)),
+        others: Some(traffic(progress.peers)),
+        settled: matches!(progress.assessment, Assessment::Done(_)),
+        suspicion: progress.suspension.unwrap_or_default(),
+    }
+}
+
+pub(super) fn analysis_message(assessment: Assessment) -> v1::TrafficAnalysis {
+    match assessment {
+        Assessment::Done(conclusion) => conclusion.into(),
+        Assessment::Pending(reason) => v1::TrafficAnalysis {
+            reason,
+            ..v1::TrafficAnalysis::default()
+        },
     }
 }
 

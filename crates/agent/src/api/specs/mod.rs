@@ -1,6 +1,7 @@
 //! Specs: checked, shown as a configuration, planned, written, and those that were.
 
 mod proof;
+mod undo;
 mod versions;
 
 use std::collections::BTreeSet;
@@ -14,19 +15,22 @@ use hafleet_cluster::{Expect, StoreError, WriteRequest};
 use hafleet_haproxy::dry_run;
 use hafleet_identity::Caller;
 use hafleet_kit::Stopwatch;
+use hafleet_model::overrides::Provenance;
 use hafleet_model::report::Change;
-use hafleet_model::spec::Standing;
+use hafleet_model::rollout::{Plan, Rollout};
+use hafleet_model::spec::{Finding, Standing};
 use hafleet_model::{Document, DocumentKind, Revision, Spec, with_causes};
 use tonic::{Request, Response};
 
 use super::rollouts::taken_back_message;
 use super::tried_edits::Effect;
 use super::turns::Turn;
-use super::waves::Wish;
+use super::waves::{ApplyOptions, Delivery};
 use super::{AdminApi, received, this_node};
 use crate::leader::discovery;
 use crate::leader::written::{Written, expect_leader, unwritten};
 use crate::node::candidate::{Candidate, Origin};
+use crate::node::overrides::now_ms;
 use crate::peers::Peer;
 use hafleet_kit::occupy;
 pub(super) use proof::no_haproxy;
@@ -102,7 +106,10 @@ pub(super) async fn plan(
     let caller = caller(&request)?;
     let turn = api.turn(caller).await?;
     let standing = access::standing(caller);
-    let origin = Origin::Proposed(standing);
+    let (origin, author) = (
+        Origin::Proposed(standing),
+        caller.identity.principal.to_string(),
+    );
     let v1::PlanSpecRequest {
         spec,
         this_node_only,
@@ -118,6 +125,9 @@ pub(super) async fn plan(
     }
     let mut warnings = api.ask_haproxy(&candidate, spec).await?.warnings;
     warnings.extend(api.caveats(&candidate.spec, &BTreeSet::new()));
+    if !this_node_only {
+        warnings.extend(api.check_undo(spec, &author, None)?);
+    }
     let base = api.documents.specs.document();
     let base_revision = base.as_ref().map(|base| base.revision().to_string());
     let name = base_revision.as_deref().unwrap_or("nothing");
@@ -152,18 +162,51 @@ pub(super) async fn apply(
     request: Request<v1::ApplySpecRequest>,
 ) -> Answer<v1::WriteSpecResponse> {
     let (note, author, mut request) = received(request)?;
-    let wish = Wish::of(&mut request);
-    let expect = optional("expected_revision", &request.expected_revision)?;
-    let expect = expect.map_or(Expect::Any, Expect::Revision);
+    let options = ApplyOptions::of(&mut request);
+    let expected = optional("expected_revision", &request.expected_revision)?;
+    let seen = optional("seen_revision", &request.seen_revision)?;
     let intent = Intent::new(author, request.comment, request.force_without_majority);
     let intent = intent.after(request.spent);
     let whole = api.proposal(&request.spec, request.files, None).await?;
+    // The check for undone changes holds only for the revision that it saw.
+    let checked = seen
+        .and(api.documents.specs.document())
+        .map(|one| one.revision());
+    let expect = expected.or(checked).map_or(Expect::Any, Expect::Revision);
+    let undone = api.check_undo(&whole.text, &intent.author, seen)?;
     let spec = (whole.text.as_str(), Origin::to_apply(request.without_tests));
-    let begun = api.apply_in_waves(spec, expect, &intent, wish);
-    if let Some(begun) = begun.await? {
-        return Ok(Response::new(begun));
+    let plan = match api.stage(spec, expect, &intent, options).await? {
+        Delivery::Staged(mut response) => {
+            response.warnings.extend(undone.into_iter().map(Into::into));
+            return Ok(Response::new(*response));
+        }
+        Delivery::Guarded(plan) => Some(*plan),
+        Delivery::Direct => None,
+    };
+    let mut written = api.write(spec, expect, intent.clone()).await?;
+    written.warnings.extend(undone);
+    if let Some(plan) = plan {
+        let stamp = written.header.stamp;
+        let guarded = api.guard(Rollout {
+            changes: Vec::new(),
+            given: stamp.digest,
+            nodes: BTreeSet::new(),
+            plan: Some(Plan {
+                promoted: Some(stamp.revision),
+                ..plan
+            }),
+            provenance: Provenance {
+                author: intent.author,
+                comment: intent.comment,
+                since_ms: now_ms(),
+                until_ms: None,
+            },
+        });
+        if let Err(failure) = guarded.await {
+            let warning = format!("this change will not be rolled back automatically: {failure}");
+            written.warnings.push(Finding::new("", warning));
+        }
     }
-    let written = api.write(spec, expect, intent).await?;
     Ok(written.answer(&note))
 }
 
@@ -273,6 +316,24 @@ impl AdminApi {
 
     /// The same where `edits` have made `spec` of the newest one, if there are any.
     pub(super) async fn write_edited(
+        &self,
+        spec: (&str, Origin),
+        edits: &[v1::SpecEdit],
+        expect: Expect,
+        intent: Intent,
+    ) -> Result<Written, Failure> {
+        let (last_wave, author) = (self.documents.promoted(), intent.author.clone());
+        let written = self.commit(spec, edits, expect, intent).await?;
+        let revision = Some(written.header.stamp.revision);
+        if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
+            self.interrupt_last_wave(&rollout, &author, edits.is_empty())
+                .await;
+        }
+        Ok(written)
+    }
+
+    /// Validates and stores `spec`, and leaves the record of a last wave to the caller.
+    pub(super) async fn commit(
         &self,
         (spec, origin): (&str, Origin),
         edits: &[v1::SpecEdit],

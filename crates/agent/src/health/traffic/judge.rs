@@ -1,4 +1,4 @@
-//! The judgement on requests: everybody's figures in, problems out.
+//! Turns the traffic reports of all nodes into problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,18 +6,21 @@ use hafleet_cluster::Member;
 use hafleet_model::Revision;
 use hafleet_model::report::{BackendPace, DataPlaneHealth, Unanswered};
 use hafleet_query::{Level, Problem};
+use hafleet_rollout::Ratio;
 
-use super::chance::{Tally, float};
-use super::line::NOTICED;
 use crate::health::judge::{Scene, at, ids, named, problem};
 
-/// So many times as much as on the others is a difference that is worth a word.
+/// A node is worse than the others if it fails or waits this many times as much.
 const TIMES: u64 = 3;
+/// The fraction of unanswered requests that is critical. A page has about 20 resources, so most visitors notice it.
+const CRITICAL_UNANSWERED: f64 = 0.05;
+/// The fraction and number of 5xx responses that are critical. Applications have some errors of their own.
+const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
 
-/// What goes wrong with clients' requests.
+/// Returns the problems with clients' requests.
 pub(in crate::health) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
     let worse = worse(scene);
-    let mut problems = unanswered(scene, &worse);
+    let mut problems = incidents(scene, &worse);
     problems.extend(worse.iter().map(|one| one.told(scene)));
     problems
 }
@@ -27,78 +30,123 @@ fn serving<'a>(scene: &'a Scene<'_>) -> impl Iterator<Item = &'a Member> {
     balancers.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
 }
 
-/// Frontends and backends that leave requests without an answer, all nodes together.
-fn unanswered(scene: &Scene<'_>, worse: &[Worse<'_>]) -> Vec<Problem> {
-    let (all, mut down) = (serving(scene).count(), BTreeSet::new());
-    let mut told: BTreeMap<(bool, &str), Vec<(&Member, &Unanswered)>> = BTreeMap::new();
-    for member in serving(scene) {
-        let troubles = member.report.backends.worst.iter();
-        let is_down = troubles.filter(|trouble| trouble.is_down);
-        down.extend(is_down.map(|trouble| trouble.backend.as_str()));
-        let answers = member.report.answers.iter();
-        for one in answers.flat_map(|answers| &answers.unanswered) {
-            let place = told.entry((one.is_frontend, &one.name)).or_default();
-            place.push((member, one));
-        }
-    }
-    let is_said = |(is_frontend, name): (bool, &str), told: &[(&Member, _)]| {
-        let of_node = |member: &Member| {
-            let mut worse = worse.iter();
-            worse.any(|one| one.member.report.id == member.report.id && one.pace.backend == name)
-        };
-        !is_frontend && (down.contains(name) || told.iter().all(|(member, _)| of_node(member)))
-    };
-    told.retain(|place, told| !is_said(*place, told));
-    let told = told.into_iter();
-    told.map(|((is_frontend, name), told)| {
-        let mut requests = Tally::default();
-        for (_, one) in &told {
-            requests += Tally {
-                all: one.requests,
-                failed: one.unanswered,
-            };
-        }
-        let nodes: Vec<_> = told.iter().map(|(member, _)| *member).collect();
-        let place = match nodes.len() == all {
-            true => String::new(),
-            false => format!(" on {}", named(&ids(&nodes))),
-        };
-        let what = match is_frontend {
-            true => "fit no route, and get errors",
-            false => "get errors, since no server answers them",
-        };
-        let share = percent(requests);
-        let level = match requests.share() >= NOTICED {
-            true => Level::Critical,
-            false => Level::Warning,
-        };
-        let change = told.iter().find_map(|(_, one)| one.change);
-        let (cause, next) = remedy(scene, name, change);
-        let sentence = format!("{share} of the requests to {name} {what}{place}");
-        Problem {
-            subject: name.to_owned(),
-            nodes: ids(&nodes),
-            since: told.iter().map(|(_, one)| one.since_ms).min().and_then(at),
-            cause,
-            next,
-            ..problem("requests-unanswered", level, sentence)
-        }
-    })
-    .collect()
+/// One node's report of failures at a proxy.
+struct Incident<'a> {
+    member: &'a Member,
+    failures: &'a Unanswered,
+    is_unanswered: bool,
 }
 
-/// Why that is, and what to type: going back helps where the newest spec brought it.
-fn remedy(scene: &Scene<'_>, name: &str, change: Option<Revision>) -> (String, String) {
-    let Some(change) = change else {
-        let cause = "They refuse connections, answer too late, or with what is no answer";
-        return (cause.to_owned(), format!("hafleet servers {name}"));
+/// Returns one problem for each failing proxy, unless `backend-down` or `lb-worse` already explains it.
+fn incidents(scene: &Scene<'_>, worse: &[Worse<'_>]) -> Vec<Problem> {
+    let mut down = BTreeSet::new();
+    let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
+    for member in serving(scene) {
+        let troubles = member.report.backends.worst.iter();
+        down.extend(
+            troubles
+                .filter(|one| one.is_down)
+                .map(|one| one.backend.as_str()),
+        );
+        let Some(answers) = &member.report.answers else {
+            continue;
+        };
+        for (list, is_unanswered) in [(&answers.unanswered, true), (&answers.failing, false)] {
+            for failures in list {
+                let incidents = proxies.entry((failures.is_frontend, &failures.name));
+                incidents.or_default().push(Incident {
+                    member,
+                    failures,
+                    is_unanswered,
+                });
+            }
+        }
+    }
+    proxies.retain(|&(is_frontend, name), incidents| {
+        let is_worse = |incident: &Incident<'_>| {
+            let id = &incident.member.report.id;
+            (worse.iter()).any(|one| one.member.report.id == *id && one.pace.backend == name)
+        };
+        is_frontend || !(down.contains(name) || incidents.iter().all(is_worse))
+    });
+    let problems = proxies.into_iter();
+    problems
+        .map(|(proxy, incidents)| describe(scene, proxy, &incidents))
+        .collect()
+}
+
+fn describe(
+    scene: &Scene<'_>,
+    (is_frontend, name): (bool, &str),
+    incidents: &[Incident<'_>],
+) -> Problem {
+    let mut requests = Ratio::default();
+    for Incident { failures, .. } in incidents {
+        requests += Ratio {
+            all: failures.requests,
+            failed: failures.unanswered,
+        };
+    }
+    let nodes: Vec<_> = incidents.iter().map(|one| one.member).collect();
+    let place = match nodes.len() == serving(scene).count() {
+        true => String::new(),
+        false => format!(" on {}", named(&ids(&nodes))),
     };
+    let is_unanswered = incidents.iter().any(|one| one.is_unanswered);
+    let is_critical = match is_unanswered {
+        true => requests.fraction() >= CRITICAL_UNANSWERED,
+        false => requests.fraction() >= CRITICAL_ERRORS.0 && requests.failed >= CRITICAL_ERRORS.1,
+    };
+    let level = if is_critical {
+        Level::Critical
+    } else {
+        Level::Warning
+    };
+    let share = percent(requests);
+    let sentence = |what| format!("{share} of the requests to {name} {what}{place}");
+    let (found, cause) = match (is_unanswered, is_frontend) {
+        (true, true) => (
+            problem("requests-unanswered", level, sentence("match no route")),
+            "The frontend has no backend for them",
+        ),
+        (true, false) => (
+            problem(
+                "requests-unanswered",
+                level,
+                sentence("get no response from a server"),
+            ),
+            "The servers refuse connections, time out, or send invalid responses",
+        ),
+        (false, _) => (
+            problem("backend-errors", level, sentence("fail with 5xx")),
+            "The servers pass their health checks but respond with errors",
+        ),
+    };
+    let (cause, next) = match incidents.iter().find_map(|one| one.failures.change) {
+        Some(change) => (format!("Began with spec {change}"), remedy(scene, change)),
+        None => (cause.to_owned(), format!("hafleet servers {name}")),
+    };
+    Problem {
+        subject: name.to_owned(),
+        nodes: ids(&nodes),
+        since: incidents
+            .iter()
+            .map(|one| one.failures.since_ms)
+            .min()
+            .and_then(at),
+        cause,
+        next,
+        ..found
+    }
+}
+
+/// Suggests a rollback only while `change` is the newest revision. Otherwise it would undo later ones too.
+fn remedy(scene: &Scene<'_>, change: Revision) -> String {
     let newest = scene.spec.filter(|spec| spec.stamp.revision == change);
-    let next = match newest.and_then(|spec| spec.parent) {
+    match newest.and_then(|spec| spec.parent) {
         Some(parent) => format!("hafleet rollback {} --wait 30s", parent.revision),
         None => format!("hafleet spec diff {change}"),
-    };
-    (format!("Began with spec {change}"), next)
+    }
 }
 
 /// A node that does worse with a backend than the others in the same minute.
@@ -106,7 +154,7 @@ struct Worse<'a> {
     member: &'a Member,
     pace: &'a BackendPace,
     /// What the others have.
-    others: Tally,
+    others: Ratio,
     /// Their greatest mean time, if that is what differs.
     time_ms: Option<u64>,
 }
@@ -144,14 +192,14 @@ fn compare<'a>(
     pace: &'a BackendPace,
     others: &[(&Member, &BackendPace)],
 ) -> Option<Worse<'a>> {
-    let mut theirs = Tally::default();
+    let mut theirs = Ratio::default();
     for (_, other) in others {
         theirs += tries(other);
     }
     let own = tries(pace);
     let fails = pace.failing_since_ms.is_some()
         && own.is_worse_than(theirs)
-        && own.share() >= float(TIMES) * theirs.share();
+        && own.fraction() >= TIMES as f64 * theirs.fraction();
     // The way to another zone takes its time.
     let near = others.iter();
     let near = near.filter(|(other, _)| other.report.zone == member.report.zone);
@@ -173,8 +221,8 @@ fn compare<'a>(
     })
 }
 
-fn tries(pace: &BackendPace) -> Tally {
-    Tally {
+fn tries(pace: &BackendPace) -> Ratio {
+    Ratio {
         all: pace.tries,
         failed: pace.failed,
     }
@@ -196,11 +244,11 @@ impl Worse<'_> {
                 percent(self.others),
             ),
         };
-        let clients = Tally {
+        let clients = Ratio {
             all: self.pace.requests,
             failed: self.pace.unanswered,
         };
-        let (level, cause) = match clients.share() >= NOTICED {
+        let (level, cause) = match clients.fraction() >= CRITICAL_UNANSWERED {
             true => (
                 Level::Critical,
                 format!("{} of its clients' requests get errors", percent(clients)),
@@ -226,7 +274,7 @@ impl Worse<'_> {
 }
 
 /// `none`, `under 1 %`, `33 %`.
-fn percent(requests: Tally) -> String {
+fn percent(requests: Ratio) -> String {
     let percent = requests.failed.saturating_mul(100) / requests.all.max(1);
     match (requests.failed, percent) {
         (0, _) => "none".to_owned(),

@@ -86,6 +86,7 @@ fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<Answers> {
     Some(Answers {
         watched: None,
         unanswered: vec![one],
+        failing: Vec::new(),
     })
 }
 
@@ -112,15 +113,30 @@ fn requests_that_fit_no_route_name_the_change_and_the_way_back() {
         (told.id.as_str(), told.level),
         ("requests-unanswered", Level::Critical)
     );
-    assert_eq!(
-        told.sentence,
-        "50 % of the requests to web fit no route, and get errors"
-    );
+    assert_eq!(told.sentence, "50 % of the requests to web match no route");
     assert_eq!(told.cause, "Began with spec 4.33");
     assert_eq!(told.next, "hafleet rollback 4.31 --wait 30s");
     // To go back from a later one would undo that, too.
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 32));
     assert_eq!(judged(&view)[0].next, "hafleet spec diff 4.32");
+}
+
+#[test]
+fn server_errors_are_a_warning_and_critical_from_half_of_the_requests() {
+    for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
+        let view = fleet(2, move |_, report| {
+            let mut answers = unanswered("site", false, 33).unwrap();
+            answers.failing = std::mem::take(&mut answers.unanswered);
+            answers.failing[0].unanswered = failed;
+            report.answers = Some(answers);
+        });
+        let problems = judged(&view);
+        assert_eq!(problems.len(), 1);
+        assert_eq!(
+            (problems[0].id.as_str(), problems[0].level),
+            ("backend-errors", level)
+        );
+    }
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! The loop by which the leader watches nodes that try a spec, and takes the spec back where it does harm.
+//! The leader's loop that analyses canaries, advances rollouts and rolls them back.
 //!
-//! `hafleet_rollout` says what harm is. Here is what it needs to know, the statistics of both groups ([`groups`]), and what follows.
-//! For a second look at the nodes, the overrides keep the trial and name no node meanwhile.
+//! `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. While a wave is suspended, the overrides keep the
+//! rollout but name no node.
 
-mod everywhere;
-mod groups;
+mod last_wave;
 mod outcomes;
+mod poll;
 mod waves;
 
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use hafleet_api::Failure;
 use hafleet_cluster::View;
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, Texts, with_causes};
-use hafleet_rollout::{Advice, Comparison, Judge};
+use hafleet_rollout::{Action, Canary, Progress};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,9 +24,9 @@ use super::term_led;
 use crate::api::query::AgentQuestions;
 use crate::node::overrides::{now_ms, wait_until};
 use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
-use everywhere::Everywhere;
-use groups::Groups;
+use last_wave::LastWave;
 pub(crate) use outcomes::Outcomes;
+use poll::Poll;
 
 /// Trials begin with a change of the overrides. The timer is for writes that have failed.
 pub(crate) const PACE: Pace = Pace {
@@ -48,9 +48,7 @@ pub(crate) struct TrialStatus {
     pub(crate) spec: Digest,
     /// All nodes of the trial.
     pub(crate) nodes: BTreeSet<NodeId>,
-    pub(crate) compared: Comparison,
-    /// Why they run the fleet's spec for some seconds.
-    pub(crate) suspicion: Option<String>,
+    pub(crate) progress: Progress,
     /// When the next wave follows at the earliest, in milliseconds since 1970, where that is known.
     pub(crate) next_ms: Option<i64>,
     /// Why it does not follow yet; may be empty.
@@ -67,8 +65,7 @@ pub(crate) struct TrialLoop {
     trial: Option<Trial>,
     /// What was tried at the last look.
     tried: Option<Arc<Rollout>>,
-    /// What has become the spec of all.
-    everywhere: Option<Everywhere>,
+    last_wave: Option<LastWave>,
     /// Since when there is a trial without nodes that this node does not watch.
     without_nodes: Option<Instant>,
     /// When the next round is due.
@@ -79,11 +76,11 @@ pub(crate) struct TrialLoop {
 struct Trial {
     /// With all its nodes.
     rollout: Arc<Rollout>,
-    groups: Groups,
+    poll: Poll,
     began: Instant,
-    judge: Judge,
-    /// What is still to be done.
-    advice: Option<Advice>,
+    canary: Canary,
+    /// A decision that has not been stored yet.
+    action: Option<Action>,
     /// Why the next wave does not follow yet; may be empty.
     waits: String,
 }
@@ -99,51 +96,50 @@ impl TrialLoop {
             leads: false,
             trial: None,
             tried: None,
-            everywhere: None,
+            last_wave: None,
             without_nodes: None,
             due: None,
         }
     }
 
-    /// One reading of the trial that holds, and what follows from it.
+    /// Polls the current wave once, and acts on the result.
     async fn watch(&mut self) -> Result<(), Failure> {
         let Some(rollout) = self.holding() else {
             (self.trial, self.without_nodes) = (None, None);
-            return self.watch_all().await;
+            return self.watch_last_wave().await;
         };
-        self.everywhere = None;
+        self.last_wave = None;
         let mut trial = match self.trial.take() {
             Some(trial) if trial.goes_on_as(&rollout) => trial.renewed(rollout),
             _ if rollout.nodes.is_empty() => return self.wait_for_nodes(&rollout).await,
             _ => {
-                self.give_time(&rollout).await?;
-                self.begin(rollout)
+                self.extend(&rollout).await?;
+                self.begin(rollout).await
             }
         };
         self.without_nodes = None;
-        let heard = trial.groups.ask(&self.questions, &trial.rollout).await;
-        let advice = trial.judge.see(trial.began.elapsed(), heard);
-        trial.advice = advice.or(trial.advice);
-        let (rollout, advice) = (Arc::clone(&trial.rollout), trial.advice.clone());
-        self.due = Some(Instant::now() + trial.pause());
+        let observations = trial.poll.run(&self.questions, &trial.rollout).await;
+        if trial.action.is_none() {
+            trial.action = trial.canary.observe(trial.began.elapsed(), observations);
+        }
+        let (rollout, action) = (Arc::clone(&trial.rollout), trial.action.clone());
+        self.due = Some(Instant::now() + trial.interval());
         self.trial = Some(trial);
-        match advice {
-            None => return self.lead_on(&rollout).await,
-            Some(Advice::TakeBack(alarm)) => {
-                self.take_back(&rollout, &alarm.to_string(), true).await?;
+        match action {
+            None => return self.conclude(&rollout).await,
+            Some(Action::Fail(reason)) => self.roll_back(&rollout, &reason, true).await?,
+            Some(Action::Suspend(reason)) => {
+                let comment = format!("suspended until a retry: {reason}");
+                self.set_nodes(&rollout, BTreeSet::new(), &comment).await?;
             }
-            Some(Advice::Pause(alarm)) => {
-                let comment = format!("for a second look: {alarm}");
-                self.name(&rollout, BTreeSet::new(), &comment).await?;
-            }
-            Some(Advice::Resume(alarm)) => {
-                let comment = format!("{} is as bad without it: {alarm}", alarm.node);
-                let nodes = rollout.nodes.clone();
-                self.name(&rollout, nodes, &comment).await?;
+            Some(Action::Retry) => {
+                let comment = "retrying the wave to confirm the alarm";
+                self.set_nodes(&rollout, rollout.nodes.clone(), comment)
+                    .await?;
             }
         }
         if let Some(trial) = &mut self.trial {
-            trial.advice = None;
+            trial.action = None;
         }
         Ok(())
     }
@@ -155,20 +151,28 @@ impl TrialLoop {
         overrides.rollout_beside(spec).cloned()
     }
 
-    fn begin(&self, rollout: Arc<Rollout>) -> Trial {
-        let drained = self.questions.api.documents.overrides.holding().nodes;
-        let groups = Groups::of(&self.view.borrow(), &rollout.nodes, &drained);
+    async fn begin(&self, rollout: Arc<Rollout>) -> Trial {
+        let api = &self.questions.api;
+        let spec = api.documents.rollout().map(|(_, spec)| spec);
+        let scope = Arc::new(api.scope_of(&spec.unwrap_or_default()));
+        let mut baselines = api.baselines(&rollout.nodes).await;
+        let coverage = scope.coverage(&baselines);
+        let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
+        canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
+        let drained = api.documents.overrides.holding().nodes;
+        let poll = Poll::new(&self.view.borrow(), &canaries, &drained);
+        baselines.retain(|node, _| poll.canaries.contains(node));
         Trial {
-            judge: Judge::new(groups.tried.clone(), waves::rules(&rollout)),
+            canary: Canary::new(scope, waves::rules(&rollout), baselines),
             rollout,
-            groups,
+            poll,
             began: Instant::now(),
-            advice: None,
+            action: None,
             waits: String::new(),
         }
     }
 
-    /// A trial names no node while its sources are asked, and during a second look. Whoever was to go on with that may be gone.
+    /// A rollout names no node while its sources are polled and while it is suspended. A leader that fails then leaves it so.
     async fn wait_for_nodes(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.without_nodes.get_or_insert_with(Instant::now);
         if since.elapsed() < WITHOUT_NODES {
@@ -176,20 +180,20 @@ impl TrialLoop {
             return Ok(());
         }
         if rollout.plan.is_some() {
-            return self.go_on(rollout).await;
+            return self.advance(rollout, None).await;
         }
         let reason = "the leader stopped while no load balancer ran it";
-        self.take_back(rollout, reason, false).await
+        self.roll_back(rollout, reason, false).await
     }
 
     /// Has `nodes` run what is tried.
-    async fn name(
+    async fn set_nodes(
         &self,
         trial: &Arc<Rollout>,
         nodes: BTreeSet<NodeId>,
         comment: &str,
     ) -> Result<(), Failure> {
-        tracing::info!(comment, "the nodes of a trial change");
+        tracing::info!(comment, "changing the nodes of a canary");
         let change = |overrides: &mut Overrides| {
             if let Some(rollout) = &mut overrides.rollout {
                 let rollout = Arc::make_mut(rollout);
@@ -201,15 +205,15 @@ impl TrialLoop {
     }
 
     /// Ends the trial for `reason`, which is that it `does_harm` or another one.
-    async fn take_back(
+    async fn roll_back(
         &self,
         trial: &Arc<Rollout>,
         reason: &str,
         does_harm: bool,
     ) -> Result<(), Failure> {
-        tracing::warn!(reason, "a spec that was tried is taken back");
+        tracing::warn!(reason, "rolling back a canary");
         let change = |overrides: &mut Overrides| {
-            // After a second look no node is named there.
+            // A suspended rollout names no node.
             if let Some(rollout) = &mut overrides.rollout {
                 Arc::make_mut(rollout).nodes.clone_from(&trial.nodes);
             }
@@ -237,16 +241,17 @@ impl TrialLoop {
 
     /// Counts a trial that has ended since the last look.
     fn count(&mut self) {
-        let now = self.holding();
+        let api = &self.questions.api;
+        let now = self
+            .holding()
+            .or_else(|| api.documents.promoted().map(Arc::new));
         let before = std::mem::replace(&mut self.tried, now.clone());
         let is_over = |tried: &Arc<Rollout>| now.is_none_or(|now| !now.is_of(tried));
         if let Some(tried) = before.filter(is_over) {
-            let api = &self.questions.api;
             let spec = api.documents.specs.document();
             let spec = spec.map(|spec| spec.stamp().digest);
-            let last = api.documents.overrides.newest();
             api.outcomes
-                .ended(&tried, spec, last.overrides.tried.as_ref());
+                .ended(&tried, spec, &api.documents.overrides.newest().overrides);
         }
     }
 
@@ -254,8 +259,7 @@ impl TrialLoop {
         let status = self.trial.as_ref().map(|trial| TrialStatus {
             spec: trial.rollout.given,
             nodes: trial.rollout.nodes.clone(),
-            compared: trial.judge.compared(),
-            suspicion: trial.judge.suspicion().map(ToString::to_string),
+            progress: trial.progress(),
             next_ms: trial.next_ms(),
             waits: trial.waits.clone(),
         });
@@ -264,9 +268,13 @@ impl TrialLoop {
 }
 
 impl Trial {
+    fn progress(&self) -> Progress {
+        self.canary.progress(self.began.elapsed())
+    }
+
     /// Whether `stored` is still this trial. Its end may be another one by now.
     fn goes_on_as(&self, stored: &Rollout) -> bool {
-        let is_paused = self.judge.suspicion().is_some() && self.advice.is_none();
+        let is_paused = self.progress().suspension.is_some() && self.action.is_none();
         // Nodes that are named meanwhile are those of another beginning.
         is_same(stored, &self.rollout) && (!is_paused || stored.nodes.is_empty())
     }
@@ -293,7 +301,7 @@ impl Reconcile for TrialLoop {
         let (view, leads, trial) = (&mut self.view, self.leads, self.trial.as_ref());
         let is_news = |view: &Arc<View>| {
             // What is tried counts from its first reading, which therefore does not wait for its turn.
-            let has_come = |trial: &Trial| trial.groups.has_come(view, &trial.rollout);
+            let has_come = |trial: &Trial| trial.poll.has_started(view, &trial.rollout);
             term_led(view).is_some() != leads || trial.is_some_and(has_come)
         };
         let news = async {
@@ -318,7 +326,7 @@ impl Reconcile for TrialLoop {
         self.due = None;
         if !self.leads {
             (self.trial, self.without_nodes) = (None, None);
-            (self.tried, self.everywhere) = (None, None);
+            (self.tried, self.last_wave) = (None, None);
             self.show();
             return Outcome::Inert("another node leads, or none");
         }

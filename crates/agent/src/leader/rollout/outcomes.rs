@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hafleet_model::Digest;
-use hafleet_model::rollout::{Rollout, TakenBack};
+use hafleet_model::rollout::Rollout;
+use hafleet_model::{Digest, Overrides};
 use parking_lot::Mutex;
 
 /// Counts, shared between the leader's watch over rollouts and those who show them.
@@ -15,11 +15,18 @@ impl Outcomes {
     /// Each outcome, and how often there was one.
     const ALL: [&str; 3] = ["promoted", "taken_back", "given_up"];
 
-    /// Counts the end of the rollout `tried`, where the fleet's spec is `spec` by now and `last` is what was taken back last.
-    pub(super) fn ended(&self, tried: &Rollout, spec: Option<Digest>, last: Option<&TakenBack>) {
-        let does_harm = last.is_some_and(|last| last.spec == tried.given && last.does_harm);
+    /// Counts the end of `rollout`. `spec` and `overrides` are the fleet's afterwards.
+    pub(super) fn ended(&self, rollout: &Rollout, spec: Option<Digest>, overrides: &Overrides) {
+        let last = overrides.tried.as_ref();
+        let does_harm = last.is_some_and(|last| last.spec == rollout.given && last.does_harm);
+        let promoted = overrides
+            .promotion
+            .as_ref()
+            .map(|promotion| promotion.revision);
+        let is_promoted = spec.is_some_and(|spec| rollout.makes(spec))
+            || promoted.is_some_and(|revision| rollout.promoted() == Some(revision));
         let outcome = match () {
-            () if spec.is_some_and(|spec| tried.makes(spec)) => "promoted",
+            () if is_promoted => "promoted",
             () if does_harm => "taken_back",
             () => "given_up",
         };

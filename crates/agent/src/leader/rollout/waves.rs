@@ -1,103 +1,113 @@
-//! From one wave to the next.
+//! Advances a rollout from one wave to the next.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_api::call::Intent;
-use hafleet_model::rollout::Rollout;
-use hafleet_model::spec::Then;
-use hafleet_rollout::{Rules, Shown};
+use hafleet_model::rollout::{Conclusion, Plan, Rollout, Verdict};
+use hafleet_model::spec::{RolloutRules, Then};
+use hafleet_rollout::{Assessment, Rules};
 use tokio::time::Instant;
 
-use super::everywhere::Everywhere;
+use super::last_wave::LastWave;
 use super::{Trial, TrialLoop, is_same};
 use crate::node::overrides::now_ms;
 
-/// By what `rollout` is judged.
+/// How long a canary that was started by hand is analysed at least.
+const MANUAL_SETTLE: Duration = Duration::from_secs(60);
+
+/// Returns the parameters with which `rollout` is analysed.
 pub(super) fn rules(rollout: &Rollout) -> Rules {
-    let Some(plan) = &rollout.plan else {
-        return Rules::default();
-    };
-    let (settle, patience) = (plan.rules.settle, plan.rules.patience);
-    // Where something is critically wrong already, this may be the cure.
-    let patience = match plan.known.is_empty() {
-        true => patience.max(settle),
-        false => settle,
+    let manual = Plan::new(RolloutRules::default());
+    let plan = rollout.plan.as_ref().unwrap_or(&manual);
+    let settle = match rollout.plan {
+        Some(_) => plan.rules.settle.duration(),
+        None => MANUAL_SETTLE,
     };
     Rules {
-        settle: settle.duration(),
-        patience: patience.duration(),
-        errors: f64::from(plan.rules.stop_at.errors.0),
-        refused: f64::from(plan.rules.stop_at.refused.0),
+        settle,
+        // If the fleet already has a critical problem, this change may be the fix, so it does not wait for more traffic.
+        patience: match plan.known.is_empty() {
+            true => plan.rules.patience.duration().max(settle),
+            false => settle,
+        },
+        stop_at: plan.rules.stop_at,
         accepted: plan.accept.clone(),
     }
 }
 
 impl TrialLoop {
-    /// Before `rollout` is watched from its beginning: has its nodes try it for long enough, though another leader has used up a part of
-    /// that time.
-    pub(super) async fn give_time(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
+    /// Extends `rollout` so that this leader can analyse its wave from the beginning.
+    pub(super) async fn extend(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         if rollout.paused().is_some() || !rollout.is_short(now_ms()) {
             return Ok(());
         }
-        let authored = (self.author(), "another leader watches the rollout");
-        self.change(rollout, authored, |_| ()).await
+        self.change(rollout, "another leader analyses the rollout", |_| ())
+            .await
     }
 
-    /// Gives what is tried to more nodes, if those that have it have shown enough.
-    pub(super) async fn lead_on(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
+    /// Advances or pauses `rollout` once its wave has a verdict.
+    pub(super) async fn conclude(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let (Some(plan), Some(trial)) = (&rollout.plan, &mut self.trial) else {
             return Ok(());
         };
-        let compared = trial.judge.compared();
+        let progress = trial.progress();
         trial.waits.clear();
-        if plan.paused.is_some() || trial.judge.suspicion().is_some() {
+        if plan.paused.is_some() || progress.suspension.is_some() {
             return Ok(());
         }
-        let rules = rules(rollout);
-        if compared.shown == Shown::Nothing {
-            if compared.lasted >= rules.settle {
-                trial.waits = "it has had fewer than 1,000 requests".to_owned();
+        let conclusion = match progress.assessment {
+            Assessment::Done(conclusion) => conclusion,
+            Assessment::Pending(reason) => {
+                trial.waits = reason;
+                return Ok(());
             }
-            return Ok(());
-        }
+        };
         let critical = self.questions.api.critical();
         let critical: Vec<_> = critical.difference(&plan.known).cloned().collect();
-        let reason = match () {
-            () if !critical.is_empty() => {
-                let words = format!("since it began, this is wrong: {}", critical.join(", "));
-                if compared.lasted < rules.patience {
-                    trial.waits = words;
-                    return Ok(());
-                }
-                words
+        // A stored conclusion means that the wave has paused for it once, and an admin has resumed it.
+        let needs_approval = conclusion.verdict != Verdict::Passed
+            && plan.rules.then == Then::Pause
+            && plan.conclusion.is_none();
+        let (reason, conclusion) = if !critical.is_empty() {
+            let reason = format!("there are new critical problems: {}", critical.join(", "));
+            if progress.elapsed < rules(rollout).patience {
+                trial.waits = reason;
+                return Ok(());
             }
-            () if compared.shown == Shown::Little && plan.rules.then == Then::Pause => {
-                "it has had fewer than 1,000 requests".to_owned()
-            }
-            () => return self.go_on(rollout).await,
+            (reason, plan.conclusion.clone())
+        } else if needs_approval {
+            (
+                format!("inconclusive: {}", conclusion.reason),
+                Some(conclusion),
+            )
+        } else {
+            return self.advance(rollout, Some(conclusion)).await;
         };
-        let authored = (self.author(), reason.as_str());
-        self.change(rollout, authored, |rollout| {
+        let pause = |rollout: &mut Rollout| {
             if let Some(plan) = &mut rollout.plan {
-                plan.paused = Some(reason.clone());
+                (plan.paused, plan.conclusion) = (Some(reason.clone()), conclusion.clone());
             }
-        })
-        .await
+        };
+        self.change(rollout, &reason, pause).await
     }
 
-    /// Gives what is tried to the next wave, or to all.
-    pub(super) async fn go_on(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
-        self.everywhere = Some(Everywhere::new(&self.view.borrow()));
+    /// Begins the next wave, after one that ended with `conclusion`.
+    pub(super) async fn advance(
+        &mut self,
+        rollout: &Arc<Rollout>,
+        conclusion: Option<Conclusion>,
+    ) -> Result<(), Failure> {
+        self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
         let provenance = &rollout.provenance;
         let intent = Intent::new(provenance.author.clone(), provenance.comment.clone(), false);
-        let gone_on = self.questions.api.go_on(rollout, false, intent).await;
-        if let Err(Failure::InvalidSpec(findings)) = &gone_on {
+        let advanced = self.questions.api.go_on(rollout, false, intent).await;
+        if let Err(Failure::InvalidSpec(findings)) = &advanced {
             let reason = format!("it is no longer valid: {findings}");
-            return self.take_back(rollout, &reason, true).await;
+            return self.roll_back(rollout, &reason, true).await;
         }
-        gone_on?;
+        advanced?;
         self.due = Some(Instant::now());
         Ok(())
     }
@@ -109,39 +119,39 @@ impl TrialLoop {
     async fn change(
         &self,
         rollout: &Arc<Rollout>,
-        (author, comment): (String, &str),
+        comment: &str,
         change: impl Fn(&mut Rollout),
     ) -> Result<(), Failure> {
         let is_meant = |stored: &Rollout| match is_same(stored, rollout) {
             true => Ok(()),
             false => Err(Failure::NoRollout),
         };
-        let api = &self.questions.api;
-        let written = api.change_rollout((&author, comment), is_meant, change);
-        written.await.map(drop)
+        let (api, author) = (&self.questions.api, self.author());
+        api.change_rollout((&author, comment), is_meant, change)
+            .await
+            .map(drop)
     }
 }
 
 impl Trial {
-    /// In how much time the next wave follows at the earliest, where that is known.
-    fn left(&self) -> Option<Duration> {
+    /// Returns the time until the next wave can begin, if that is known.
+    fn remaining(&self) -> Option<Duration> {
         let plan = self.rollout.plan.as_ref();
-        let plan = plan.filter(|_| self.judge.suspicion().is_none());
-        let settle = plan.filter(|plan| plan.paused.is_none())?.rules.settle;
-        let lasted = self.judge.compared().lasted_on_all;
-        (!lasted.is_zero()).then(|| settle.duration().saturating_sub(lasted))
+        plan.filter(|plan| plan.paused.is_none())?;
+        self.progress().remaining
     }
 
-    /// When that is, in milliseconds since 1970.
+    /// Returns when the next wave can begin, in milliseconds since 1970.
     pub(super) fn next_ms(&self) -> Option<i64> {
-        let left = i64::try_from(self.left()?.as_millis()).ok()?;
-        Some(now_ms().saturating_add(left))
+        let remaining = i64::try_from(self.remaining()?.as_millis()).ok()?;
+        Some(now_ms().saturating_add(remaining))
     }
 
-    /// How long to wait for the next reading. One is taken when the wave has lasted for long enough.
-    pub(super) fn pause(&self) -> Duration {
-        let usual = self.groups.pause;
-        let left = self.left().filter(|left| !left.is_zero());
-        left.map_or(usual, |left| left.min(usual))
+    /// Returns the time until the next poll. One poll falls on the end of `settle`.
+    pub(super) fn interval(&self) -> Duration {
+        let remaining = self.remaining().filter(|remaining| !remaining.is_zero());
+        remaining.map_or(self.poll.interval, |remaining| {
+            remaining.min(self.poll.interval)
+        })
     }
 }

@@ -1,59 +1,40 @@
-//! How the nodes of a trial do beside the others, in words.
+//! Formats the traffic of the canaries and of the nodes on the old spec.
 
 use hafleet_api::v1::{RolloutComparison, RolloutTraffic};
 
 use crate::print::{self, plain};
 
-/// One line.
+/// Returns one line about the canaries `names`.
 pub(super) fn line(names: &str, comparison: &RolloutComparison) -> String {
-    let (here, there) = both(comparison);
-    let seconds = comparison.lasted.map_or(0, |lasted| lasted.seconds);
-    match (here.requests, here.connections) {
-        (0, 0) if comparison.settled => {
-            format!("{names}, for {seconds} s: no traffic, so only that HAProxy runs it is known")
-        }
-        (0, 0) => format!("{names}, for {seconds} s: no traffic yet"),
-        (0, all) => format!(
-            "{names}, for {seconds} s: {} of {all} connections failed, of the others {} of {}",
-            here.failed_connections, there.failed_connections, there.connections
-        ),
-        (all, _) => format!(
-            "{names}, for {seconds} s: {} of {all} requests got 5xx, of the others {} of {}",
-            here.errors, there.errors, there.requests
-        ),
+    if !comparison.suspicion.is_empty() {
+        let alarm = print::within_line(&comparison.suspicion);
+        return format!("{alarm}; rolled back until a retry confirms it");
     }
+    let traffic = comparison.nodes.unwrap_or_default();
+    let seconds = comparison.lasted.map_or(0, |lasted| lasted.seconds);
+    let (errors, rejected) = (traffic.errors, traffic.refused);
+    let summary = match (traffic.requests, traffic.connections) {
+        (0, 0) => "no traffic".to_owned(),
+        (0, all) => format!("{all} connections, {} failed", traffic.failed_connections),
+        (all, _) => format!("{all} requests, {errors} with 5xx, {rejected} with 4xx"),
+    };
+    format!("{names}, for {seconds} s: {summary}")
 }
 
-/// All figures of both groups.
+/// Returns a table of both groups, and a line with the state of the analysis.
 pub(super) fn table(names: &str, comparison: &RolloutComparison) -> String {
-    let (here, there) = both(comparison);
-    let seconds = comparison.lasted.map_or(0, |lasted| lasted.seconds);
-    let row = |name: &str, of: fn(&RolloutTraffic) -> u64| {
-        vec![
-            plain(name),
-            plain(of(&here).to_string()),
-            plain(of(&there).to_string()),
-        ]
+    let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
+    let row = |name: &str, value: fn(&RolloutTraffic) -> u64| {
+        let values = groups.iter().map(|group| plain(value(group).to_string()));
+        std::iter::once(plain(name)).chain(values).collect()
     };
     let rows = vec![
-        row("requests", |of| of.requests),
-        row("of them 5xx", |of| of.errors),
-        row("of them 4xx", |of| of.refused),
-        row("connections", |of| of.connections),
-        row("of them failed", |of| of.failed_connections),
+        row("requests", |one| one.requests),
+        row("5xx responses", |one| one.errors),
+        row("4xx responses", |one| one.refused),
+        row("connections", |one| one.connections),
+        row("failed connections", |one| one.failed_connections),
     ];
-    let table = print::table(&["clients had", names, "others"], rows);
-    let verdict = match comparison.suspicion.as_str() {
-        "" if comparison.settled => format!("for {seconds} s; nothing worse was found"),
-        "" => format!("for {seconds} s; differences are being looked for"),
-        words => format!(
-            "{words}\nit runs the fleet's spec for some seconds, to see whether that is better"
-        ),
-    };
-    format!("\n{table}\n{verdict}\n")
-}
-
-fn both(comparison: &RolloutComparison) -> (RolloutTraffic, RolloutTraffic) {
-    let of = |traffic: Option<RolloutTraffic>| traffic.unwrap_or_default();
-    (of(comparison.nodes), of(comparison.others))
+    let table = print::table(&["traffic", names, "others"], rows);
+    format!("\n{table}\n{}\n", line(names, comparison))
 }

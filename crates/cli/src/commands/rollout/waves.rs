@@ -1,83 +1,86 @@
-//! A spec that goes out in waves: how `apply` asks for it, and follows it.
+//! How `apply` requests a staged rollout, queues for it and follows it.
 
 use std::time::Duration;
 
 use clap::Args;
 use hafleet_api::failure::is_rollout_under_way;
-use hafleet_api::v1::{self, rollout_node::State};
+use hafleet_api::v1::{self, rollout_node::State, traffic_analysis::Verdict};
+use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{PAUSE, WAIT, comparison, ended, names};
+use super::{PAUSE, WAIT, comparison, current, names, rolled_back};
 use crate::client::{Client, answer};
-use crate::commands::{explain, following};
+use crate::commands::{explain, following, verdict};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// How a spec goes out in a fleet that changes in waves.
+/// How long the leader may take to record that another spec has replaced a rollout.
+const RECORD_WAIT: Duration = Duration::from_secs(15);
+
+/// Options of `apply` for fleets with `rollout`.
 #[derive(Debug, Args)]
 pub(crate) struct WavesArgs {
-    /// Apply it to all load balancers at once, though the spec has `rollout`
-    #[arg(long, conflicts_with_all = ["again", "replace", "accept", "trial"])]
+    /// Apply to all load balancers at once, even if the spec has `rollout`
+    #[arg(long, conflicts_with_all = ["again", "replace", "trial"])]
     pub now: bool,
-    /// Apply it though it was taken back
+    /// Apply even if this spec was just rolled back
     #[arg(long, conflicts_with = "trial")]
     pub again: bool,
-    /// End the rollout of another spec that is under way. Without it, --wait waits for its end
+    /// Abort a rollout that is in progress. Without this option, --wait queues behind it
     #[arg(long, conflicts_with = "trial")]
     pub replace: bool,
-    /// Do not take the spec back for the figures of this frontend or backend
-    #[arg(
-        long,
-        value_name = "NAME",
-        value_delimiter = ',',
-        conflicts_with = "trial"
-    )]
-    pub accept: Vec<String>,
+    /// After queuing, apply even if this undoes changes that were made meanwhile
+    #[arg(long, conflicts_with = "trial")]
+    pub overwrite: bool,
 }
 
 impl WavesArgs {
-    /// Tells the agent how it is to go out.
-    pub(crate) fn add_to(&self, request: &mut v1::ApplySpecRequest) {
+    pub(crate) fn add_to(&self, request: &mut v1::ApplySpecRequest, write: &WriteArgs) {
         request.can_follow = true;
         request.now = self.now;
         request.again = self.again;
         request.replace = self.replace;
-        request.accept.clone_from(&self.accept);
+        request.require_pass = write.require_pass;
+        request.accept.clone_from(&write.accept);
     }
 }
 
-/// Applies the spec of `request`, after the end of another rollout where `--wait` allows for that.
+/// Sends `request`, and queues for up to `wait` behind other rollouts. After queuing, it must not undo a revision later than `seen`.
 pub(crate) async fn apply_in_turn(
     client: &mut Client,
-    request: &v1::ApplySpecRequest,
+    mut request: v1::ApplySpecRequest,
+    seen: Option<&str>,
     wait: Option<Duration>,
 ) -> Result<v1::WriteSpecResponse, Status> {
-    let deadline = wait.map(|wait| Instant::now() + wait);
-    let mut progress = None;
+    let deadline = Instant::now() + wait.unwrap_or_default();
     loop {
         let sent = client.request(request.clone());
-        let refused = match client.admin.apply_spec(sent).await {
-            Ok(written) => return Ok(written.into_inner()),
-            Err(refused) => refused,
+        let rejection = match client.admin.apply_spec(sent).await {
+            Err(status) if is_rollout_under_way(&status) && wait.is_some() => status,
+            result => return result.map(tonic::Response::into_inner),
         };
-        if !is_rollout_under_way(&refused)
-            || deadline.is_none_or(|deadline| Instant::now() >= deadline)
-        {
-            return Err(refused);
+        let reason = rejection.message().split(". ").next().unwrap_or_default();
+        let _progress = Progress::begin(format!("{reason}; waiting for it to end"));
+        seen.unwrap_or_default()
+            .clone_into(&mut request.seen_revision);
+        // Every rejected write enters the audit log, so only reads are repeated.
+        loop {
+            if Instant::now() >= deadline {
+                return Err(rejection);
+            }
+            tokio::time::sleep(PAUSE).await;
+            let response = current(client).await;
+            if response.is_ok_and(|one| one.rollout.is_none_or(|one| one.waves.is_empty())) {
+                break;
+            }
         }
-        progress.get_or_insert_with(|| {
-            let reason = refused.message().split(". ").next().unwrap_or_default();
-            Progress::begin(format!("{reason}; waiting for its end"))
-        });
-        tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Says how the spec goes out that `written` has begun, and follows it: until it runs everywhere, if `--wait` says for how long, or else on
-/// the first load balancer.
+/// Prints the rollout that `written` has begun. Follows it to its end with `--wait`, and otherwise until the first canary runs it.
 pub(crate) async fn finish(
     client: &mut Client,
     written: &v1::WriteSpecResponse,
@@ -85,88 +88,175 @@ pub(crate) async fn finish(
     printer: Printer,
 ) -> Result<(), Failure> {
     let begun = written.rollout.clone().unwrap_or_default();
-    printer.answer(written, |_| plan(&begun))?;
-    follow(client, &begun, write.wait).await?;
+    printer.answer(written, |_| {
+        format!("rolling out in waves: {}", begun.waves.join(", then "))
+    })?;
+    follow(client, &begun, write).await?;
     if write.explain && write.wait.is_some() {
         explain::show(client, "", printer).await?;
     }
     Ok(())
 }
 
-/// How it goes on, in words.
-fn plan(rollout: &v1::Rollout) -> String {
-    format!(
-        "it goes out in waves: {}; the fleet's spec stays until the last one",
-        rollout.waves.join(", then ")
-    )
-}
-
 async fn follow(
     client: &mut Client,
     begun: &v1::Rollout,
-    wait: Option<Duration>,
+    write: &WriteArgs,
 ) -> Result<(), Failure> {
     let mut progress = Progress::begin(format!("waiting for {} to run it", names(begun)));
-    let deadline = Instant::now() + wait.unwrap_or(WAIT);
-    let mut seen = "it has begun".to_owned();
+    let deadline = Instant::now() + write.wait.unwrap_or(WAIT);
+    let since = begun.provenance.as_ref().and_then(|one| one.since);
+    let mut line = "the rollout has begun".to_owned();
     let mut last = None;
     while Instant::now() < deadline {
-        let request = client.request(v1::GetRolloutRequest { brief: true });
-        // Another leader may be about to answer.
-        if let Ok(answer) = answer(client.admin.get_rollout(request).await) {
-            let rollout = (answer.rollout.as_ref()).filter(|one| one.digest == begun.digest);
-            let Some(rollout) = rollout else {
+        // An error may mean that a leader is being elected.
+        if let Ok(response) = current(client).await {
+            let Some(rollout) =
+                (response.rollout.as_ref()).filter(|one| one.digest == begun.digest)
+            else {
                 drop(progress);
-                if let Some(failure) = ended(&answer, begun) {
-                    return Err(failure);
+                let analysis = outcome(client, &begun.digest, since).await;
+                if analysis
+                    .as_ref()
+                    .is_err_and(|failure| failure.exit == Exit::Failed)
+                {
+                    super::await_recovery(client, begun).await;
                 }
-                let left = deadline.saturating_duration_since(Instant::now());
-                return following::everywhere(client, left).await;
+                let analysis = analysis?;
+                following::everywhere(client, deadline.saturating_duration_since(Instant::now()))
+                    .await?;
+                return verdict::report(&analysis, write);
             };
             let is_running = (rollout.nodes.iter()).any(|node| node.state() == State::Running);
-            if wait.is_none() && is_running {
-                let words = format!("it runs on {}", names(rollout));
+            if write.wait.is_none() && is_running {
+                let names = names(rollout);
                 progress.end(&format!(
-                    "{words}; the others follow by themselves, as `hafleet rollout` shows"
+                    "it runs on {names}; follow the rollout with `hafleet rollout`"
                 ));
                 return Ok(());
             }
-            let words = stand(rollout, answer.comparison.as_ref());
-            let is_next = last.as_ref().is_some_and(|(wave, _)| *wave != rollout.wave);
-            let now = Some((rollout.wave, rollout.waits.clone()));
-            if is_next {
-                // What is known of a wave when it is over stays to be read.
-                progress.end(&seen);
-                progress = Progress::begin(words.clone());
-            } else if wait.is_some() && (print::is_watched() || last != now) {
-                progress.say(words.clone());
+            let analysis = response.analysis.unwrap_or_default();
+            if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
+                line = summary(rollout, None);
+                last = Some((rollout.wave, true, false));
+                break;
             }
-            (last, seen) = (now, words);
+            let new_line = summary(rollout, response.comparison.as_ref());
+            let is_suspended = response
+                .comparison
+                .is_some_and(|one| !one.suspicion.is_empty());
+            let state = Some((rollout.wave, rollout.paused, is_suspended));
+            if last.is_some_and(|(wave, ..)| wave != rollout.wave) {
+                progress.end(&line);
+                progress = Progress::begin(new_line.clone());
+            } else if write.wait.is_some() && (print::is_watched() || last != state) {
+                progress.say(new_line.clone());
+            }
+            (last, line) = (state, new_line);
         }
         tokio::time::sleep(PAUSE).await;
     }
-    drop(progress);
+    let advice = match last.is_some_and(|(_, is_paused, _)| is_paused) {
+        true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
+        false => "the rollout continues; follow it with `hafleet rollout`",
+    };
     Err(Failure::new(
         Exit::Unreachable,
-        format!("{seen}\nit goes on by itself; `hafleet rollout` shows how far it is"),
+        format!(
+            "{line}
+{advice}"
+        ),
     ))
 }
 
-/// How far it is, in one line.
-pub(super) fn stand(rollout: &v1::Rollout, compared: Option<&v1::RolloutComparison>) -> String {
+/// Returns the verdict of the rollout with `digest`, which began at `since` and is over.
+///
+/// # Errors
+/// Unless there is evidence that its spec was promoted.
+async fn outcome(
+    client: &mut Client,
+    digest: &str,
+    since: Option<Timestamp>,
+) -> Result<v1::TrafficAnalysis, Failure> {
+    let deadline = Instant::now() + RECORD_WAIT;
+    while Instant::now() < deadline {
+        // The leader records the end before it stops showing the rollout, unless another spec has replaced it.
+        let request = client.request(v1::GetSpecRequest::default());
+        let newest = answer(client.admin.get_spec(request).await).ok();
+        let is_newest = newest
+            .and_then(|one| one.revision)
+            .is_some_and(|one| one.digest == digest);
+        if let Ok(response) = current(client).await {
+            if let Some(result) = recorded(&response, digest, since) {
+                return result;
+            }
+            if is_newest && response.rollout.is_none_or(|one| one.digest != digest) {
+                return Ok(verdict::inconclusive("the leader recorded no verdict"));
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let message = "the rollout has ended with an unknown outcome; see `hafleet spec history`";
+    Err(Failure::new(Exit::Unreachable, message))
+}
+
+fn recorded(
+    response: &v1::GetRolloutResponse,
+    digest: &str,
+    since: Option<Timestamp>,
+) -> Option<Result<v1::TrafficAnalysis, Failure>> {
+    if let Some(failure) = rolled_back(response, digest, since) {
+        return Some(Err(failure));
+    }
+    let promotion = response.promotion.as_ref();
+    let promotion =
+        promotion.filter(|one| one.digest == digest && !super::is_before(one.at, since));
+    promotion.map(|one| Ok(one.analysis.clone().unwrap_or_default()))
+}
+
+/// Waits for the verdict if the leader analyses `revision` by itself, as it does for a single load balancer with `rollout`.
+///
+/// # Errors
+/// If the revision is rolled back or replaced.
+pub(crate) async fn wait_for_guard(
+    client: &mut Client,
+    revision: &v1::RevisionInfo,
+    deadline: Instant,
+) -> Result<Option<v1::TrafficAnalysis>, Failure> {
+    let (digest, since) = (revision.digest.as_str(), revision.written_at);
+    let is_guard = |one: &v1::Rollout| one.digest == digest && one.nodes.is_empty() && one.wave > 0;
+    let Ok(response) = current(client).await else {
+        return Ok(None);
+    };
+    if !response.rollout.as_ref().is_some_and(is_guard) {
+        return recorded(&response, digest, since).transpose();
+    }
+    let _progress = (Instant::now() < deadline).then(|| Progress::begin("analysing traffic"));
+    while Instant::now() + PAUSE < deadline {
+        tokio::time::sleep(PAUSE).await;
+        if current(client)
+            .await
+            .is_ok_and(|one| !one.rollout.as_ref().is_some_and(is_guard))
+        {
+            return outcome(client, digest, since).await.map(Some);
+        }
+    }
+    let reason = "--wait expired; the fleet continues the analysis, and rolls back if it fails";
+    Ok(Some(verdict::inconclusive(reason)))
+}
+
+/// Returns the state of `rollout` in one line.
+pub(super) fn summary(rollout: &v1::Rollout, compared: Option<&v1::RolloutComparison>) -> String {
     let wave = format!("wave {} of {}", rollout.wave, rollout.waves.len());
-    if rollout.nodes.is_empty() && usize::try_from(rollout.wave) == Ok(rollout.waves.len()) {
-        return format!("{wave}: all load balancers have it, and are watched");
+    if super::is_last_wave(rollout) {
+        return format!("{wave}: all load balancers run it, and their traffic is being analysed");
     }
     let names = names(rollout);
-    let compared = compared.map(|one| match one.suspicion.as_str() {
-        "" => comparison::line(&names, one),
-        words => format!("{words}; looking whether that is better without it"),
-    });
+    let compared = compared.map(|one| comparison::line(&names, one));
     let waits = match (rollout.waits.as_str(), rollout.paused) {
         ("", _) => String::new(),
-        (words, true) => format!("; it waits for a person: {words}"),
-        (words, false) => format!("; it waits: {words}"),
+        (reason, true) => format!("; paused: {}", print::within_line(reason)),
+        (reason, false) => format!("; waiting: {}", print::within_line(reason)),
     };
     format!("{wave}: {}{waits}", compared.unwrap_or(names))
 }
@@ -178,7 +268,7 @@ pub(crate) fn recommend(has_waves: bool, written: &v1::WriteSpecResponse) {
     let is_young = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
     if !has_waves && written.known_nodes >= 3 && is_young && print::is_watched() {
         print::note(
-            "with `rollout: {}` in the spec, one load balancer gets each change first, and it is taken back if clients fare worse",
+            "add `rollout: {}` to the spec to test each change on one load balancer first, with automatic rollback",
         );
     }
 }

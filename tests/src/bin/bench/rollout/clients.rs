@@ -1,8 +1,7 @@
-//! Clients of the shop: a steady rate to each load balancer, with a few that ask for what is not there.
+//! An open-loop load generator that checks every response.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::Path;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -10,101 +9,71 @@ use std::time::Duration;
 
 use hafleet_identity::WebTrust;
 use hafleet_tests::Fleet;
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::shop::{PORTS, SERVICES};
 use crate::change::runtime;
 
-/// Requests a second to each load balancer.
-pub(super) const RATE: u32 = 100;
-/// How long a request may take.
-const LIMIT: Duration = Duration::from_secs(4);
-/// Requests that are later than this are left out.
-const LATE: Duration = Duration::from_millis(100);
-/// The share of the connections that use TLS.
-const TLS: f64 = 0.05;
-/// The name that certificates have to have.
+/// Opportunities per second and node to send a request. Using them at random approximates Poisson arrivals.
+pub(super) const SLOTS: u32 = 400;
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// The name that certificates must have.
 pub(super) const NAME: &str = "shop.test";
-/// For so long a scanner stays at one load balancer, and in one of so many such times there is one.
-const SCANNER: (u64, u64) = (30, 60);
 
-/// What most clients ask for.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Mix {
-    pub(super) service: u16,
-    /// The share of the requests that goes to that service.
-    pub(super) share: f64,
-    /// A load balancer, from 0, to which that share of the connections uses TLS. Two cores do not bear it for all.
-    pub(super) by_tls: Option<usize>,
+/// A request and the status that it must get.
+pub(super) struct Request {
+    pub(super) port: u16,
+    pub(super) trust: Option<WebTrust>,
+    pub(super) host: String,
+    pub(super) path: &'static str,
+    pub(super) status: &'static str,
 }
 
-impl Default for Mix {
-    fn default() -> Self {
-        Self {
-            service: 0,
-            share: 1.0 / f64::from(SERVICES),
-            by_tls: None,
-        }
-    }
-}
+/// The number of lost requests, by node and by what they got instead.
+pub(super) type Losses = BTreeMap<(usize, String), u64>;
 
-/// What has gone wrong for clients.
-#[derive(Debug, Default)]
-pub(super) struct Losses {
-    /// How many requests were not answered as they had to be, by the node's number and what came instead.
-    pub(super) requests: BTreeMap<(usize, String), u64>,
-    /// The longest time for which this machine has kept the clients themselves waiting.
-    pub(super) stall: Duration,
-}
-
-/// They ask until they are dropped.
+/// Sends requests until it is dropped.
 pub(super) struct Clients {
-    mix: Arc<Mutex<Mix>>,
-    lost: Arc<Mutex<Losses>>,
+    losses: Arc<Mutex<Losses>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Clients {
-    /// Starts to ask all load balancers of `fleet`, and trusts the authorities in `ca`.
-    pub(super) fn start(fleet: &Fleet, ca: &Path) -> Self {
-        let numbers = fleet.numbers().into_iter();
-        let nodes: Vec<_> = numbers.map(|number| fleet.node(number).address()).collect();
-        let lost = Arc::default();
-        let (mix, stop) = (Arc::new(Mutex::new(Mix::default())), Arc::default());
-        let trust = WebTrust::load(Some(ca)).expect("an authority of ours");
+    /// Starts traffic to `nodes`. `choose` gets the elapsed seconds and the node for each slot.
+    pub(super) fn start(
+        fleet: &Fleet,
+        nodes: &[usize],
+        choose: impl FnMut(f64, usize, &mut StdRng) -> Option<Request> + Send + 'static,
+    ) -> Self {
+        let nodes = nodes
+            .iter()
+            .map(|number| (*number, fleet.node(*number).address()));
+        let (losses, stop) = (Arc::default(), Arc::default());
         let run = run(
-            nodes,
-            trust,
-            Arc::clone(&mix),
-            Arc::clone(&lost),
+            nodes.collect(),
+            choose,
+            Arc::clone(&losses),
             Arc::clone(&stop),
         );
-        let thread = fleet.outside().thread(move || runtime().block_on(run));
+        let thread = Some(fleet.outside().thread(move || runtime().block_on(run)));
         Self {
-            mix,
-            lost,
+            losses,
             stop,
-            thread: Some(thread),
+            thread,
         }
     }
 
-    /// From now on they ask for something else.
-    pub(super) fn ask_for(&self, mix: Mix) {
-        *locked(&self.mix) = mix;
-    }
-
-    /// What has gone wrong since this was last asked.
+    /// Returns the losses since the last call.
     pub(super) fn take_losses(&self) -> Losses {
-        std::mem::take(&mut locked(&self.lost))
+        std::mem::take(&mut locked(&self.losses))
     }
 }
 
-fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -118,60 +87,43 @@ impl Drop for Clients {
 }
 
 async fn run(
-    nodes: Vec<std::net::Ipv4Addr>,
-    trust: WebTrust,
-    mix: Arc<Mutex<Mix>>,
-    lost: Arc<Mutex<Losses>>,
+    nodes: Vec<(usize, Ipv4Addr)>,
+    mut choose: impl FnMut(f64, usize, &mut StdRng) -> Option<Request>,
+    losses: Arc<Mutex<Losses>>,
     stop: Arc<AtomicBool>,
 ) {
-    let mut chance = StdRng::seed_from_u64(1);
-    let (begun, [plain, tls, _]) = (Instant::now(), PORTS);
-    let all = RATE * u32::try_from(nodes.len()).expect("a few");
-    for number in 0.. {
-        let due = Duration::from_secs(1) * number / all;
-        sleep_until(begun + due).await;
-        if stop.load(Ordering::Relaxed) {
-            return;
+    let (mut rng, start) = (StdRng::seed_from_u64(1), Instant::now());
+    for slot in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        let due = Duration::from_secs(1) * slot / SLOTS;
+        // Every fourth slot is enough for the timer. A late request is still sent and counted.
+        if slot.is_multiple_of(4) {
+            sleep_until(start + due).await;
         }
-        let late = begun.elapsed().saturating_sub(due);
-        if late > LATE {
-            let mut lost = locked(&lost);
-            lost.stall = lost.stall.max(late);
-            // This machine has other work. All at once would be another load than the steady one.
-            continue;
-        }
-        let node = number as usize % nodes.len();
-        let mix = *locked(&mix);
-        let service = match chance.random_bool(mix.share) {
-            true => mix.service,
-            false => (mix.service + chance.random_range(1..SERVICES)) % SERVICES,
-        };
-        let (lasting, one_in) = SCANNER;
-        let turn = due.as_secs() / lasting * 7 + node as u64 * 13;
-        let is_scanned = turn.is_multiple_of(one_in);
-        let missing = if is_scanned { 0.2 } else { 0.02 };
-        let (path, expected) = match chance.random::<f64>() {
-            drawn if drawn < missing => ("/missing", "404"),
-            drawn if drawn > 0.999 => ("/broken", "500"),
-            _ => ("/", "200"),
-        };
-        let is_named = mix.by_tls == Some(node);
-        let by_tls = if is_named { mix.share } else { TLS };
-        let trust = chance.random_bool(by_tls).then(|| trust.clone());
-        let port = if trust.is_some() { tls } else { plain };
-        let (address, lost) = ((nodes[node], port).into(), Arc::clone(&lost));
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: s{service}.test\r\nConnection: close\r\n\r\n");
-        tokio::spawn(async move {
-            let answer = timeout(LIMIT, ask(address, trust, &request)).await;
-            let came = match answer {
-                Ok(Some(answer)) if answer.contains(expected) => return,
-                Ok(Some(answer)) => answer,
-                Ok(None) => "no answer".to_owned(),
-                Err(_) => "too late".to_owned(),
+        for &(number, address) in &nodes {
+            let Some(request) = choose(due.as_secs_f64(), number, &mut rng) else {
+                continue;
             };
-            *locked(&lost).requests.entry((node + 1, came)).or_default() += 1;
-        });
+            let losses = Arc::clone(&losses);
+            tokio::spawn(async move {
+                let Request {
+                    port,
+                    trust,
+                    host,
+                    path,
+                    status,
+                } = request;
+                let text =
+                    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+                let received =
+                    match timeout(TIMEOUT, ask((address, port).into(), trust, &text)).await {
+                        Ok(Some(line)) if line.contains(status) => return,
+                        Ok(Some(line)) => line,
+                        Ok(None) => "no response".to_owned(),
+                        Err(_) => "timeout".to_owned(),
+                    };
+                *locked(&losses).entry((number, received)).or_default() += 1;
+            });
+        }
     }
 }
 

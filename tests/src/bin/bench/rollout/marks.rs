@@ -1,67 +1,72 @@
-//! Which spec each load balancer runs, as a client sees it.
+//! Records which spec each load balancer runs, as a client sees it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hafleet_tests::Fleet;
 use hafleet_tests::request::ask;
-use tokio::time::{Instant, sleep};
 
+use super::clients::locked;
 use super::shop::{MARKER, PORTS};
 use crate::change::runtime;
 
-/// Time between two looks at a load balancer.
-const PAUSE: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Looks at load balancers, until it is stopped.
+/// The times at which a node began to show another marker.
+type Changes = Arc<Mutex<Vec<(Instant, String)>>>;
+
+/// Polls all load balancers until it is dropped.
 pub(super) struct Marks {
-    begun: Instant,
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Vec<(Instant, String)>>>,
+    nodes: Vec<(Changes, JoinHandle<()>)>,
 }
 
 impl Marks {
-    /// Begins with the nodes `numbers`.
-    pub(super) fn start(fleet: &Fleet, numbers: &[usize]) -> Self {
+    pub(super) fn start(fleet: &Fleet) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let watch = |number: usize| {
             let address = (fleet.node(number).address(), PORTS[2]).into();
-            let stopped = Arc::clone(&stop);
-            let look = async move {
-                let mut seen = Vec::new();
-                while !stopped.load(Ordering::Relaxed) {
-                    let answer = ask(address, "/", Duration::from_secs(1)).await;
-                    if let Some(marker) = answer
-                        .ok()
-                        .and_then(|answer| answer.header(MARKER).map(str::to_owned))
-                    {
-                        seen.push((Instant::now(), marker));
+            let (stop, changes) = (Arc::clone(&stop), Changes::default());
+            let shared = Arc::clone(&changes);
+            let poll = async move {
+                while !stop.load(Ordering::Relaxed) {
+                    let answer = ask(address, "/", Duration::from_secs(1)).await.ok();
+                    if let Some(marker) = answer.as_ref().and_then(|one| one.header(MARKER)) {
+                        let mut changes = locked(&shared);
+                        if changes.last().is_none_or(|(_, last)| last != marker) {
+                            changes.push((Instant::now(), marker.to_owned()));
+                        }
                     }
-                    sleep(PAUSE).await;
+                    tokio::time::sleep(INTERVAL).await;
                 }
-                seen
             };
-            fleet.outside().thread(move || runtime().block_on(look))
+            (
+                changes,
+                fleet.outside().thread(move || runtime().block_on(poll)),
+            )
         };
-        Self {
-            begun: Instant::now(),
-            threads: numbers.iter().copied().map(watch).collect(),
-            stop,
-        }
+        let nodes = fleet.numbers().into_iter().map(watch).collect();
+        Self { stop, nodes }
     }
 
-    /// From when until when each load balancer has run the spec with `marker`, since the beginning; none for those that have not.
-    pub(super) fn stop(self, marker: &str) -> Vec<Option<(Duration, Duration)>> {
+    /// Returns when node `number` first ran the spec with `marker`, and when it next ran another one.
+    pub(super) fn first_run(&self, number: usize, marker: &str) -> Option<(Instant, Instant)> {
+        let changes = locked(&self.nodes[number - 1].0);
+        let index = changes.iter().position(|(_, one)| one == marker)?;
+        let end = changes
+            .get(index + 1)
+            .map_or_else(Instant::now, |(at, _)| *at);
+        Some((changes[index].0, end))
+    }
+}
+
+impl Drop for Marks {
+    fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        let ran = |thread: JoinHandle<Vec<(Instant, String)>>| {
-            let seen = thread.join().expect("a look does not panic");
-            let mut seen = seen.into_iter().filter(|(_, seen)| seen == marker);
-            let first = seen.next()?.0;
-            let last = seen.next_back().map_or(first, |(at, _)| at);
-            Some((first - self.begun, last - self.begun))
-        };
-        self.threads.into_iter().map(ran).collect()
+        for (_, thread) in self.nodes.drain(..) {
+            let _ = thread.join();
+        }
     }
 }

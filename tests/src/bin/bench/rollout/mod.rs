@@ -1,254 +1,249 @@
-//! Changes that some load balancers try before the others: whether bad ones are found, how soon, and whether good ones pass.
+//! Canary rollouts with default settings: whether bad changes are rolled back and how soon, and whether good ones are promoted.
 //!
-//! One fleet of ten serves a shop meanwhile, and each request of its clients is looked at.
+//! Each measurement runs on three active nodes and on an active/passive pair. The fleets run in parallel, because they mostly wait.
 
+mod changes;
 mod clients;
 mod cost;
 mod marks;
+mod recording;
 mod replay;
 mod shop;
 mod waves;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use hafleet_api::v1;
-use hafleet_tests::certificate::Certificate;
-use hafleet_tests::fleet::PATIENCE;
-use hafleet_tests::{Fleet, wait_for};
-
-use crate::figure::{Figure, percentile_ms, progress, told};
+use crate::figure::{Figure, percentile_ms, told};
 use crate::reloads::{count, pass};
-use clients::{Clients, Losses, Mix, NAME};
+use changes::{BAD, GOOD, Harm};
+use clients::Clients;
 use marks::Marks;
-use replay::Recorder;
-use shop::{Application, BAD, Change, GOOD};
+use shop::Shop;
 
-const NODES: u8 = 10;
-/// How long clients have asked for something before it is changed. Connections to its servers are opened meanwhile.
-const BEFORE: Duration = Duration::from_secs(3);
-/// A bad change that runs for so long was not found.
-const LIMIT: &str = "90s";
-/// How long a good change is tried.
-const GOOD_FOR: &str = "8s";
-/// The shortest time of which replays are made.
-const RECORDED: Duration = Duration::from_secs(150);
+const ROLLOUT: &str = "rollout: {}\n";
+/// How long a fleet serves traffic before the first change.
+const WARM_UP: Duration = Duration::from_secs(25);
+/// The number of nodes, and whether only the leader has clients.
+const TOPOLOGIES: [(u8, bool); 2] = [(3, false), (2, true)];
 
-/// Measures the parts with `part` in their names; `rounds` gives how often something is done, by how often it is done in full.
+/// Measures the parts with `part` in their names. `rounds` scales the number of repetitions.
 pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
-    let is_wanted = |name: &str| name.contains(part);
-    let fleet = Fleet::builder().nodes(NODES).start();
-    let certificate = |name: &str| {
-        let directory = fleet.scratch().directory(name);
-        Certificate::make(directory, name, "ec:prime256v1")
-    };
-    let (ours, other) = (certificate(NAME), certificate("other.test"));
-    for (name, certificate) in [("shop.pem", &ours), ("other.pem", &other)] {
-        let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.file(file));
-        let words = ["certificate", "put", name, &files[0], &files[1], &files[2]];
-        fleet.client().run(&words).expect_code(0);
-    }
-    let _application = Application::start(&fleet, &ours);
-    fleet.apply_everywhere(1, &shop::spec(&fleet, "old"));
-    let clients = Clients::start(&fleet, ours.file("chain.pem").as_ref());
-    pass(Duration::from_secs(15));
-
-    let trials = Trials { fleet, clients };
-    let mut figures = Vec::new();
-    if is_wanted("good") {
-        figures.extend(told(trials.good(rounds(20), rounds(10_000))));
-    }
-    if is_wanted("bad") {
-        figures.extend(told(trials.bad(rounds(60))));
-    }
-    if is_wanted("waves") {
-        figures.extend(told(waves::measure(&trials.fleet)));
-    }
-    let Trials { fleet, clients } = trials;
-    drop(clients);
-    if is_wanted("cost") {
-        figures.extend(told(cost::measure(&fleet)));
+    let is_wanted = |name: &str| part.split(',').any(|part| name.contains(part));
+    let (bad_runs, good_runs, replays) = (rounds(3 * BAD.len() as u32), rounds(10), rounds(4_000));
+    let recorded = Duration::from_secs(rounds(1_800).max(400).into());
+    let mut figures = std::thread::scope(|scope| {
+        let parts = [
+            is_wanted("bad").then(|| scope.spawn(|| bad(bad_runs))),
+            // Twenty changes are few already, so a quick run keeps them all.
+            is_wanted("good").then(|| scope.spawn(|| good(good_runs.max(10)))),
+            is_wanted("replay").then(|| scope.spawn(|| replay::measure(recorded, replays))),
+        ];
+        let parts = parts.into_iter().flatten();
+        Vec::from_iter(parts.flat_map(|part| told(part.join().expect("the measurement ends"))))
+    });
+    if is_wanted("waves") || is_wanted("cost") {
+        let shop = Shop::start(10, "");
+        if is_wanted("waves") {
+            let _clients = shop.clients(&shop.fleet.numbers());
+            figures.extend(told(waves::measure(&shop.fleet)));
+        }
+        if is_wanted("cost") {
+            figures.extend(told(cost::measure(&shop.fleet)));
+        }
     }
     figures
 }
 
-struct Trials {
-    fleet: Fleet,
-    clients: Clients,
+/// Runs `measure` on a fleet of each topology, and returns all results. It gets the index of the topology.
+fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> + Sync) -> Vec<T> {
+    let run = |index: usize| {
+        let (nodes, is_pair) = TOPOLOGIES[index];
+        let shop = Shop::start(nodes, ROLLOUT);
+        let clients = match is_pair {
+            true => shop.clients(&[shop.fleet.leader()]),
+            false => shop.clients(&shop.fleet.numbers()),
+        };
+        pass(WARM_UP);
+        measure(&shop, clients, index)
+    };
+    std::thread::scope(|scope| {
+        let threads = [0, 1].map(|index| scope.spawn(move || run(index)));
+        let results = threads.map(|thread| thread.join().expect("the measurement ends"));
+        results.into_iter().flatten().collect()
+    })
 }
 
-/// What became of a bad change.
-struct Ended {
-    /// The time from the first to the last answer by the bad spec.
-    lasted: Duration,
-    was_found: bool,
-    /// Requests that other load balancers lost.
+struct BadRun {
+    name: String,
+    harm: Harm,
+    /// The command exited with status 1, and clients were served again.
+    was_rolled_back: bool,
+    /// The longest time for which any node first ran the spec.
+    exposure: Duration,
     lost: u64,
+    /// Requests lost on nodes that never ran the spec.
+    lost_elsewhere: u64,
 }
 
-impl Trials {
-    /// The load balancer whose turn it is in run number `run`: not the leader.
-    fn canary(&self, run: u32) -> usize {
-        let others = self.fleet.but(&[self.fleet.leader()]);
-        others[run as usize % others.len()]
-    }
-
-    /// How many requests all but the node `canary` have lost since this was last asked. Says which, and how the machine was.
-    fn lost_beside(&self, canary: Option<usize>, when: &str) -> u64 {
-        let Losses {
-            mut requests,
-            stall,
-        } = self.clients.take_losses();
-        requests.retain(|(node, _), _| Some(*node) != canary);
-        if !requests.is_empty() {
-            eprintln!("lost {when}, by node: {requests:?}; clients stood still for {stall:.1?}");
-        }
-        requests.values().sum()
-    }
-
-    fn bad(&self, runs: u32) -> Vec<Figure> {
-        let (mut times, mut all_fail, mut missed, mut lost) = (vec![], vec![], vec![], 0);
-        for run in 0..runs {
-            let change = &BAD[run as usize % BAD.len()];
-            let round = run / 12;
-            // From all requests to 30 %.
-            let share = 1.0 - 0.7 * f64::from(round % 5) / 4.0;
-            let ended = self.one(change, run, share);
-            let words = format!("{}, {:.0} % of the requests", change.name, share * 100.0);
-            let seconds = ended.lasted.as_secs_f64();
-            eprintln!("bad change {} of {runs}, {words}: {seconds:.1} s", run + 1);
-            lost += ended.lost;
-            times.push(ended.lasted);
-            if share >= 1.0 && !change.leaves_a_server() {
-                all_fail.push(ended.lasted);
-            }
-            if !ended.was_found {
-                missed.push(words);
-            }
-        }
-        let found = f64::from(runs) - count(missed.len() as u64);
-        let mut figures = vec![
-            Figure::over(
-                "bad changes taken back by themselves",
-                found,
-                "",
-                f64::from(runs) * 59.0 / 60.0,
-            )
-            .beside(missed.join("; ")),
-            Figure::exactly(
-                "requests lost on other load balancers",
-                count(lost),
-                "",
-                0.0,
-            ),
-            Figure::under(
-                "a bad change runs for, p95",
-                percentile_ms(&times, 95),
-                "ms",
-                10_000.0,
-            )
-            .beside(format!("p50 {:.0} ms", percentile_ms(&times, 50))),
-        ];
-        if !all_fail.is_empty() {
-            let p95 = percentile_ms(&all_fail, 95);
-            figures.push(Figure::under(
-                "the same where all requests fail, p95",
-                p95,
-                "ms",
-                5_000.0,
-            ));
-        }
-        figures
-    }
-
-    fn one(&self, change: &Change, run: u32, share: f64) -> Ended {
-        let service = change.service(run.try_into().expect("a few"));
-        let (fleet, canary) = (&self.fleet, self.canary(run));
-        self.clients.ask_for(Mix {
-            service,
-            share,
-            by_tls: change.is_of_tls().then_some(canary - 1),
-        });
-        pass(BEFORE);
-        self.lost_beside(None, "before the change");
-        let marker = format!("bad{run}");
-        let spec = change.make(&shop::spec(fleet, &marker), service);
-        let marks = Marks::start(fleet, &[canary]);
-        let id = fleet.node(canary).id();
-        let words = ["--nodes", id, "--for", LIMIT, "-m", &marker];
-        fleet.client().apply(&spec, &words).expect_code(0);
-        let ended = wait_for("a trial ends", 3 * PATIENCE, || {
-            // Each look is a process, and takes the clients' processor.
-            pass(Duration::from_millis(500));
-            let shown = rollout(fleet);
-            let last = shown.taken_back.filter(|last| comment(last) == marker);
-            last.ok_or_else(|| format!("{:?}", shown.comparison))
-        });
-        pass(Duration::from_millis(500));
-        let lost = self.lost_beside(Some(canary), "beside a bad change");
-        let ran = marks.stop(&marker).swap_remove(0);
-        Ended {
-            lasted: ran.map_or(Duration::ZERO, |(first, last)| last - first),
-            was_found: ended.harmful,
-            lost,
-        }
-    }
-
-    fn good(&self, runs: u32, replays: u32) -> Vec<Figure> {
-        let (recorder, begun) = (Recorder::start(&self.fleet), Instant::now());
-        let mut ended = Vec::new();
-        for run in 0..runs {
-            let change = &GOOD[run as usize % GOOD.len()];
-            let service = change.service(run.try_into().expect("a few"));
-            let spec = change.make(&shop::spec(&self.fleet, &format!("good{run}")), service);
-            let canary = self.fleet.node(self.canary(run)).id();
-            let words = ["--nodes", canary, "--wait", GOOD_FOR];
-            let tried = self.fleet.client().apply(&spec, &words);
-            progress("good changes", run + 1, runs, change.name);
-            // After a promotion all ten would reload at once, on this one machine, which no replay of one alone stands for.
-            match tried.code {
-                Some(0) => drop(
-                    self.fleet
-                        .client()
-                        .run(&["rollout", "abort"])
-                        .expect_code(0),
-                ),
-                _ => ended.push(format!("{}: {}", change.name, tried.stderr.trim())),
-            }
-            self.lost_beside(None, "during a good change");
-        }
-        pass(RECORDED.saturating_sub(begun.elapsed()));
-        let recording = recorder.stop();
-        let wrong = (0..replays).filter_map(|seed| recording.replay(seed.into()));
-        let wrong: Vec<_> = wrong.collect();
-        for alarm in wrong.iter().take(20) {
-            eprintln!("a replay was ended: {alarm}");
-        }
-        let share = count(wrong.len() as u64) / f64::from(replays) * 100.0;
-        vec![
-            Figure::exactly(
-                "good changes ended for no reason",
-                count(ended.len() as u64),
-                "",
-                0.0,
-            )
-            .beside(ended.join("; ")),
-            Figure::under(
-                "replays of good changes ended for no reason",
-                share,
-                "%",
-                0.5,
-            )
-            .beside(format!("of {replays}")),
-        ]
-    }
+fn bad(runs: u32) -> Vec<Figure> {
+    let runs = on_each_topology(|shop, clients, topology| {
+        let marks = Marks::start(&shop.fleet);
+        pass(Duration::from_secs(5));
+        let runs = (0..runs as usize).map(|run| bad_run(shop, &clients, &marks, (run, topology)));
+        runs.collect()
+    });
+    let missed = runs.iter().filter(|run| !run.was_rolled_back);
+    let missed: Vec<_> = missed.map(|run| run.name.as_str()).collect();
+    let share = 100.0 * (1.0 - missed.len() as f64 / runs.len() as f64);
+    let exposure = |harms: &[Harm], percentile| {
+        let runs = runs.iter().filter(|run| harms.contains(&run.harm));
+        percentile_ms(&Vec::from_iter(runs.map(|run| run.exposure)), percentile) / 1000.0
+    };
+    let total = [Harm::Total, Harm::Direct];
+    let lost = runs.iter().map(|run| run.lost).sum::<u64>();
+    let lost_elsewhere = runs.iter().map(|run| run.lost_elsewhere).sum();
+    vec![
+        Figure::over("bad changes rolled back", share, "%", 98.0)
+            .beside(format!("of {}; missed: {missed:?}", runs.len())),
+        Figure::under(
+            "first rollback when all requests fail, p95",
+            exposure(&total, 95),
+            "s",
+            6.0,
+        )
+        .beside(format!("median {:.1} s", exposure(&total, 50))),
+        Figure::under(
+            "first rollback when a 2% site loses its route, median",
+            exposure(&[Harm::SmallSite], 50),
+            "s",
+            20.0,
+        ),
+        Figure::under(
+            "first rollback of all other bad changes, p95",
+            exposure(&[Harm::Partial], 95),
+            "s",
+            10.0,
+        ),
+        Figure::plain(
+            "requests lost per bad change, mean",
+            count(lost) / runs.len() as f64,
+            "",
+        ),
+        Figure::exactly(
+            "requests lost on nodes with the old spec",
+            count(lost_elsewhere),
+            "",
+            0.0,
+        ),
+    ]
 }
 
-fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
-    let words = ["rollout", "--output", "json"];
-    fleet.client().run(&words).expect_code(0).json()
+fn bad_run(
+    shop: &Shop,
+    clients: &Clients,
+    marks: &Marks,
+    (run, topology): (usize, usize),
+) -> BadRun {
+    let (fleet, marker) = (&shop.fleet, format!("bad{run}"));
+    let (name, harm, edit) = BAD[run % BAD.len()];
+    let original = shop::spec(fleet, &marker);
+    assert_ne!(edit(&original), original, "{name} changes nothing");
+    let options: &[&str] = match harm {
+        Harm::Direct => &["--yes", "--wait", "3m", "--now", "--rollback-on-failure"],
+        _ => &["--yes", "--wait", "3m"],
+    };
+    let applied = fleet.client().apply(&(edit(&original) + ROLLOUT), options);
+    // Requests that the bad spec accepted may take until their timeout to fail.
+    pass(Duration::from_secs(5));
+    let losses = clients.take_losses();
+    pass(Duration::from_secs(3));
+    let later = clients.take_losses();
+    let was_rolled_back = applied.code == Some(1) && later.is_empty();
+    if applied.code != Some(1) {
+        let restore = shop::spec(fleet, "old") + ROLLOUT;
+        fleet
+            .client()
+            .apply(&restore, &["--yes", "--now", "--wait", "30s"])
+            .expect_code(0);
+        pass(WARM_UP);
+        clients.take_losses();
+    }
+    let ran = |number: usize| marks.first_run(number, &marker);
+    let exposures = fleet.numbers().into_iter().filter_map(ran);
+    let exposure = exposures.map(|(start, end)| end - start).max();
+    let elsewhere = losses
+        .iter()
+        .filter(|((number, _), _)| ran(*number).is_none());
+    let result = BadRun {
+        name: format!("{name} on {} nodes", TOPOLOGIES[topology].0),
+        harm,
+        was_rolled_back,
+        exposure: exposure.unwrap_or(applied.took),
+        lost: losses.values().chain(later.values()).sum(),
+        lost_elsewhere: elsewhere.map(|(_, lost)| lost).sum(),
+    };
+    let mut lines = applied.stderr.lines();
+    let reason = lines
+        .find(|line| line.starts_with("hafleet:"))
+        .unwrap_or(&applied.stderr);
+    eprintln!(
+        "{}: {:.1?}, {} lost, later {later:?}: {reason}",
+        result.name, result.exposure, result.lost
+    );
+    result
 }
 
-fn comment(last: &v1::TakenBack) -> &str {
-    let provenance = last.provenance.as_ref();
-    provenance.map_or("", |provenance| &provenance.comment)
+fn good(runs: u32) -> Vec<Figure> {
+    let runs = on_each_topology(|shop, clients, topology| {
+        let mut clients = Some(clients);
+        let run = |run: u32| {
+            // The last change meets an idle fleet.
+            if clients.take_if(|_| run + 1 == runs).is_some() {
+                pass(WARM_UP);
+            }
+            let (name, edit) = GOOD[(run as usize + 2 * topology) % GOOD.len()];
+            let spec = edit(&shop::spec(&shop.fleet, "old")) + ROLLOUT;
+            let applied = shop
+                .fleet
+                .client()
+                .apply(&spec, &["--yes", "--wait", "15m"]);
+            let losses = clients
+                .as_ref()
+                .map(Clients::take_losses)
+                .unwrap_or_default();
+            let was_retried = applied.stderr.contains("until a retry");
+            let shown = applied.stderr.lines().filter(|line| line.contains("retry"));
+            let shown = Vec::from_iter(shown.chain(applied.stderr.lines().last()));
+            eprintln!(
+                "good change, {name}: {:.0?}, lost {losses:?}: {shown:?}",
+                applied.took
+            );
+            (
+                (applied.code != Some(0)).then_some(name),
+                was_retried,
+                losses.values().sum::<u64>(),
+            )
+        };
+        (0..runs).map(run).collect()
+    });
+    let failed: Vec<_> = runs.iter().filter_map(|run| run.0).collect();
+    let retried = runs.iter().filter(|run| run.1).count();
+    vec![
+        Figure::exactly(
+            "good changes that were not promoted",
+            failed.len() as f64,
+            "",
+            0.0,
+        )
+        .beside(format!(
+            "of {}; {retried} retried; failed: {failed:?}",
+            runs.len()
+        )),
+        Figure::exactly(
+            "requests lost during good changes",
+            count(runs.iter().map(|run| run.2).sum()),
+            "",
+            0.0,
+        ),
+    ]
 }

@@ -1,113 +1,175 @@
-//! What HAProxies have counted during good changes, and those changes again, in other company.
+//! Replays whole rollouts of a harmless change over recorded counters, to measure the false-alarm rate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use hafleet_haproxy::RuntimeSocket;
-use hafleet_model::NodeId;
-use hafleet_rollout::{Advice, Alarm, Group, Heard, Judge, Reading, Rules};
-use hafleet_tests::Fleet;
+use hafleet_model::rollout::Verdict;
+use hafleet_model::spec::{self, RolloutRules};
+use hafleet_model::{NodeId, Revision, Term};
+use hafleet_query::Statistics;
+use hafleet_rollout::{
+    Action, Assessment, Canary, Monitor, Observation, Rules, Sample, Scope, combine,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::time::{MissedTickBehavior, interval};
 
-use crate::change::{newest, runtime};
+use super::recording::{self, NODES};
+use crate::figure::Figure;
 
-/// The process and the statistics of each node, second by second.
-type Series = Vec<Vec<(u64, Reading)>>;
+/// The seconds of history before a replay, at least and at most, and the seconds that are left for it.
+const HISTORY: (usize, usize) = (60, 600);
+const LONGEST: usize = 300;
+/// Agents sample this often while nothing changes.
+const IDLE_INTERVAL: usize = 5;
 
-/// Reads the statistics of all nodes each second, until it is stopped.
-pub(super) struct Recorder {
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<Series>,
+struct Replay {
+    samples: Vec<(Duration, Vec<Sample>)>,
+    ids: Vec<NodeId>,
+    /// A change of the frontend, of a global setting, and of the busiest backend.
+    scopes: [Scope; 3],
 }
 
-impl Recorder {
-    pub(super) fn start(fleet: &Fleet) -> Self {
-        let homes = fleet.numbers().into_iter();
-        let homes = homes.map(|number| fleet.node(number).settings().home.join("run"));
-        let homes: Vec<_> = homes.collect();
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let thread = std::thread::spawn(move || runtime().block_on(record(&homes, &stopped)));
-        Self { stop, thread }
-    }
-
-    pub(super) fn stop(self) -> Recording {
-        self.stop.store(true, Ordering::Relaxed);
-        Recording(self.thread.join().expect("HAProxies tell their statistics"))
-    }
+#[derive(Default)]
+struct Outcome {
+    was_retried: bool,
+    failure: Option<String>,
 }
 
-async fn record(homes: &[PathBuf], stopped: &AtomicBool) -> Series {
-    let mut series = vec![Vec::new(); homes.len()];
-    let mut ticks = interval(Duration::from_secs(1));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while !stopped.load(Ordering::Relaxed) {
-        ticks.tick().await;
-        for (home, series) in homes.iter().zip(&mut series) {
-            let socket = RuntimeSocket::new(newest(home));
-            // One that is being replaced does not answer.
-            let (Ok(page), Ok(info)) = (socket.stat().await, socket.info().await) else {
-                continue;
-            };
-            let number = |name| info.field(name).and_then(|field| field.parse().ok());
-            let process = number("Pid").unwrap_or_default();
-            let uptime = Duration::from_secs(number("Uptime_sec").unwrap_or_default());
-            series.push((process, Reading::of(&page, process, uptime)));
+pub(super) fn measure(length: Duration, replays: u32) -> Vec<Figure> {
+    let parse = |page: &String| Sample::parse(&Statistics::parse(page).expect("statistics"), 1);
+    let recording = recording::obtain(length).into_iter();
+    let samples = recording.map(|(at, pages)| (at, pages.iter().map(parse).collect()));
+    let (text, load) = (recording::spec(), |text: &str| {
+        spec::load(text).expect("a valid spec").spec
+    });
+    let scope = |from, to| Scope::between(&load(&text), &load(&text.replace(from, to)));
+    let replay = Replay {
+        samples: samples.collect(),
+        ids: Vec::from_iter(
+            (0..NODES).map(|node| NodeId::new(format!("n{node}")).expect("a name")),
+        ),
+        scopes: [
+            scope("    routes:", "    maxconn: 900\n    routes:"),
+            scope("{threads: 1}", "{threads: 1, maxconn: 3000}"),
+            scope("{name: b0,", "{name: b0, balance: first,"),
+        ],
+    };
+    let outcomes: Vec<_> = (0..replays).map(|seed| replay.run(seed.into())).collect();
+    let failures: Vec<_> = outcomes
+        .iter()
+        .filter_map(|one| one.failure.as_ref())
+        .collect();
+    for failure in failures.iter().take(30) {
+        eprintln!("a replay failed: {failure}");
+    }
+    let percent = |count: usize| 100.0 * count as f64 / f64::from(replays);
+    let retried = outcomes.iter().filter(|one| one.was_retried).count();
+    let basis = format!("of {replays}, over {} s of counters", replay.samples.len());
+    vec![
+        Figure::under(
+            "replayed good changes that failed",
+            percent(failures.len()),
+            "%",
+            0.5,
+        )
+        .beside(basis),
+        Figure::under(
+            "replayed good changes that were retried",
+            percent(retried),
+            "%",
+            10.0,
+        ),
+    ]
+}
+
+impl Replay {
+    /// Replays one rollout from a random moment. Half of them have no peers and no traffic in the last wave, like an active/passive pair.
+    fn run(&self, seed: u64) -> Outcome {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let start = rng.random_range(HISTORY.0..self.samples.len() - LONGEST);
+        let (node, has_peers) = (rng.random_range(0..NODES), rng.random_bool(0.5));
+        let scope = &self.scopes[rng.random_range(0..self.scopes.len())];
+        let defaults = RolloutRules::default();
+        let rules = Rules {
+            settle: defaults.settle.duration(),
+            patience: defaults.patience.duration(),
+            stop_at: defaults.stop_at,
+            accepted: BTreeSet::new(),
+        };
+        let baselines = [(self.ids[node].clone(), self.monitor(node, start).baseline())];
+        let mut canary = Canary::new(Arc::new(scope.clone()), rules, baselines.into());
+        let (mut outcome, mut is_candidate) = (Outcome::default(), true);
+        for (second, (now, samples)) in self.samples.iter().enumerate().skip(start) {
+            let polled = (0..NODES).filter(|other| has_peers || *other == node);
+            let observations: BTreeMap<_, _> = polled
+                .map(|other| {
+                    let observation = Observation::Running {
+                        is_candidate: other == node && is_candidate,
+                        sample: samples[other].clone(),
+                        degraded: Vec::new(),
+                    };
+                    (self.ids[other].clone(), observation)
+                })
+                .collect();
+            match canary.observe(*now, observations) {
+                Some(Action::Fail(reason)) => {
+                    outcome.failure = Some(format!("at {start} s: {reason}"));
+                    break;
+                }
+                Some(action) => {
+                    (outcome.was_retried, is_candidate) = (true, action == Action::Retry)
+                }
+                None if matches!(canary.progress(*now).assessment, Assessment::Done(_)) => {
+                    outcome.failure = has_peers
+                        .then(|| self.last_wave(node, second, scope))
+                        .flatten();
+                    break;
+                }
+                None => {}
+            }
         }
+        outcome
     }
-    series
-}
 
-/// What they were.
-pub(super) struct Recording(Series);
+    /// Returns the monitor of `node` as it was at `second`.
+    fn monitor(&self, node: usize, second: usize) -> Monitor {
+        let mut monitor = Monitor::default();
+        let history = &self.samples[second.saturating_sub(HISTORY.1)..=second];
+        for (now, samples) in history.iter().rev().step_by(IDLE_INTERVAL).rev() {
+            monitor.observe(*now, 0, samples[node].clone(), false);
+        }
+        monitor
+    }
 
-impl Recording {
-    /// For so long a change is watched.
-    const WATCHED: usize = 75;
-
-    /// Has one node try a good change again, by the seed, beside others at other times. Why it is ended, which is wrong.
-    pub(super) fn replay(&self, seed: u64) -> Option<Alarm> {
-        let mut chance = StdRng::seed_from_u64(seed);
-        let changes = self.0.iter().enumerate().flat_map(|(node, series)| {
-            let last = series.len().saturating_sub(Self::WATCHED);
-            let changes = (1..last).filter(|at| series[*at].0 != series[at - 1].0);
-            changes.map(move |at| (node, at))
-        });
-        let changes: Vec<_> = changes.collect();
-        assert!(!changes.is_empty(), "too short a time was recorded");
-        let (canary, change) = changes[chance.random_range(0..changes.len())];
-        let from: Vec<_> = (self.0.iter())
-            .map(|series| chance.random_range(0..series.len() - Self::WATCHED))
+    /// Returns why the last wave fails, if it does.
+    fn last_wave(&self, canary: usize, start: usize, scope: &Scope) -> Option<String> {
+        let revision = Revision::new(Term(1), 2);
+        let others = (0..NODES).filter(|node| *node != canary);
+        let mut monitors: Vec<_> = others
+            .map(|node| (node, self.monitor(node, start)))
             .collect();
-        let ids: Vec<_> = (0..self.0.len())
-            .map(|node| NodeId::new(format!("n{node}")).expect("a plain word"))
-            .collect();
-        let mut judge = Judge::new(BTreeSet::from([ids[canary].clone()]), Rules::default());
-        let mut group = Group::New;
-        for second in 0..Self::WATCHED {
-            let heard = ids.iter().enumerate().map(|(node, id)| {
-                let (from, group) = match node == canary {
-                    true if second == 0 => (change - 1, Group::Old),
-                    true => (change - 1, group),
-                    false => (from[node], Group::Old),
-                };
-                let (_, reading) = &self.0[node][from + second];
-                (id.clone(), Heard::Reading(group, reading.clone()))
-            });
-            let heard: BTreeMap<_, _> = heard.collect();
-            let now = Duration::from_secs(second.try_into().expect("a few"));
-            group = match judge.see(now, heard) {
-                None => group,
-                Some(Advice::Pause(_)) => Group::Old,
-                Some(Advice::Resume(_)) => Group::New,
-                Some(Advice::TakeBack(alarm)) => return Some(alarm),
-            };
+        for (_, monitor) in &mut monitors {
+            monitor.begin(
+                self.samples[start].0,
+                revision,
+                Some(scope.clone()),
+                Default::default(),
+            );
+        }
+        for (now, samples) in &self.samples[start..] {
+            for (node, monitor) in &mut monitors {
+                monitor.observe(*now, 0, samples[*node].clone(), false);
+            }
+            let reports = monitors
+                .iter()
+                .map(|(node, one)| (&self.ids[*node], one.change_report()));
+            if let Assessment::Done(end) =
+                combine(revision, &Vec::from_iter(reports), &BTreeSet::new())
+            {
+                let failure = format!("last wave at {start} s: {}", end.reason);
+                return (end.verdict == Verdict::Failed).then_some(failure);
+            }
         }
         None
     }

@@ -1,16 +1,24 @@
-//! The application behind the load balancers, the spec that serves it, and changes of that: bad ones and good ones.
+//! The benchmark's web shop: its application, its spec, and the traffic of its clients.
 
 use std::fmt::Write as _;
 use std::process::{Child, Command, Stdio};
 
+use hafleet_identity::WebTrust;
 use hafleet_tests::certificate::Certificate;
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::{Fleet, wait_until};
+use rand::RngExt as _;
 
-/// What the shop consists of, with a host and a backend each.
-pub(super) const SERVICES: u16 = 4;
+use super::clients::{Clients, NAME, Request, SLOTS};
+
+/// The services, each with a host and a backend, and their shares of the requests. The rest goes to the TCP frontend.
+const SHARES: [f64; 5] = [0.15, 0.50, 0.15, 0.10, 0.02];
+const SERVICES: u16 = SHARES.len() as u16;
+/// Requests per second to each load balancer.
+const RATE: u32 = 100;
+const TCP_PORT: u16 = 8082;
 /// Servers of each service.
-const SERVERS: u16 = 8;
+pub(super) const SERVERS: u16 = 8;
 /// Connections that a load balancer opens to a server at most. One server alone bears 20 requests a second from each.
 const CONNECTIONS: u16 = 2;
 /// For how many milliseconds a server thinks.
@@ -22,7 +30,7 @@ pub(super) const PORTS: [u16; 3] = [8080, 8443, 8081];
 pub(super) const MARKER: &str = "x-marker";
 
 /// The servers: an HAProxy of their own, which answers in their place. It ends when it is dropped.
-pub(super) struct Application(Child);
+struct Application(Child);
 
 impl Drop for Application {
     fn drop(&mut self) {
@@ -33,7 +41,7 @@ impl Drop for Application {
 
 impl Application {
     /// Starts all servers outside of the nodes. Those of the first service speak TLS.
-    pub(super) fn start(fleet: &Fleet, certificate: &Certificate) -> Self {
+    fn start(fleet: &Fleet, certificate: &Certificate) -> Self {
         let address = fleet.outside_address();
         let pem = fleet.scratch().file("application.pem", &certificate.pem());
         let think = format!(
@@ -56,6 +64,7 @@ impl Application {
                 "frontend s{service}\n  bind {address}:{first}-{last}{tls}\n  \
                  http-request return status 200 if {{ path /health }}\n  http-request lua.think\n  \
                  http-request return status 500 if {{ path /broken }} || {{ req.hdr(content-encoding) -m found }}\n  \
+                 http-request return status 503 if {{ req.hdr(x-pool) -m found }}\n  errorfile 400 /dev/null\n  \
                  http-request return status 404 if {{ path /missing }} || !{{ req.hdr(host) -i s{service}.test }}\n  \
                  http-request return status 200\n"
             )
@@ -75,7 +84,7 @@ impl Application {
     }
 }
 
-fn port(service: u16, server: u16) -> u16 {
+pub(super) fn port(service: u16, server: u16) -> u16 {
     8100 + service * 10 + server
 }
 
@@ -88,6 +97,10 @@ pub(super) fn spec(fleet: &Fleet, marker: &str) -> String {
         "version: 1
 global: {{threads: 1}}
 frontends:
+  - name: database
+    mode: tcp
+    binds: [{{address: node, port: {TCP_PORT}}}]
+    default_backend: db
   - name: web
     binds:
       - {{address: node, port: {plain}}}
@@ -108,7 +121,10 @@ frontends:
     raw: [http-request return status 200 hdr {MARKER} {marker}]
 backends:
   - name: rest
-    raw: [http-request return status 404]"
+    raw: [http-request return status 404]
+  - name: db
+    mode: tcp
+    servers: [{{name: db, address: {address}, port: 8139}}]"
     ));
     for service in 0..SERVICES {
         line(format!(
@@ -133,181 +149,62 @@ backends:
     text
 }
 
-/// A change of the spec, in words and as an edit that concerns one service.
-pub(super) struct Change {
-    pub(super) name: &'static str,
-    edit: fn(&str, u16) -> String,
+/// A fleet that serves the shop.
+pub(super) struct Shop {
+    _application: Application,
+    trust: WebTrust,
+    pub(super) fleet: Fleet,
 }
 
-impl Change {
-    /// `spec` with the change.
-    pub(super) fn make(&self, spec: &str, service: u16) -> String {
-        let changed = (self.edit)(spec, service);
-        assert_ne!(changed, spec, "{} changes nothing", self.name);
-        changed
-    }
-
-    /// Which service run number `run` concerns.
-    pub(super) fn service(&self, run: u16) -> u16 {
-        match self.name {
-            OF_SERVERS_WITH_TLS => 0,
-            _ => run % SERVICES,
+impl Shop {
+    /// Starts `nodes` load balancers whose spec ends with `rollout`.
+    pub(super) fn start(nodes: u8, rollout: &str) -> Self {
+        let fleet = Fleet::builder().nodes(nodes).start();
+        let certificate = |name: &str| {
+            let directory = fleet.scratch().directory(name);
+            Certificate::make(directory, name, "ec:prime256v1")
+        };
+        let (ours, other) = (certificate(NAME), certificate("other.test"));
+        for (name, certificate) in [("shop.pem", &ours), ("other.pem", &other)] {
+            let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.file(file));
+            let words = ["certificate", "put", name, &files[0], &files[1], &files[2]];
+            fleet.client().run(&words).expect_code(0);
+        }
+        let application = Application::start(&fleet, &ours);
+        fleet.apply_everywhere(1, &(spec(&fleet, "old") + rollout));
+        Self {
+            _application: application,
+            trust: WebTrust::load(Some(ours.file("chain.pem").as_ref())).expect("our own CA"),
+            fleet,
         }
     }
 
-    /// Whether a server stays, which answers as many as it can.
-    pub(super) fn leaves_a_server(&self) -> bool {
-        self.name == WITH_ONE_SERVER
+    /// Starts clients of `nodes`. They get 2% 404s and 0.1% 500s, and 5% use TLS. Each node has a scanner for 30 s in every 30 minutes.
+    pub(super) fn clients(&self, nodes: &[usize]) -> Clients {
+        let trust = self.trust.clone();
+        Clients::start(&self.fleet, nodes, move |seconds, node, rng| {
+            if !rng.random_ratio(RATE, SLOTS) {
+                return None;
+            }
+            let mut drawn = rng.random::<f64>();
+            let service = SHARES.iter().position(|share| {
+                drawn -= share;
+                drawn < 0.0
+            });
+            let is_scanned = (seconds as usize / 30 * 7 + node * 13).is_multiple_of(60);
+            let (path, status) = match rng.random::<f64>() {
+                drawn if drawn < if is_scanned { 0.2 } else { 0.02 } => ("/missing", "404"),
+                drawn if drawn > 0.999 => ("/broken", "500"),
+                _ => ("/", "200"),
+            };
+            let trust = (service.is_some() && rng.random_bool(0.05)).then(|| trust.clone());
+            Some(Request {
+                port: service.map_or(TCP_PORT, |_| PORTS[usize::from(trust.is_some())]),
+                trust,
+                host: format!("s{}.test", service.unwrap_or(3)),
+                path,
+                status,
+            })
+        })
     }
-
-    /// Whether clients see it over TLS alone.
-    pub(super) fn is_of_tls(&self) -> bool {
-        self.name == OF_CLIENTS_WITH_TLS
-    }
-}
-
-const WITH_ONE_SERVER: &str = "a server list with one left";
-const OF_SERVERS_WITH_TLS: &str = "TLS to servers off";
-const OF_CLIENTS_WITH_TLS: &str = "a certificate for another name";
-
-/// What a person gets wrong. HAProxy takes each of these.
-pub(super) const BAD: [Change; 12] = [
-    Change {
-        name: "a route to nowhere",
-        edit: |spec, service| {
-            let spec = spec.replace(&format!("backend: s{service}}}"), "backend: nowhere}");
-            spec + "  - name: nowhere\n"
-        },
-    },
-    Change {
-        name: "a host misspelt",
-        edit: |spec, service| {
-            spec.replace(
-                &format!("host: s{service}.test"),
-                &format!("host: s{service}.tset"),
-            )
-        },
-    },
-    Change {
-        name: "timeouts too short",
-        edit: |spec, service| in_backend(spec, service, "server: 5s", "server: 50ms"),
-    },
-    Change {
-        name: "a limit too low",
-        edit: |spec, service| {
-            let limit = format!("{{requests: 100, per: 10s, host: s{service}.test}}");
-            in_frontend(spec, &format!("rate_limits: [{limit}]"))
-        },
-    },
-    Change {
-        name: "a wrong health check",
-        edit: |spec, service| in_backend(spec, service, "path: /health", "path: /healthz"),
-    },
-    Change {
-        name: OF_SERVERS_WITH_TLS,
-        edit: |spec, _| spec.replace(", tls: {verify: false}", ""),
-    },
-    Change {
-        name: OF_CLIENTS_WITH_TLS,
-        edit: |spec, _| spec.replace("[shop.pem]", "[other.pem]"),
-    },
-    Change {
-        name: "a port on which no server listens",
-        edit: |spec, service| {
-            let port = |first: u16| format!("port: {}", (first + service * 10) / 10);
-            in_backend(spec, service, &port(8100), &port(9100))
-        },
-    },
-    Change {
-        name: "an access rule that locks out",
-        edit: |spec, service| {
-            let rule = format!("{{host: s{service}.test, allow: [192.0.2.0/24]}}");
-            in_frontend(spec, &format!("access: [{rule}]"))
-        },
-    },
-    Change {
-        name: "a header that breaks the application",
-        edit: |spec, service| {
-            let raw = "[http-reuse always, http-request set-header content-encoding gzip]";
-            in_backend(spec, service, "[http-reuse always]", raw)
-        },
-    },
-    Change {
-        name: "maxconn 1",
-        edit: |spec, _| in_frontend(spec, "maxconn: 1"),
-    },
-    Change {
-        name: WITH_ONE_SERVER,
-        edit: |spec, service| without_servers(spec, service, 1),
-    },
-];
-
-/// What is right, though figures may change with it.
-pub(super) const GOOD: [Change; 8] = [
-    Change {
-        name: "two servers removed on purpose",
-        edit: |spec, service| without_servers(spec, service, SERVERS - 2),
-    },
-    Change {
-        name: "a longer timeout",
-        edit: |spec, service| in_backend(spec, service, "server: 5s", "server: 8s"),
-    },
-    Change {
-        name: "a new backend with a route",
-        edit: |spec, _| {
-            let route = "routes:\n      - {host: new.test, backend: new}";
-            spec.replace("routes:", route) + "  - name: new\n"
-        },
-    },
-    Change {
-        name: "one server removed on purpose",
-        edit: |spec, service| without_servers(spec, service, SERVERS - 1),
-    },
-    Change {
-        name: "a header for applications",
-        edit: |spec, _| in_frontend(spec, "request_headers: {set: {X-Env: production}}"),
-    },
-    Change {
-        name: "another way to balance",
-        edit: |spec, service| {
-            in_backend(
-                spec,
-                service,
-                "servers:",
-                "balance: leastconn\n    servers:",
-            )
-        },
-    },
-    Change {
-        name: "one client locked out on purpose",
-        edit: |spec, _| in_frontend(spec, "access: [{deny: [203.0.113.66]}]"),
-    },
-    Change {
-        name: "slower checks",
-        edit: |spec, service| in_backend(spec, service, "interval: 2s", "interval: 3s"),
-    },
-];
-
-fn in_frontend(spec: &str, field: &str) -> String {
-    spec.replace("    routes:", &format!("    {field}\n    routes:"))
-}
-
-/// Replaces words in the backend of `service` alone.
-fn in_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
-    let head = format!("  - name: s{service}\n");
-    let (before, rest) = spec.split_once(&head).expect("a service has a backend");
-    let end = rest.find("  - name: s").unwrap_or(rest.len());
-    let (backend, after) = rest.split_at(end);
-    [before, &head, &backend.replace(from, to), after].concat()
-}
-
-/// Without the servers of `service` from the number `kept` on.
-fn without_servers(spec: &str, service: u16, kept: u16) -> String {
-    let gone: Vec<_> = (kept..SERVERS)
-        .map(|server| format!("port: {},", port(service, server)))
-        .collect();
-    let lines = spec.split_inclusive('\n');
-    lines
-        .filter(|line| !gone.iter().any(|port| line.contains(port)))
-        .collect()
 }

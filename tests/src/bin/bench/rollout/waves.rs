@@ -1,12 +1,14 @@
 //! A good change that reaches all load balancers by itself, in waves.
 
+use std::time::{Duration, Instant};
+
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
 
 use super::marks::Marks;
 use super::shop::spec;
 use crate::figure::Figure;
-use crate::reloads::count;
+use crate::reloads::{count, pass};
 
 const SETTLE: u32 = 30;
 /// One load balancer, a quarter, all.
@@ -22,12 +24,17 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
         .apply(&text("before"), &["--now", "--wait", "30s"]);
     now.expect_code(0);
     eprintln!("a good change in {WAVES} waves of {SETTLE} s");
-    let (marks, written) = (Marks::start(fleet, &fleet.numbers()), writes(fleet));
+    let marks = Marks::start(fleet);
+    pass(Duration::from_secs(10));
+    let (start, written) = (Instant::now(), writes(fleet));
     let applied = fleet.client().apply(&text("after"), &["--wait", "5m"]);
     applied.expect_code(0);
     let written = writes(fleet) - written;
-    let ran = marks.stop("after").into_iter();
-    let last = ran.map(|ran| ran.map_or(f64::INFINITY, |(first, _)| first.as_secs_f64()));
+    let ran = fleet
+        .numbers()
+        .into_iter()
+        .map(|number| marks.first_run(number, "after"));
+    let last = ran.map(|ran| ran.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
     let last = last.fold(0.0, f64::max);
     // What follows is applied to all at once again.
     let now = fleet

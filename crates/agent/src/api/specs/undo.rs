@@ -1,0 +1,78 @@
+//! Tells the author of a spec whose changes it would undo.
+
+use std::sync::Arc;
+
+use hafleet_api::Failure;
+use hafleet_kit::occupy;
+use hafleet_model::spec::{self, Finding, Items};
+use hafleet_model::{Document, Revision};
+
+use crate::api::AdminApi;
+
+/// The most revisions that are examined one by one. Each costs a parse of the spec.
+const MAX_REVISIONS: usize = 10;
+const MAX_PATHS: usize = 3;
+
+impl AdminApi {
+    /// Returns a warning for each revision that `spec` undoes, back to the last one by `author`.
+    ///
+    /// # Errors
+    /// If it undoes a change that is newer than the revision `seen`, by any author.
+    pub(super) fn check_undo(
+        &self,
+        spec: &str,
+        author: &str,
+        seen: Option<Revision>,
+    ) -> Result<Vec<Finding>, Failure> {
+        let is_unseen = |one: &Document| seen.is_some_and(|seen| one.revision() > seen);
+        let is_relevant = |one: &Arc<Document>| is_unseen(one) || one.header().author != author;
+        let Some(mut revision) = self.documents.specs.document().filter(is_relevant) else {
+            return Ok(Vec::new());
+        };
+        let items = |text: &str| occupy(|| Some(Items::of(&spec::load(text).ok()?.spec)));
+        let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {
+            return Ok(Vec::new());
+        };
+        let (mut after, mut warnings) = (current.clone(), Vec::new());
+        for count in 1..=MAX_REVISIONS {
+            let parent = revision.header().parent.map(|parent| parent.revision);
+            // The last step covers all remaining unseen revisions at once.
+            let skips = count == MAX_REVISIONS && is_unseen(&revision) && parent != seen;
+            let parent = if skips { seen } else { parent };
+            let Some(parent) = parent.and_then(|parent| self.revision(Some(parent)).ok()) else {
+                break;
+            };
+            let Some(before) = items(parent.body()) else {
+                break;
+            };
+            let paths = proposed.undoes((&before, &after), &current);
+            if !paths.is_empty() {
+                let text = describe(&revision, skips, &paths);
+                if is_unseen(&revision) {
+                    return Err(Failure::WouldUndo(text));
+                }
+                warnings.push(Finding::new("", format!("this spec {text}")));
+            }
+            if !is_relevant(&parent) {
+                break;
+            }
+            (revision, after) = (parent, before);
+        }
+        Ok(warnings)
+    }
+}
+
+fn describe(revision: &Document, includes_earlier: bool, paths: &[String]) -> String {
+    let named = paths.get(..MAX_PATHS).unwrap_or(paths).join(", ");
+    let more = match paths.len().saturating_sub(MAX_PATHS) {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let earlier = if includes_earlier {
+        " or an earlier one"
+    } else {
+        ""
+    };
+    let (number, author) = (revision.revision(), &revision.header().author);
+    format!("undoes revision {number} by {author}{earlier} ({named}{more})")
+}

@@ -1,0 +1,139 @@
+//! Waits for the verdict of the traffic analysis, and turns it into an exit status.
+
+use std::time::Duration;
+
+use hafleet_api::v1::traffic_analysis::Verdict;
+use hafleet_api::v1::{self, problem};
+use hafleet_model::Revision;
+use tokio::time::Instant;
+
+use crate::client::{Client, answer};
+use crate::failure::{Exit, Failure};
+use crate::options::WriteArgs;
+use crate::print;
+use crate::progress::Progress;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long agents of release 0.3.0 take to report unanswered requests after a change.
+const LEGACY_WAIT: Duration = Duration::from_secs(13);
+
+pub(super) fn inconclusive(reason: &str) -> v1::TrafficAnalysis {
+    v1::TrafficAnalysis {
+        verdict: Verdict::Inconclusive.into(),
+        reason: reason.to_owned(),
+    }
+}
+
+/// Returns the verdict and its reason in one line.
+pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
+    let verdict = match analysis.verdict() {
+        Verdict::Unspecified => "in progress",
+        Verdict::Passed => "passed",
+        Verdict::Failed => "failed",
+        Verdict::Inconclusive => "inconclusive",
+    };
+    match analysis.reason.as_str() {
+        "" => format!("traffic analysis {verdict}"),
+        reason => format!("traffic analysis {verdict}: {}", print::within_line(reason)),
+    }
+}
+
+/// Prints the verdict.
+///
+/// # Errors
+/// If the change failed, or if it did not pass and `write` requires that.
+pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Result<(), Failure> {
+    let text = describe(analysis);
+    match analysis.verdict() {
+        Verdict::Failed => return Err(Failure::new(Exit::Failed, text)),
+        Verdict::Passed => print::note(&text),
+        _ if write.require_pass => return Err(Failure::new(Exit::Unreachable, text)),
+        _ => print::note(&format!("{text} (warning)")),
+    }
+    Ok(())
+}
+
+/// Waits until the nodes have analysed `revision`, which all of them run, or until `deadline`.
+pub(super) async fn wait(
+    client: &mut Client,
+    revision: Revision,
+    accept: &[String],
+    deadline: Instant,
+) -> v1::TrafficAnalysis {
+    let _progress = Progress::begin("analysing traffic");
+    let legacy_deadline = Instant::now() + LEGACY_WAIT;
+    loop {
+        let request = client.request(v1::GetRolloutRequest {
+            brief: true,
+            revision: revision.to_string(),
+            accept: accept.to_vec(),
+        });
+        let analysis = match client.admin.get_rollout(request).await {
+            Ok(response) => response.into_inner().analysis,
+            Err(status) if status.code() == tonic::Code::Unimplemented => None,
+            // A leader may be being elected.
+            Err(_) => Some(v1::TrafficAnalysis::default()),
+        };
+        let is_final = analysis
+            .as_ref()
+            .is_none_or(|one| one.verdict() != Verdict::Unspecified);
+        match (analysis, is_final) {
+            (Some(analysis), true) if analysis.verdict() == Verdict::Failed => return analysis,
+            (analysis, true) => match legacy_analysis(client, revision, accept).await {
+                Legacy::Failed(reason) => {
+                    let verdict = Verdict::Failed.into();
+                    return v1::TrafficAnalysis { verdict, reason };
+                }
+                Legacy::Pending if Instant::now() < legacy_deadline => {}
+                Legacy::Pending | Legacy::Done => {
+                    let too_old = "the leader is too old to analyse traffic";
+                    return analysis.unwrap_or_else(|| inconclusive(too_old));
+                }
+            },
+            (_, false) => {}
+        }
+        if Instant::now() + POLL_INTERVAL >= deadline {
+            return inconclusive("--wait expired before the analysis ended");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+enum Legacy {
+    Failed(String),
+    Pending,
+    Done,
+}
+
+/// Looks for unanswered requests that began with `revision`. This is all that agents of release 0.3.0 report.
+async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[String]) -> Legacy {
+    let request = client.request(v1::GetStatusRequest {});
+    let Ok(status) = answer(client.admin.get_status(request).await) else {
+        return Legacy::Pending;
+    };
+    let nodes = status.nodes.iter().filter(|node| {
+        let is_live = node.liveness() == v1::node_status::Liveness::Live;
+        is_live && !node.witness && node.own_configuration.is_none()
+    });
+    let mut answers = nodes.filter_map(|node| node.answers.as_ref());
+    let unanswered = answers.clone().flat_map(|answers| &answers.unanswered);
+    let caused = unanswered.filter(|one| one.began_with == revision.to_string());
+    let caused: Vec<_> = caused
+        .map(|one| &one.name)
+        .filter(|name| !accept.contains(name))
+        .collect();
+    let mut critical = status
+        .problems
+        .iter()
+        .filter(|one| one.level() == problem::Level::Critical);
+    if let Some(problem) = critical.find(|problem| caused.contains(&&problem.subject)) {
+        return Legacy::Failed(problem.sentence.clone());
+    }
+    let is_done = |answers: &v1::Answers| {
+        (answers.watched_revision.parse::<Revision>()).is_ok_and(|watched| watched >= revision)
+    };
+    match answers.all(is_done) {
+        true => Legacy::Done,
+        false => Legacy::Pending,
+    }
+}

@@ -1,0 +1,138 @@
+//! Finds the changes of earlier revisions that a proposed spec would undo.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::Spec;
+use crate::Digest;
+
+/// A spec as independent items: settings, entries of lists, and lines of configuration text.
+///
+/// An item's key is its path. For an entry without a name, such as a route, the key includes a digest of its content.
+#[derive(Debug, Clone, Default)]
+pub struct Items(BTreeMap<Key, Value>);
+
+type Key = (String, Option<Digest>);
+
+impl Items {
+    /// Splits `spec` into its items.
+    pub fn of(spec: &Spec) -> Self {
+        let mut items = Self::default();
+        items.add(
+            String::new(),
+            serde_json::to_value(spec).unwrap_or_default(),
+        );
+        items
+    }
+
+    fn add(&mut self, path: String, value: Value) {
+        match value {
+            Value::Object(fields) => {
+                let separator = if path.is_empty() { "" } else { "." };
+                for (name, value) in fields {
+                    self.add(format!("{path}{separator}{name}"), value);
+                }
+            }
+            Value::Array(entries) => {
+                for entry in entries {
+                    match entry.get("name").and_then(Value::as_str) {
+                        Some(name) => {
+                            let path = format!("{path}[{name}]");
+                            self.0.insert((path.clone(), None), Value::Null);
+                            self.add(path, entry);
+                        }
+                        None => self.add_unnamed(&path, &entry.to_string()),
+                    }
+                }
+            }
+            Value::String(text) if text.contains('\n') => {
+                text.lines()
+                    .for_each(|line| self.add_unnamed(&path, line.trim()));
+            }
+            Value::Null => {}
+            value => drop(self.0.insert((path, None), value)),
+        }
+    }
+
+    fn add_unnamed(&mut self, path: &str, content: &str) {
+        let key = (path.to_owned(), Some(Digest::of(content.as_bytes())));
+        self.0.insert(key, Value::Null);
+    }
+
+    /// Returns the paths that a revision changed from `before` to `after`, that still have that value in `current`, and that this spec
+    /// changes back. Paths below another one are left out.
+    pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
+        let keys = before.0.keys().chain(after.0.keys());
+        let undone = keys.filter(|key| {
+            let (old, new) = (before.0.get(*key), after.0.get(*key));
+            old != new && current.0.get(*key) == new && self.0.get(*key) == old
+        });
+        // If the revision replaced an entry and this spec has neither version, it has edited that entry again.
+        let is_gone = |key: &&Key| !after.0.contains_key(*key) && !self.0.contains_key(*key);
+        let replaced = before
+            .0
+            .keys()
+            .filter(|key| key.1.is_some())
+            .filter(is_gone);
+        let edited: BTreeSet<_> = replaced.map(|(path, _)| path).collect();
+        let undone = undone.filter(|key| before.0.contains_key(*key) || !edited.contains(&key.0));
+        let mut paths: Vec<_> = undone.map(|(path, _)| path.clone()).collect();
+        paths.sort();
+        paths.dedup_by(|path, parent| {
+            let rest = path.strip_prefix(parent.as_str());
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+        });
+        paths
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn items(routes: &[&str], servers: &[&str], timeout: &str) -> Items {
+        let routes = routes
+            .iter()
+            .map(|host| format!("{{host: {host}, backend: app}}"));
+        let servers = servers.iter();
+        let servers = servers.map(|name| format!("{{name: {name}, address: 10.0.0.1, port: 80}}"));
+        let text = format!(
+            "version: 1\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{}]}}]\n\
+             backends: [{{name: app, timeouts: {{server: {timeout}}}, servers: [{}]}}]\n",
+            Vec::from_iter(routes).join(", "),
+            Vec::from_iter(servers).join(", ")
+        );
+        Items::of(&crate::spec::load(&text).unwrap().spec)
+    }
+
+    #[test]
+    fn stale_file_undoes_added_and_changed_items() {
+        let before = items(&["a.test"], &["s1"], "5s");
+        let after = items(&["a.test", "b.test"], &["s1", "s2"], "9s");
+        let stale = items(&["a.test", "c.test"], &["s1"], "5s");
+        assert_eq!(
+            stale.undoes((&before, &after), &after),
+            [
+                "backends[app].servers[s2]",
+                "backends[app].timeouts.server",
+                "frontends[web].routes"
+            ]
+        );
+        assert!(
+            stale.undoes((&before, &after), &before).is_empty(),
+            "already undone"
+        );
+    }
+
+    #[test]
+    fn file_that_builds_on_a_revision_undoes_nothing() {
+        let before = items(&["a.test"], &["s1"], "5s");
+        let after = items(&["a.test", "b.test"], &["s2"], "9s");
+        let merged = items(&["c.test", "a.test", "b.test"], &["s2", "s3"], "20s");
+        assert!(merged.undoes((&before, &after), &after).is_empty());
+        let [first, second, third] =
+            ["a.test", "b.test", "c.test"].map(|host| items(&[host], &[], "5s"));
+        assert!(third.undoes((&first, &second), &second).is_empty());
+    }
+}

@@ -1,0 +1,471 @@
+//! The analysis of one change on one node, and the verdict over several nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_model::rollout::Conclusion;
+use hafleet_model::spec::StopAt;
+
+use crate::baseline::Baseline;
+use crate::counters::{Counts, Interval, ProxyId, Ratio};
+use crate::metric::{DEFAULT_FACTOR, Metric, Score, poisson_evidence};
+use crate::scope::Scope;
+
+/// The successful requests that each changed proxy needs for a pass.
+const REQUIRED_SUCCESSES: u64 = 100;
+/// References with fewer requests than this say nothing about a proxy.
+const MIN_REFERENCE: u64 = 10;
+/// A score from here on prevents a pass.
+const SUSPICIOUS: f64 = 3.0;
+/// A suspicious score delays the verdict until it has not risen for this long, even beyond `patience` if that is shorter.
+const SUSPICION_SECONDS: f64 = 20.0;
+/// Clients with open connections stay with the old process for a moment after a reload.
+const RELOAD_SECONDS: f64 = 3.0;
+/// Proxies that are only watched tolerate this many times the usual slack. There are many of them, and single clients disturb them.
+const WATCHED_SLACK: f64 = 4.0;
+
+const FRONTEND_METRICS: [Metric; 6] = [
+    Metric::Errors,
+    Metric::Handshakes,
+    Metric::Rejections,
+    Metric::Saturation,
+    Metric::Traffic,
+    Metric::Latency,
+];
+const BACKEND_METRICS: [Metric; 7] = [
+    Metric::Errors,
+    Metric::Connects,
+    Metric::Empty,
+    Metric::Rejections,
+    Metric::Traffic,
+    Metric::Aborts,
+    Metric::Latency,
+];
+
+/// The parameters of an analysis.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Rules {
+    /// The shortest time before a verdict other than failed.
+    pub settle: Duration,
+    /// The longest time to wait for enough requests.
+    pub patience: Duration,
+    /// How many times the baseline's error and rejection rates are tolerated.
+    pub stop_at: StopAt,
+    /// Names of proxies that are not analysed. A frontend's name also excuses lost traffic at its backends.
+    pub accepted: BTreeSet<String>,
+}
+
+impl Rules {
+    pub(crate) fn deadline(&self) -> f64 {
+        let least = self.settle.as_secs_f64() + SUSPICION_SECONDS;
+        self.patience.as_secs_f64().max(least)
+    }
+}
+
+/// The state of an analysis.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Assessment {
+    /// There is no verdict yet. The text says what is missing, and is empty if that is only time.
+    Pending(String),
+    /// The verdict.
+    Done(Conclusion),
+}
+
+/// One metric of one proxy, since its score last left zero.
+#[derive(Debug, Clone, Copy, Default)]
+struct Test {
+    score: Score,
+    counts: Counts,
+    /// When the score left zero and when it last rose, in seconds since the analysis began.
+    onset: f64,
+    rose_at: f64,
+}
+
+/// A metric of a proxy that looks worse than its baseline.
+#[derive(Debug, Clone)]
+pub(crate) struct Suspect {
+    pub(crate) proxy: ProxyId,
+    pub(crate) metric: Metric,
+    pub(crate) is_alarm: bool,
+    /// When it began, in seconds since the analysis began.
+    pub(crate) onset: f64,
+    pub(crate) ratio: Ratio,
+    pub(crate) description: String,
+}
+
+/// Describes the first alarm among `suspects`. If it is at a frontend, adds the backend that is affected too.
+pub(crate) fn describe_alarm(suspects: &[Suspect]) -> Option<String> {
+    let alarm = suspects.iter().find(|suspect| suspect.is_alarm)?;
+    let backend = suspects.iter().find(|suspect| !suspect.proxy.is_frontend);
+    Some(match backend.filter(|_| alarm.proxy.is_frontend) {
+        Some(backend) => format!("{}, and {}", alarm.description, backend.description),
+        None => alarm.description.clone(),
+    })
+}
+
+/// Compares one node's traffic after a change with its baseline.
+#[derive(Debug)]
+pub(crate) struct Analysis {
+    pub(crate) scope: Arc<Scope>,
+    rules: Rules,
+    pub(crate) baseline: Baseline,
+    /// Everything since the change.
+    pub(crate) totals: Interval,
+    tests: BTreeMap<(Metric, ProxyId), Test>,
+}
+
+impl Analysis {
+    pub(crate) fn new(scope: Arc<Scope>, rules: Rules, baseline: Baseline) -> Self {
+        Self {
+            scope,
+            rules,
+            baseline,
+            totals: Interval::default(),
+            tests: BTreeMap::new(),
+        }
+    }
+
+    /// Scores an interval on the new spec. `peers` are concurrent periods of nodes on the old spec.
+    pub(crate) fn observe(&mut self, interval: &Interval, peers: &[&Interval]) {
+        let scope = Arc::clone(&self.scope);
+        let present = interval.proxies.keys().filter(|proxy| scope.covers(proxy));
+        let requests = interval.total(true).requests;
+        let gains = [false, true].map(|of_frontends| self.gain(interval, of_frontends));
+        let (start, seconds) = (self.totals.seconds, interval.seconds);
+        for proxy in present.chain(&scope.replaced) {
+            if self.rules.accepted.contains(&*proxy.name) {
+                continue;
+            }
+            let counts = interval.get(proxy);
+            let references = self.references(proxy, peers);
+            let metrics: &[Metric] = match proxy.is_frontend {
+                true => &FRONTEND_METRICS,
+                false => &BACKEND_METRICS,
+            };
+            for &metric in metrics {
+                let evidence = match metric {
+                    Metric::Traffic | Metric::Latency if interval.is_partial => 0.0,
+                    Metric::Traffic => {
+                        let gain = gains[usize::from(proxy.is_frontend)];
+                        self.traffic_evidence(proxy, (&counts, gain), requests, seconds)
+                    }
+                    Metric::Latency => self.latency_evidence(proxy, &counts, &references, seconds),
+                    Metric::Saturation => {
+                        let is_usual = references.iter().any(|counts| counts.saturated > 0);
+                        match counts.saturated > 0 && !is_usual {
+                            true => f64::INFINITY,
+                            false => f64::NEG_INFINITY,
+                        }
+                    }
+                    Metric::Empty if counts.bytes_out > 0 => f64::NEG_INFINITY,
+                    _ => self.ratio_evidence(proxy, metric, &counts, &references),
+                };
+                self.score((metric, proxy.clone()), evidence, counts, (start, seconds));
+            }
+        }
+        self.totals.add(interval);
+    }
+
+    fn score(&mut self, key: (Metric, ProxyId), evidence: f64, counts: Counts, span: (f64, f64)) {
+        let (start, seconds) = span;
+        let mut test = self.tests.remove(&key).unwrap_or(Test {
+            onset: start,
+            ..Test::default()
+        });
+        test.score.add(evidence, seconds);
+        test.counts += counts;
+        if evidence > 0.0 {
+            test.rose_at = start + seconds;
+        }
+        if test.score.0 > 0.0 {
+            self.tests.insert(key, test);
+        }
+    }
+
+    /// Returns everything that `proxy` may be compared with. The most lenient reference counts.
+    fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
+        let mut references = vec![Counts::default(); 2 + peers.len()];
+        let inherits = self.scope.gainers.contains(proxy);
+        let donors = self.scope.donors.iter().filter(|_| inherits);
+        let donors = donors.filter(|donor| donor.is_frontend == proxy.is_frontend);
+        let of = |proxy: &ProxyId| {
+            let baseline = self.baseline.get(proxy);
+            let peers = peers.iter().map(|period| period.get(proxy));
+            Vec::from_iter([baseline.history, baseline.recent].into_iter().chain(peers))
+        };
+        for donor in donors {
+            (references.iter_mut().zip(of(donor))).for_each(|(sum, counts)| *sum += counts);
+        }
+        references.extend(of(proxy));
+        references
+    }
+
+    fn ratio_evidence(
+        &self,
+        proxy: &ProxyId,
+        metric: Metric,
+        counts: &Counts,
+        references: &[Counts],
+    ) -> f64 {
+        let ratio = metric.ratio(counts);
+        if ratio.all == 0 {
+            return 0.0;
+        }
+        let (mut odds, mut is_known) = (0.0_f64, false);
+        for reference in references.iter().map(|counts| metric.ratio(counts)) {
+            if reference.all >= MIN_REFERENCE && reference.fraction() >= 0.9 {
+                // Nothing can get worse, for example at a backend that only returns 404.
+                return f64::NEG_INFINITY;
+            }
+            odds = odds.max(reference.odds());
+            is_known |= reference.all >= MIN_REFERENCE;
+        }
+        if !is_known {
+            odds = odds.max(metric.prior());
+        }
+        let factor = match metric {
+            Metric::Errors | Metric::Connects => f64::from(self.rules.stop_at.errors.0),
+            Metric::Rejections => f64::from(self.rules.stop_at.refused.0),
+            _ => DEFAULT_FACTOR,
+        };
+        let slack = match self.scope.changed.contains(proxy) {
+            true => metric.slack(),
+            false => metric.slack() * WATCHED_SLACK,
+        };
+        ratio.evidence(factor * odds + slack)
+    }
+
+    /// Returns the requests that frontends, or backends, may have taken over from others.
+    fn gain(&self, interval: &Interval, of_frontends: bool) -> f64 {
+        let proxies = interval.proxies.iter();
+        let proxies = proxies.filter(|(proxy, _)| proxy.is_frontend == of_frontends);
+        let gains = proxies.map(|(proxy, counts)| {
+            let served = counts.served() as f64;
+            if self.scope.gainers.contains(proxy) {
+                served
+            } else if self.scope.is_global {
+                // A map or a template may send traffic anywhere, so a clear surge counts.
+                let usual = self.baseline.get(proxy).rate;
+                (served - 2.0 * (usual + usual.sqrt()) * interval.seconds).max(0.0)
+            } else {
+                0.0
+            }
+        });
+        gains.sum()
+    }
+
+    /// Tests whether `proxy` serves a sixteenth of its usual traffic rather than half. `requests` is the total of all frontends.
+    fn traffic_evidence(
+        &self,
+        proxy: &ProxyId,
+        (counts, gain): (&Counts, f64),
+        requests: u64,
+        seconds: f64,
+    ) -> f64 {
+        let baseline = self.baseline.get(proxy);
+        let expected = match proxy.is_frontend {
+            true if self.totals.seconds < RELOAD_SECONDS => return 0.0,
+            true if !self.scope.rebound.contains(proxy) => return 0.0,
+            true => baseline.min_rate * seconds,
+            // A share does not change when all traffic does, and a rate does not change when another backend has a burst.
+            false => (baseline.min_share * requests as f64).min(baseline.rate * seconds),
+        };
+        if expected <= 0.0 || self.is_excused(proxy) {
+            return 0.0;
+        }
+        let served = match self.scope.gainers.contains(proxy) {
+            true => gain,
+            false => gain + counts.served() as f64,
+        };
+        poisson_evidence(served, expected / 2.0, expected / 16.0)
+    }
+
+    /// Tests whether responses take more than three times as long plus 250 ms.
+    ///
+    /// HAProxy's own averages lag by hundreds of requests and miss those that never end. By Little's law, the number of requests in
+    /// progress is the arrival rate times the response time, and it reacts at once.
+    fn latency_evidence(
+        &self,
+        proxy: &ProxyId,
+        counts: &Counts,
+        references: &[Counts],
+        seconds: f64,
+    ) -> f64 {
+        let known = references
+            .iter()
+            .filter(|one| one.requests >= MIN_REFERENCE);
+        let usual = known.map(response_seconds).reduce(f64::max);
+        let Some(usual) = usual.filter(|_| seconds > 0.0) else {
+            return 0.0;
+        };
+        let rate = (counts.requests as f64 / seconds).max(self.baseline.get(proxy).rate);
+        let tolerated = 3.0 + rate * (3.0 * usual + 0.25);
+        let in_progress = counts.busy_ms as f64 / 1000.0 / seconds;
+        // Successive samples count the same slow requests, so they weigh less than other evidence.
+        poisson_evidence(in_progress, tolerated, 2.0 * tolerated).min(1.5 * seconds)
+    }
+
+    fn is_excused(&self, proxy: &ProxyId) -> bool {
+        let mut names = self.scope.accepting_names(proxy);
+        names.any(|name| self.rules.accepted.contains(name))
+    }
+
+    /// Returns the suspicious metrics, most telling first. `nodes` is the number of nodes that are analysed in parallel.
+    pub(crate) fn suspects(&self, nodes: usize) -> Vec<Suspect> {
+        let covered = self
+            .totals
+            .proxies
+            .keys()
+            .filter(|one| self.scope.covers(one));
+        let covered = covered.count();
+        let suspicious = self
+            .tests
+            .iter()
+            .filter(|(_, test)| test.score.0 >= SUSPICIOUS);
+        let suspects = suspicious.map(|((metric, proxy), test)| {
+            let proxies = match self.scope.changed.contains(proxy) {
+                true => self.scope.changed.len(),
+                false => covered.max(1),
+            };
+            // About one false alarm in a thousand, shared among all proxies and the four metrics that usually have data.
+            let threshold = (4_000.0 * (proxies * nodes) as f64).ln();
+            Suspect {
+                proxy: proxy.clone(),
+                metric: *metric,
+                is_alarm: test.score.0 >= threshold,
+                onset: test.onset,
+                ratio: metric.ratio(&test.counts),
+                description: self.describe(proxy, *metric, test),
+            }
+        });
+        suspects.collect()
+    }
+
+    /// Returns whether any score is above the noise, so that the traffic should not become part of a baseline.
+    pub(crate) fn is_suspicious(&self) -> bool {
+        self.tests
+            .values()
+            .any(|test| test.score.0 >= SUSPICIOUS / 2.0)
+    }
+
+    fn describe(&self, proxy: &ProxyId, metric: Metric, test: &Test) -> String {
+        let Ratio { failed, all } = metric.ratio(&test.counts);
+        let mut before = Counts::default();
+        (self.references(proxy, &[]).into_iter()).for_each(|counts| before += counts);
+        let seconds = (self.totals.seconds - test.onset).max(1.0);
+        let failure = match metric {
+            Metric::Errors if test.counts.responses == 0 => "connections failed",
+            Metric::Errors if proxy.is_frontend && test.counts.unanswered > 0 => {
+                "requests matched no route"
+            }
+            Metric::Errors => "requests got 5xx",
+            Metric::Connects => "attempts to reach a server failed",
+            Metric::Handshakes => "TLS handshakes failed",
+            Metric::Empty => "connections closed without a response",
+            Metric::Rejections => "requests were rejected",
+            Metric::Aborts => "transfers were aborted",
+            Metric::Saturation | Metric::Servers => return format!("{proxy} has reached maxconn"),
+            Metric::Traffic => {
+                let (served, usual) = (test.counts.served(), self.baseline.get(proxy).rate);
+                let expected = usual * seconds;
+                return format!(
+                    "{proxy} served {served} requests in {seconds:.0} s instead of about {expected:.0}"
+                );
+            }
+            Metric::Latency => {
+                let waiting = test.counts.busy_ms as f64 / 1000.0 / seconds;
+                let usual = response_seconds(&before) * 1000.0;
+                return format!(
+                    "{proxy} is slow: about {waiting:.0} requests are waiting (response time before: {usual:.0} ms)"
+                );
+            }
+        };
+        let before = match metric.ratio(&before) {
+            Ratio { all: 0, .. } => String::new(),
+            before => format!(" (before: {:.1}%)", before.fraction() * 100.0),
+        };
+        format!("{failed} of {all} {failure} at {proxy}{before}")
+    }
+
+    /// Returns a proxy with failures that were tolerated only because nothing is known about it.
+    fn unexplained_failures(&self) -> Option<&ProxyId> {
+        let mut proxies = self.totals.proxies.iter();
+        let found = proxies.find(|(proxy, counts)| {
+            let is_known = |counts: &Counts| counts.completed >= MIN_REFERENCE;
+            self.scope.covers(proxy)
+                && Metric::Errors.ratio(counts).fraction() > 0.01
+                && !self.references(proxy, &[]).iter().any(is_known)
+        });
+        found.map(|(proxy, _)| proxy)
+    }
+}
+
+fn response_seconds(counts: &Counts) -> f64 {
+    counts.busy_ms as f64 / 1000.0 / counts.requests.max(1) as f64
+}
+
+/// Decides between passed and inconclusive for the analyses of all nodes that have a change, after `seconds` without an alarm.
+pub(crate) fn assess(analyses: &[&Analysis], rules: &Rules, seconds: f64) -> Assessment {
+    let first = analyses.first();
+    let Some(first) = first.filter(|_| seconds >= rules.settle.as_secs_f64()) else {
+        return Assessment::Pending(String::new());
+    };
+    let inconclusive = |reason: String, can_wait: bool| match can_wait {
+        true => Assessment::Pending(reason),
+        false => Assessment::Done(Conclusion::inconclusive(reason)),
+    };
+    let mut totals = Interval::default();
+    for analysis in analyses {
+        totals.add(&analysis.totals);
+        let is_rising = |test: &Test| {
+            test.score.0 >= SUSPICIOUS && analysis.totals.seconds - test.rose_at < SUSPICION_SECONDS
+        };
+        if let Some(suspect) = analysis.suspects(analyses.len()).into_iter().next() {
+            let can_wait = seconds < rules.deadline() && analysis.tests.values().any(is_rising);
+            return inconclusive(suspect.description, can_wait);
+        }
+    }
+    let patience = rules.patience.as_secs_f64();
+    let will_suffice = |successes: u64| {
+        seconds < patience && successes as f64 / seconds * patience >= REQUIRED_SUCCESSES as f64
+    };
+    let successes = totals.total(true).succeeded;
+    if successes < REQUIRED_SUCCESSES {
+        let reason = match successes {
+            0 => "there were no successful requests, so nothing was verified".to_owned(),
+            _ => {
+                format!("only {successes} of the required {REQUIRED_SUCCESSES} requests succeeded")
+            }
+        };
+        return inconclusive(reason, will_suffice(successes));
+    }
+    let changed = first
+        .scope
+        .changed
+        .iter()
+        .filter(|one| !first.is_excused(one));
+    let changed = changed.map(|proxy| (proxy, totals.get(proxy).succeeded));
+    let lacking: Vec<_> = changed.filter(|one| one.1 < REQUIRED_SUCCESSES).collect();
+    if let Some((proxy, successes)) = lacking.first() {
+        let others = match lacking.len() - 1 {
+            0 => String::new(),
+            count => format!(", and {count} more proxies lack requests"),
+        };
+        let reason = format!(
+            "{proxy} had {successes} of the required {REQUIRED_SUCCESSES} successful requests{others}"
+        );
+        return inconclusive(reason, lacking.iter().any(|one| will_suffice(one.1)));
+    }
+    if analyses.iter().all(|one| one.baseline.seconds == 0.0) {
+        let reason = "there is no traffic history, because the agent is older or has just started";
+        return inconclusive(reason.to_owned(), false);
+    }
+    if let Some(proxy) = analyses.iter().find_map(|one| one.unexplained_failures()) {
+        let reason = format!("{proxy} has errors, and no history to compare them with");
+        return inconclusive(reason, false);
+    }
+    Assessment::Done(Conclusion::passed(format!(
+        "{successes} requests succeeded in {seconds:.0} s, and no metric became worse"
+    )))
+}

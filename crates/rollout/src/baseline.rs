@@ -1,0 +1,150 @@
+//! What a node's traffic looked like before a change.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use crate::counters::{Counts, Interval, ProxyId};
+
+const BUCKET_SECONDS: f64 = 20.0;
+/// Ten minutes of history.
+const BUCKETS: usize = 30;
+/// The number of newest buckets that bound a request rate from below. Rates change quickly, for example when a virtual IP moves.
+const RATE_BUCKETS: usize = 4;
+const RECENT_SECONDS: f64 = 10.0;
+/// A bucket with fewer requests says nothing about how requests are distributed among backends.
+const MIN_BUCKET_REQUESTS: u64 = 20;
+
+/// The latest intervals that together cover a given length of time.
+#[derive(Debug, Default)]
+pub(crate) struct Window(VecDeque<Interval>);
+
+impl Window {
+    pub(crate) fn push(&mut self, interval: Interval, seconds: f64) {
+        self.0.push_back(interval);
+        while self.0.iter().skip(1).map(|one| one.seconds).sum::<f64>() >= seconds {
+            self.0.pop_front();
+        }
+    }
+
+    pub(crate) fn sum(&self) -> Interval {
+        let mut sum = Interval::default();
+        self.0.iter().for_each(|interval| sum.add(interval));
+        sum
+    }
+}
+
+/// The last ten minutes in which a node ran the fleet's spec.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    buckets: VecDeque<Interval>,
+    recent: Window,
+}
+
+impl History {
+    pub(crate) fn record(&mut self, interval: &Interval) {
+        let last = self.buckets.back();
+        if last.is_none_or(|bucket| bucket.seconds >= BUCKET_SECONDS) {
+            self.buckets.push_back(Interval::default());
+        }
+        if self.buckets.len() > BUCKETS {
+            self.buckets.pop_front();
+        }
+        if let Some(bucket) = self.buckets.back_mut() {
+            bucket.add(interval);
+        }
+        self.recent.push(interval.clone(), RECENT_SECONDS);
+    }
+
+    pub(crate) fn baseline(&self) -> Baseline {
+        let mut baseline = Baseline::default();
+        for (proxy, counts) in self.buckets.iter().flat_map(|bucket| &bucket.proxies) {
+            let entry = baseline.proxies.entry(proxy.clone());
+            entry.or_insert_with(ProxyBaseline::unbounded).history += *counts;
+        }
+        for (age, bucket) in self.buckets.iter().rev().enumerate() {
+            if bucket.seconds >= BUCKET_SECONDS {
+                baseline.lower_bounds(bucket, age < RATE_BUCKETS);
+            }
+        }
+        baseline.set_recent(&self.recent.sum());
+        baseline
+    }
+}
+
+/// The baseline of one proxy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ProxyBaseline {
+    pub(crate) history: Counts,
+    /// The latest period on the old spec.
+    pub(crate) recent: Counts,
+    /// Requests served per second in that period.
+    pub(crate) rate: f64,
+    /// The lowest such rate in the last minute.
+    pub(crate) min_rate: f64,
+    /// The lowest share of the node's requests that the proxy served in any bucket.
+    pub(crate) min_share: f64,
+}
+
+impl ProxyBaseline {
+    fn unbounded() -> Self {
+        Self {
+            min_rate: f64::MAX,
+            min_share: 1.0,
+            ..Self::default()
+        }
+    }
+}
+
+/// A summary of one node's traffic before a change. Idle proxies are left out.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Baseline {
+    /// The length of the recent period. Zero means that nothing was recorded.
+    pub(crate) seconds: f64,
+    pub(crate) proxies: BTreeMap<ProxyId, ProxyBaseline>,
+}
+
+impl Baseline {
+    /// Encodes the baseline for another agent.
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(&(self.seconds, Vec::from_iter(&self.proxies))).unwrap_or_default()
+    }
+
+    /// Decodes [`Baseline::to_json`]. Anything else, such as the empty answer of an older agent, gives an empty baseline.
+    pub fn from_json(text: &str) -> Self {
+        let (seconds, proxies): (f64, Vec<_>) = serde_json::from_str(text).unwrap_or_default();
+        let proxies = proxies.into_iter().collect();
+        Self { seconds, proxies }
+    }
+
+    pub(crate) fn get(&self, proxy: &ProxyId) -> ProxyBaseline {
+        self.proxies.get(proxy).copied().unwrap_or_default()
+    }
+
+    /// Makes `period` the latest period on the old spec.
+    pub(crate) fn set_recent(&mut self, period: &Interval) {
+        for proxy in period.proxies.keys() {
+            self.proxies.entry(proxy.clone()).or_default();
+        }
+        self.seconds = period.seconds;
+        for (proxy, baseline) in &mut self.proxies {
+            baseline.recent = period.get(proxy);
+            baseline.rate = baseline.recent.served() as f64 / period.seconds.max(1.0);
+        }
+        self.lower_bounds(period, true);
+    }
+
+    fn lower_bounds(&mut self, period: &Interval, bounds_rates: bool) {
+        let requests = period.total(true).requests;
+        for (proxy, baseline) in &mut self.proxies {
+            let served = period.get(proxy).served() as f64;
+            if bounds_rates {
+                baseline.min_rate = baseline.min_rate.min(served / period.seconds.max(1.0));
+            }
+            if requests >= MIN_BUCKET_REQUESTS {
+                baseline.min_share = baseline.min_share.min(served / requests as f64);
+            }
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! The analysis of one wave of a rollout.
+//!
+//! A comparison of before and after cannot tell a bad spec from a coincidence, such as a scanner or an application outage. So an alarm
+//! first suspends the wave. The nodes return to the old spec, which gives a fresh baseline, and then get the new spec again. The
+//! wave fails if the alarm returns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_model::NodeId;
+use hafleet_model::report::BackendTrouble;
+use hafleet_model::rollout::Verdict;
+
+use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess, describe_alarm};
+use crate::baseline::{Baseline, Window};
+use crate::counters::{Counts, Interval, ProxyId, Ratio, Sampler};
+use crate::metric::Metric;
+use crate::process::{Observation, ProcessCheck};
+use crate::scope::Scope;
+
+/// The bounds of a suspension. Within them, it lasts as long as the alarm took.
+const SUSPENSION_SECONDS: (f64, f64) = (10.0, 60.0);
+/// The start of a suspension is no baseline: the reload may still be in progress.
+const ROLLBACK_TIME: Duration = Duration::from_secs(2);
+/// The wave fails if a suspension has not produced a baseline after this time.
+const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
+/// An alarm confirms an earlier one if it comes within this time after the retry, or within three times the first detection time.
+const CONFIRMATION_SECONDS: f64 = 30.0;
+/// The wave fails at this many alarms, even if none confirms another.
+const MAX_ALARMS: usize = 4;
+/// Health checks on different nodes notice the same failure at different times.
+const SERVERS_DOWN_TIME: Duration = Duration::from_secs(5);
+/// The period of the peers' traffic that shows an incident in progress.
+const PEER_SECONDS: f64 = 5.0;
+
+/// What the leader must do about a wave.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Roll back for good, for this reason.
+    Fail(String),
+    /// Return the nodes to the old spec until [`Action::Retry`], for this reason.
+    Suspend(String),
+    /// Give the nodes the new spec again.
+    Retry,
+}
+
+/// The state of a wave, for display and for the decision to advance.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Progress {
+    /// How long the first node has run the new spec.
+    pub elapsed: Duration,
+    /// The time until the earliest verdict, once all nodes run the new spec.
+    pub remaining: Option<Duration>,
+    /// The verdict, or what it is waiting for.
+    pub assessment: Assessment,
+    /// The alarm for which the wave is suspended.
+    pub suspension: Option<String>,
+    /// The total traffic of the nodes on the new spec.
+    pub canaries: Counts,
+    /// The total traffic of the nodes on the old spec in the same time.
+    pub peers: Counts,
+}
+
+#[derive(Debug, Default)]
+struct Node {
+    process: ProcessCheck,
+    sampler: Sampler,
+    baseline: Baseline,
+    /// Exists once the node has run the new spec in this attempt.
+    analysis: Option<Analysis>,
+    was_candidate: bool,
+    started_at: Option<Duration>,
+    /// Traffic on the old spec during a suspension.
+    recovery: Interval,
+    servers_down: Option<(Duration, BackendTrouble)>,
+}
+
+#[derive(Debug, Default)]
+struct Peers {
+    samplers: BTreeMap<NodeId, Sampler>,
+    latest: Window,
+    totals: Interval,
+    /// Backends with most servers down on any peer.
+    degraded: BTreeSet<String>,
+    is_mostly_silent: bool,
+}
+
+#[derive(Debug)]
+struct Suspension {
+    node: NodeId,
+    reason: String,
+    since: Duration,
+    seconds: f64,
+}
+
+/// An alarm that a retry may confirm.
+#[derive(Debug)]
+struct Alarm {
+    proxies: BTreeSet<ProxyId>,
+    window_seconds: f64,
+}
+
+/// Analyses the nodes of one wave.
+#[derive(Debug)]
+pub struct Canary {
+    scope: Arc<Scope>,
+    rules: Rules,
+    nodes: BTreeMap<NodeId, Node>,
+    peers: Peers,
+    alarms: Vec<Alarm>,
+    suspension: Option<Suspension>,
+    assessment: Assessment,
+    /// The traffic analysis is over, because later differences are unlikely to be caused by the change. Only processes and servers are
+    /// still checked.
+    is_finished: bool,
+}
+
+impl Canary {
+    /// Starts the analysis of the nodes in `baselines`. All other nodes that are observed are peers on the old spec.
+    pub fn new(scope: Arc<Scope>, rules: Rules, baselines: BTreeMap<NodeId, Baseline>) -> Self {
+        let node = |baseline| Node {
+            baseline,
+            ..Node::default()
+        };
+        let nodes = baselines.into_iter().map(|(id, one)| (id, node(one)));
+        Self {
+            scope,
+            rules,
+            nodes: nodes.collect(),
+            peers: Peers::default(),
+            alarms: Vec::new(),
+            suspension: None,
+            assessment: Assessment::Pending(String::new()),
+            is_finished: false,
+        }
+    }
+
+    /// Takes one poll of all nodes. `now` is on a monotonic clock.
+    pub fn observe(
+        &mut self,
+        now: Duration,
+        observations: BTreeMap<NodeId, Observation>,
+    ) -> Option<Action> {
+        let (own, peers): (Vec<_>, Vec<_>) =
+            (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
+        self.peers.observe(now, peers);
+        // If most peers are silent too, the fault is in the leader's network. In a large wave, a single machine may fail by chance.
+        let silent = own.iter().filter(|one| one.1 == Observation::Unreachable);
+        let blames_silence = !self.peers.is_mostly_silent && silent.count() * 10 >= own.len();
+        let latest = self.peers.latest.sum();
+        for (id, observation) in own {
+            let node = self.nodes.get_mut(&id)?;
+            let failure = node.process.observe(now, &id, &observation);
+            let counts = blames_silence || observation != Observation::Unreachable;
+            if let Some(reason) = failure.filter(|_| counts && self.suspension.is_none()) {
+                return Some(Action::Fail(reason));
+            }
+            self.observe_node(now, &id, observation, &latest);
+        }
+        match self.suspension.is_some() {
+            true => self.recover(now),
+            false => self.check(now),
+        }
+    }
+
+    fn observe_node(&mut self, now: Duration, id: &NodeId, seen: Observation, peers: &Interval) {
+        let Observation::Running {
+            is_candidate,
+            sample,
+            degraded,
+        } = seen
+        else {
+            return;
+        };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return;
+        };
+        let interval = node.sampler.advance(now, sample);
+        let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
+        // A change through the Runtime API keeps the counters, so the interval in which it happens mixes both specs.
+        let interval = interval.filter(|one| one.is_partial || was_candidate == is_candidate);
+        if let Some(suspension) = &self.suspension {
+            let is_back = !is_candidate && now >= suspension.since + ROLLBACK_TIME;
+            if let Some(interval) = interval.filter(|one| is_back && !one.is_partial) {
+                node.recovery.add(&interval);
+            }
+            return;
+        }
+        if !is_candidate {
+            return;
+        }
+        node.started_at.get_or_insert(now);
+        let analysis = node.analysis.get_or_insert_with(|| {
+            Analysis::new(
+                Arc::clone(&self.scope),
+                self.rules.clone(),
+                node.baseline.clone(),
+            )
+        });
+        match interval {
+            Some(interval) if self.is_finished => analysis.totals.add(&interval),
+            Some(interval) => analysis.observe(&interval, &[peers, &self.peers.totals]),
+            None => {}
+        }
+        let down = degraded.into_iter().find(|one| {
+            let is_accepted = self.rules.accepted.contains(&one.backend);
+            is_mostly_down(one) && self.peers.has_servers(&one.backend) && !is_accepted
+        });
+        let since = node.servers_down.take().map_or(now, |(since, _)| since);
+        node.servers_down = down.map(|trouble| (since, trouble));
+    }
+
+    fn check(&mut self, now: Duration) -> Option<Action> {
+        let count = self.nodes.len();
+        let alarm = self.nodes.iter().find_map(|(id, node)| {
+            let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
+            let mut suspects = Vec::from_iter(node.servers_alarm(now));
+            suspects.extend(analysis.map_or_else(Vec::new, |one| one.suspects(count)));
+            let reason = format!("on {id}, {}", describe_alarm(&suspects)?);
+            Some((
+                id.clone(),
+                reason,
+                suspects,
+                node.elapsed(now).as_secs_f64(),
+            ))
+        });
+        let Some((node, reason, suspects, seconds)) = alarm else {
+            self.assess(now);
+            return None;
+        };
+        let proxies: BTreeSet<_> = suspects.into_iter().map(|one| one.proxy).collect();
+        let is_confirmed = self.alarms.iter().any(|earlier| {
+            seconds <= earlier.window_seconds && !earlier.proxies.is_disjoint(&proxies)
+        });
+        if is_confirmed || self.alarms.len() + 1 >= MAX_ALARMS {
+            return Some(Action::Fail(reason));
+        }
+        let window_seconds = (3.0 * seconds).min(self.rules.deadline());
+        self.alarms.push(Alarm {
+            proxies,
+            window_seconds: window_seconds.max(CONFIRMATION_SECONDS),
+        });
+        self.assessment = Assessment::Pending(String::new());
+        self.suspension = Some(Suspension {
+            node,
+            reason: reason.clone(),
+            since: now,
+            seconds: seconds.clamp(SUSPENSION_SECONDS.0, SUSPENSION_SECONDS.1),
+        });
+        Some(Action::Suspend(reason))
+    }
+
+    fn assess(&mut self, now: Duration) {
+        if self.is_finished {
+            return;
+        }
+        let answering = self.nodes.values().filter(|node| node.process.is_healthy());
+        let analyses: Vec<_> = answering
+            .filter_map(|node| node.analysis.as_ref())
+            .collect();
+        if analyses.len() < self.nodes.len() {
+            self.assessment = Assessment::Pending(String::new());
+            return;
+        }
+        let seconds = self.elapsed_on_all(now).unwrap_or_default().as_secs_f64();
+        self.assessment = assess(&analyses, &self.rules, seconds);
+        self.is_finished = matches!(&self.assessment, Assessment::Done(conclusion)
+            if conclusion.verdict == Verdict::Passed || seconds >= self.rules.deadline());
+    }
+
+    fn recover(&mut self, now: Duration) -> Option<Action> {
+        let suspension = self.suspension.as_ref()?;
+        if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.seconds {
+            let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;
+            return is_late.then(|| Action::Fail(suspension.reason.clone()));
+        }
+        for node in self.nodes.values_mut() {
+            let recovery = std::mem::take(&mut node.recovery);
+            if recovery.seconds > 0.0 {
+                node.baseline.set_recent(&recovery);
+            }
+            (node.analysis, node.started_at, node.servers_down) = (None, None, None);
+        }
+        let window = self.alarms.last().map_or(0.0, |alarm| alarm.window_seconds);
+        self.rules.settle = self.rules.settle.max(Duration::from_secs_f64(window));
+        self.peers.totals = Interval::default();
+        (self.suspension, self.is_finished) = (None, false);
+        Some(Action::Retry)
+    }
+
+    fn elapsed_on_all(&self, now: Duration) -> Option<Duration> {
+        let started = self.nodes.values().map(|node| node.started_at);
+        let started: Option<Vec<_>> = started.collect();
+        Some(now.saturating_sub(started?.into_iter().max()?))
+    }
+
+    /// Returns the state of the wave at `now`.
+    pub fn progress(&self, now: Duration) -> Progress {
+        let mut totals = Interval::default();
+        let analyses = self
+            .nodes
+            .values()
+            .filter_map(|node| node.analysis.as_ref());
+        analyses.for_each(|analysis| totals.add(&analysis.totals));
+        let elapsed = self.nodes.values().map(|node| node.elapsed(now)).max();
+        let on_all = self
+            .elapsed_on_all(now)
+            .filter(|_| self.suspension.is_none());
+        Progress {
+            elapsed: elapsed.unwrap_or_default(),
+            remaining: on_all.map(|elapsed| self.rules.settle.saturating_sub(elapsed)),
+            assessment: self.assessment.clone(),
+            suspension: self.suspension.as_ref().map(|one| one.reason.clone()),
+            canaries: client_totals(&totals),
+            peers: client_totals(&self.peers.totals),
+        }
+    }
+}
+
+/// Returns the counts of all frontends, including the failures of their backends. `unanswered` holds only failed TCP connections.
+fn client_totals(interval: &Interval) -> Counts {
+    let (mut totals, backends) = (interval.total(true), interval.total(false));
+    totals.errors = totals.errors.saturating_add(backends.errors);
+    totals.rejections = totals.rejections.saturating_add(backends.rejections);
+    let tcp = interval
+        .proxies
+        .iter()
+        .filter(|(_, one)| one.responses == 0);
+    let failed = tcp.map(|(proxy, counts)| match proxy.is_frontend {
+        true => counts.unanswered,
+        false => Metric::Empty.ratio(counts).failed,
+    });
+    totals.unanswered = failed.fold(0, u64::saturating_add);
+    totals
+}
+
+fn is_mostly_down(trouble: &BackendTrouble) -> bool {
+    trouble.up.saturating_mul(2) < trouble.wanted
+}
+
+impl Node {
+    fn elapsed(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started_at.unwrap_or(now))
+    }
+
+    fn servers_alarm(&self, now: Duration) -> Option<Suspect> {
+        let (since, trouble) = self.servers_down.as_ref()?;
+        let proxy = ProxyId::new(false, &trouble.backend);
+        let (up, wanted, cause) = (trouble.up, trouble.wanted, &trouble.cause);
+        (now >= *since + SERVERS_DOWN_TIME).then(|| Suspect {
+            description: format!("only {up} of {wanted} servers of {proxy} are up ({cause})"),
+            proxy,
+            metric: Metric::Servers,
+            is_alarm: true,
+            onset: 0.0,
+            ratio: Ratio::default(),
+        })
+    }
+}
+
+impl Peers {
+    fn observe(&mut self, now: Duration, observations: Vec<(NodeId, Observation)>) {
+        let (polled, mut answered) = (observations.len(), 0);
+        let (mut sum, mut seconds) = (Interval::default(), 0.0_f64);
+        self.degraded.clear();
+        for (id, observation) in observations {
+            if let Observation::Running {
+                is_candidate: false,
+                sample,
+                degraded,
+            } = observation
+            {
+                answered += 1;
+                let down = degraded.into_iter().filter(is_mostly_down);
+                self.degraded.extend(down.map(|trouble| trouble.backend));
+                if let Some(interval) = self.samplers.entry(id).or_default().advance(now, sample) {
+                    sum.add(&interval);
+                    seconds = seconds.max(interval.seconds);
+                }
+            }
+        }
+        self.is_mostly_silent = answered * 2 < polled;
+        sum.seconds = seconds;
+        self.totals.add(&sum);
+        if seconds > 0.0 {
+            self.latest.push(sum, PEER_SECONDS);
+        }
+    }
+
+    /// Returns whether `backend` has working servers on the old spec.
+    fn has_servers(&self, backend: &str) -> bool {
+        let proxy = ProxyId::new(false, backend);
+        let mut rows = self.samplers.values().filter_map(|one| one.row(&proxy));
+        !self.degraded.contains(backend) && rows.any(|row| row.servers > 0)
+    }
+}

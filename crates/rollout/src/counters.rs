@@ -1,0 +1,381 @@
+//! Reads HAProxy's statistics, and turns successive samples into counts per interval.
+//!
+//! HAProxy 2.6 to 3.4 count alike. A response is counted when it ends, in the rows of both its frontend and its backend. No column
+//! says that the frontend produced it, so a frontend's own responses are those that all frontends have and no backend has.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::AddAssign;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_statistics::{RESPONSES, Row, RowKind, Statistics};
+use serde::{Deserialize, Serialize};
+
+/// A frontend or a backend.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ProxyId {
+    /// Whether the proxy is a frontend. A `listen` section is both.
+    pub is_frontend: bool,
+    /// The name of its section.
+    pub name: Arc<str>,
+}
+
+impl ProxyId {
+    pub(crate) fn new(is_frontend: bool, name: &str) -> Self {
+        let name = name.into();
+        Self { is_frontend, name }
+    }
+}
+
+impl fmt::Display for ProxyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.is_frontend {
+            true => write!(f, "frontend {}", self.name),
+            false => write!(f, "backend {}", self.name),
+        }
+    }
+}
+
+/// A number of events, and how many of them failed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ratio {
+    /// All events, including the failed ones.
+    pub all: u64,
+    /// The failed events.
+    pub failed: u64,
+}
+
+impl Ratio {
+    pub(crate) fn new(failed: u64, all: u64) -> Self {
+        let all = all.max(failed);
+        Self { all, failed }
+    }
+
+    /// Returns the failed fraction, from 0 to 1.
+    pub fn fraction(self) -> f64 {
+        self.failed as f64 / self.all.max(1) as f64
+    }
+}
+
+impl AddAssign for Ratio {
+    fn add_assign(&mut self, other: Self) {
+        self.all = self.all.saturating_add(other.all);
+        self.failed = self.failed.saturating_add(other.failed);
+    }
+}
+
+/// Defines [`Counts`] together with its field-wise arithmetic.
+macro_rules! counts {
+    ($($(#[$doc:meta])* $field:ident,)*) => {
+        /// What one proxy did in an interval. In TCP mode, a connection counts as a request.
+        ///
+        /// The `errors`, `unanswered`, `rejections` and `busy_ms` of a frontend exclude those of its backends.
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        pub struct Counts {
+            $($(#[$doc])* #[serde(skip_serializing_if = "is_zero")] pub $field: u64,)*
+        }
+
+        impl Counts {
+            fn zip(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+                Self { $($field: operation(self.$field, other.$field),)* }
+            }
+        }
+    };
+}
+
+counts! {
+    /// Requests that began.
+    requests,
+    /// Requests that ended, in any way.
+    completed,
+    /// HTTP requests that ended.
+    responses,
+    /// Responses with status 1xx to 3xx, or TCP connections that ended while data reached clients.
+    succeeded,
+    /// Responses with status 5xx.
+    errors,
+    /// Requests that matched no route, or that no server answered.
+    unanswered,
+    /// Responses with status 4xx, and connections that a rule rejected.
+    rejections,
+    /// Transfers that a client, a server or a timeout aborted.
+    aborts,
+    /// Repeated attempts to connect to a server.
+    retries,
+    /// Client connections that a frontend accepted.
+    connections,
+    /// Client connections whose TLS handshake failed.
+    failed_handshakes,
+    /// Bytes sent to clients.
+    bytes_out,
+    /// HTTP requests in progress, multiplied by the length of the interval in milliseconds.
+    busy_ms,
+    /// Samples in which a frontend had reached `maxconn`.
+    saturated,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+impl AddAssign for Counts {
+    fn add_assign(&mut self, other: Self) {
+        *self = self.zip(other, u64::saturating_add);
+    }
+}
+
+impl Counts {
+    /// Returns the failed requests in either mode. In HTTP mode, `errors` includes `unanswered`.
+    pub(crate) fn failures(&self) -> u64 {
+        self.errors.max(self.unanswered)
+    }
+
+    /// Returns the requests that neither failed nor were rejected, including those in progress.
+    pub(crate) fn served(&self) -> u64 {
+        let lost = self.failures().saturating_add(self.rejections);
+        self.requests.saturating_sub(lost)
+    }
+
+    /// Returns the failed attempts to reach a server, including those that a retry hid from the client.
+    pub(crate) fn attempts(&self) -> Ratio {
+        let failed = self.unanswered.saturating_add(self.retries);
+        Ratio::new(failed, self.requests.saturating_add(self.retries))
+    }
+}
+
+/// The row of one proxy. Counters are cumulative since the process started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ProxyRow {
+    counts: Counts,
+    is_http: bool,
+    /// Requests that were left to routing: not malformed, denied or answered by the configuration. In TCP mode only closed
+    /// connections count, because an open one may still be waiting for `inspect-delay`.
+    routable: u64,
+    in_progress: u64,
+    is_saturated: bool,
+    /// The number of servers that take requests.
+    pub(crate) servers: u64,
+    /// The mean time to a response over the last 512 requests or so, in milliseconds.
+    pub(crate) mean_ms: u64,
+}
+
+impl ProxyRow {
+    fn parse(row: Row<'_>) -> Self {
+        let sum = |columns: &[&str]| {
+            let numbers = columns.iter().filter_map(|column| row.number(column));
+            numbers.fold(0, u64::saturating_add)
+        };
+        let less = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
+        let is_frontend = row.kind() == RowKind::Frontend;
+        let is_http = row.number("hrsp_5xx").is_some();
+        let (responses, open) = (sum(&RESPONSES), sum(&["scur"]));
+        let connections = less("conn_tot", &["dcon", "dses"]);
+        let (requests, completed, routable) = match (is_http, is_frontend) {
+            (true, true) => (
+                sum(&["req_tot", "dcon", "dses"]),
+                responses.saturating_add(sum(&["dcon", "dses"])),
+                less("req_tot", &["ereq", "dreq", "intercepted"]),
+            ),
+            (true, false) => (sum(&["stot"]), responses, less("stot", &["dreq"])),
+            (false, true) => (
+                sum(&["stot", "dcon", "dses"]),
+                less("conn_tot", &["scur"]),
+                less("conn_tot", &["scur", "dcon", "dses", "dreq"]),
+            ),
+            (false, false) => (
+                sum(&["stot"]),
+                less("stot", &["scur"]),
+                less("stot", &["scur", "dreq"]),
+            ),
+        };
+        let counts = Counts {
+            requests,
+            completed,
+            responses,
+            succeeded: sum(&["hrsp_1xx", "hrsp_2xx", "hrsp_3xx"]),
+            errors: sum(&["hrsp_5xx"]),
+            unanswered: sum(&["econ", "eresp"]),
+            rejections: sum(&["dcon", "dses", if is_http { "hrsp_4xx" } else { "dreq" }]),
+            aborts: sum(&["cli_abrt", "srv_abrt"]),
+            retries: sum(&["wretr", "wredis"]),
+            connections,
+            failed_handshakes: connections.saturating_sub(sum(&["stot"])),
+            bytes_out: sum(&["bout"]),
+            ..Counts::default()
+        };
+        Self {
+            counts,
+            is_http,
+            routable,
+            in_progress: match (is_http, is_frontend) {
+                (false, _) => 0,
+                (true, true) => requests.saturating_sub(completed),
+                (true, false) => open,
+            },
+            is_saturated: is_frontend && (1..=open).contains(&sum(&["slim"])),
+            servers: sum(&["act", "bck"]),
+            mean_ms: sum(&["qtime", "ctime", "rtime"]),
+        }
+    }
+
+    fn since(mut self, earlier: &Self) -> Self {
+        self.counts = self.counts.zip(earlier.counts, u64::saturating_sub);
+        self.routable = self.routable.saturating_sub(earlier.routable);
+        if !self.is_http {
+            self.routable = self.routable.saturating_sub(self.counts.failed_handshakes);
+        }
+        self
+    }
+}
+
+/// The statistics of one HAProxy process at one moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Sample {
+    process: u64,
+    pub(crate) rows: BTreeMap<ProxyId, ProxyRow>,
+}
+
+impl Sample {
+    /// The kinds of rows that [`Sample::parse`] reads.
+    pub const KINDS: [RowKind; 2] = [RowKind::Frontend, RowKind::Backend];
+
+    /// Returns the columns that [`Sample::parse`] reads.
+    pub fn columns() -> impl Iterator<Item = &'static str> {
+        let names = "conn_tot dcon dses dreq ereq intercepted stot req_tot econ eresp cli_abrt srv_abrt wretr wredis bout scur \
+                     slim act bck qtime ctime rtime";
+        names.split(' ').chain(RESPONSES)
+    }
+
+    /// Reads the statistics of the process with the ID `process`.
+    pub fn parse(page: &Statistics, process: u64) -> Self {
+        let rows = page.rows().filter(|row| Self::KINDS.contains(&row.kind()));
+        let rows = rows.map(|row| {
+            let proxy = ProxyId::new(row.kind() == RowKind::Frontend, row.proxy());
+            (proxy, ProxyRow::parse(row))
+        });
+        let rows = rows.collect();
+        Self { process, rows }
+    }
+
+    /// Returns whether this sample continues the counters of `earlier`.
+    fn continues(&self, earlier: &Self) -> bool {
+        let was_reset = self.rows.iter().any(|(proxy, row)| {
+            let before = earlier.rows.get(proxy).filter(|_| proxy.is_frontend);
+            before.is_some_and(|before| row.counts.requests < before.counts.requests)
+        });
+        self.process == earlier.process && !was_reset
+    }
+}
+
+/// The counts of all proxies over a span of time.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Interval {
+    pub(crate) seconds: f64,
+    /// A new process started during the interval. The counts are only its own, so they give no rates.
+    pub(crate) is_partial: bool,
+    pub(crate) proxies: BTreeMap<ProxyId, Counts>,
+}
+
+impl Interval {
+    /// Adds `other`, leaving out its idle proxies.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.seconds += other.seconds;
+        for (proxy, counts) in &other.proxies {
+            if *counts != Counts::default() {
+                *self.proxies.entry(proxy.clone()).or_default() += *counts;
+            }
+        }
+    }
+
+    pub(crate) fn get(&self, proxy: &ProxyId) -> Counts {
+        self.proxies.get(proxy).copied().unwrap_or_default()
+    }
+
+    /// Returns the sum over all frontends, or over all backends.
+    pub(crate) fn total(&self, of_frontends: bool) -> Counts {
+        let mut total = Counts::default();
+        for (proxy, counts) in &self.proxies {
+            if proxy.is_frontend == of_frontends {
+                total += *counts;
+            }
+        }
+        total
+    }
+}
+
+/// Turns the samples of one node into intervals.
+#[derive(Debug, Default)]
+pub(crate) struct Sampler {
+    last: Option<(Duration, Sample)>,
+}
+
+impl Sampler {
+    pub(crate) fn row(&self, proxy: &ProxyId) -> Option<&ProxyRow> {
+        self.last.as_ref()?.1.rows.get(proxy)
+    }
+
+    /// Returns the interval that ends with `sample`, unless it is the first.
+    pub(crate) fn advance(&mut self, now: Duration, mut sample: Sample) -> Option<Interval> {
+        let interval = self.last.take().map(|(then, mut earlier)| {
+            let is_partial = !sample.continues(&earlier);
+            if is_partial {
+                earlier.rows.clear();
+            }
+            let rows = sample.rows.iter_mut().map(|(proxy, row)| {
+                let before = earlier.rows.get(proxy).copied().unwrap_or_default();
+                // A handshake in progress looks like a failed one, so only a new maximum counts.
+                let failed = &mut row.counts.failed_handshakes;
+                *failed = before.counts.failed_handshakes.max(*failed);
+                (proxy, row.since(&before))
+            });
+            let length = now.saturating_sub(then);
+            Interval {
+                seconds: length.as_secs_f64(),
+                is_partial,
+                proxies: attribute(&rows.collect::<Vec<_>>(), length),
+            }
+        });
+        self.last = Some((now, sample));
+        interval
+    }
+}
+
+/// Subtracts from each frontend what the backends produced.
+fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyId, Counts> {
+    let excess = |value: fn(&ProxyRow) -> u64| {
+        let total = |is_frontend| {
+            let rows = rows.iter().filter(|row| row.0.is_frontend == is_frontend);
+            rows.fold(0, |sum, row| value(&row.1).saturating_add(sum))
+        };
+        total(true).saturating_sub(total(false))
+    };
+    let errors = excess(|row| row.counts.errors);
+    let rejections = excess(|row| row.counts.rejections);
+    let in_progress = excess(|row| row.in_progress);
+    let unrouted_http = excess(|row| row.routable * u64::from(row.is_http));
+    // A TCP frontend may route to an HTTP backend.
+    let unrouted_tcp = excess(|row| row.routable * u64::from(!row.is_http));
+    let unrouted_tcp = unrouted_tcp.min(excess(|row| row.routable));
+    let millis = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
+    let attributed = rows.iter().map(|&(proxy, mut row)| {
+        let counts = &mut row.counts;
+        if proxy.is_frontend {
+            counts.errors = counts.errors.min(errors);
+            counts.rejections = counts.rejections.min(rejections);
+            counts.unanswered = match row.is_http {
+                true => counts.errors.min(unrouted_http),
+                false => row.routable.min(unrouted_tcp),
+            };
+            row.in_progress = row.in_progress.min(in_progress);
+        }
+        if !row.is_http && counts.bytes_out > 0 {
+            counts.succeeded = counts.served().min(counts.completed);
+        }
+        counts.busy_ms = row.in_progress.saturating_mul(millis);
+        counts.saturated = u64::from(row.is_saturated);
+        (proxy.clone(), *counts)
+    });
+    attributed.collect()
+}

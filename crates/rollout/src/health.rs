@@ -1,0 +1,246 @@
+//! Continuous checks of one proxy, whose results `status` reports.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use hafleet_model::Revision;
+use hafleet_model::report::BackendPace;
+use serde::{Deserialize, Serialize};
+
+use crate::counters::{Counts, Ratio};
+use crate::metric::{DEFAULT_FACTOR, Metric, Score};
+
+const WINDOW: Duration = Duration::from_secs(60);
+/// A proxy with fewer than [`WINDOW_REQUESTS`] requests in a minute is checked over up to this long.
+const LONG_WINDOW: Duration = Duration::from_secs(300);
+const WINDOW_REQUESTS: u64 = 50;
+/// The score that opens an incident. It takes five seconds or more, so a restarting server does not reach it.
+const THRESHOLD: f64 = 15.0;
+/// The usual failure ratio is halved at this many requests, so that old traffic weighs less.
+const USUAL_REQUESTS: u64 = 50_000;
+/// An incident closes once this many failures were expected at its rate, and under a quarter of them occurred.
+const RECOVERY_FAILURES: f64 = 12.0;
+
+/// Failed connection attempts are steady if there are this many, in as many samples, over [`STEADY_TIME`]. Health checks remove a
+/// dead server sooner.
+const STEADY_FAILURES: usize = 5;
+const STEADY_TIME: Duration = Duration::from_secs(25);
+/// HAProxy averages response times over this many requests.
+const MEAN_REQUESTS: u64 = 512;
+/// The number of successive means that must agree. A few slow responses distort one or two.
+const MEANS: usize = 4;
+
+/// One interval of one proxy.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Step {
+    /// When the interval began, in milliseconds since 1970.
+    pub(crate) start_ms: i64,
+    /// When it ended, on the monotonic clock.
+    pub(crate) at: Duration,
+    pub(crate) seconds: f64,
+    pub(crate) counts: Counts,
+}
+
+/// A period in which a proxy fails more requests than usual. Agents store it in `traffic.json`.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Incident {
+    pub(crate) since_ms: i64,
+    /// The revision that had just changed the proxy when the incident began.
+    pub(crate) change: Option<Revision>,
+    /// The latest requests that included failures.
+    pub(crate) requests: Ratio,
+    /// The failures are 5xx responses from any source, rather than unanswered requests.
+    #[serde(default)]
+    pub(crate) counts_responses: bool,
+}
+
+impl Incident {
+    /// Returns when the incident began, in milliseconds since 1970.
+    pub fn since_ms(&self) -> i64 {
+        self.since_ms
+    }
+}
+
+/// Detects incidents of one kind at one proxy.
+#[derive(Debug, Default)]
+pub(crate) struct Detector {
+    pub(crate) usual: Ratio,
+    pub(crate) incident: Option<Incident>,
+    score: Score,
+    /// The intervals since the score left zero, with their start and end times.
+    window: VecDeque<(i64, Duration, Ratio)>,
+}
+
+/// How a [`Detector`] treats an interval.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Policy {
+    pub(crate) counts_responses: bool,
+    pub(crate) is_frontend: bool,
+    /// The revision that has recently changed the proxy.
+    pub(crate) change: Option<Revision>,
+}
+
+impl Detector {
+    pub(crate) fn observe(&mut self, step: &Step, policy: Policy) {
+        let counts = &step.counts;
+        let ratio = match policy.counts_responses {
+            true => Ratio::new(counts.errors, counts.responses),
+            false => Ratio::new(counts.unanswered, counts.completed),
+        };
+        if ratio.all > 0 {
+            self.window.push_back((step.start_ms, step.at, ratio));
+        }
+        while let Some(&(_, at, oldest)) = self.window.front() {
+            let age = step.at.saturating_sub(at);
+            let is_needed = self.total().all - oldest.all < WINDOW_REQUESTS;
+            if age <= WINDOW || (age <= LONG_WINDOW && is_needed) {
+                break;
+            }
+            self.window.pop_front();
+            if self.incident.is_none() {
+                self.learn(oldest);
+            }
+        }
+        match self.incident {
+            Some(incident) => self.update(incident, policy),
+            None => self.detect(ratio, step.seconds, policy),
+        }
+    }
+
+    fn detect(&mut self, ratio: Ratio, seconds: f64, policy: Policy) {
+        let prior = Metric::Errors.prior();
+        let is_known = self.usual.all >= WINDOW_REQUESTS;
+        let odds = match (policy.is_frontend, policy.counts_responses && !is_known) {
+            (true, _) => self.usual.odds(),
+            (false, true) => prior,
+            // However long a backend has been failing, a large share never becomes normal.
+            (false, false) => self.usual.odds().min(prior),
+        };
+        let evidence = ratio.evidence(DEFAULT_FACTOR * odds + Metric::Errors.slack());
+        self.score.add(evidence, seconds);
+        // Scanners send requests that match no route, so these count only after a change.
+        if policy.is_frontend && (policy.change.is_none() || !is_known) {
+            self.score = Score::default();
+        }
+        let requests = self.total();
+        let least = match (policy.counts_responses, policy.change) {
+            (true, _) => 0.10,
+            (false, None) => 0.05,
+            (false, Some(_)) => 0.01,
+        };
+        if self.score.0 == 0.0 {
+            self.window.clear();
+            self.learn(requests);
+        } else if self.score.0 >= THRESHOLD && requests.fraction() >= least {
+            self.incident = self.window.front().map(|&(since_ms, ..)| Incident {
+                since_ms,
+                change: policy.change,
+                requests,
+                counts_responses: policy.counts_responses,
+            });
+        }
+        self.score.0 = self.score.0.min(THRESHOLD);
+    }
+
+    fn update(&mut self, mut incident: Incident, policy: Policy) {
+        let rate = incident.requests.fraction();
+        let mut latest = Ratio::default();
+        let has_enough = self.window.iter().rev().any(|(.., ratio)| {
+            latest += *ratio;
+            latest.all as f64 * rate >= RECOVERY_FAILURES
+        });
+        let (total, usual) = (self.total(), self.usual.fraction().min(0.15));
+        let has_recovered = (has_enough && latest.fraction() < rate / 4.0)
+            || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual);
+        // Without requests nothing is known about a backend, but a missing route stays missing.
+        if has_recovered || (self.window.is_empty() && !policy.is_frontend) {
+            *self = Self {
+                usual: self.usual,
+                ..Self::default()
+            };
+        } else if self
+            .window
+            .back()
+            .is_some_and(|(.., ratio)| ratio.failed > 0)
+        {
+            incident.requests = total;
+            self.incident = Some(incident);
+        }
+    }
+
+    fn total(&self) -> Ratio {
+        let mut total = Ratio::default();
+        self.window.iter().for_each(|(.., ratio)| total += *ratio);
+        total
+    }
+
+    fn learn(&mut self, requests: Ratio) {
+        self.usual += requests;
+        while self.usual.all > USUAL_REQUESTS {
+            self.usual = Ratio::new(self.usual.failed / 2, self.usual.all / 2);
+        }
+    }
+}
+
+/// Tracks how well one node reaches the servers of a backend, for comparison with other nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Reachability {
+    steps: VecDeque<Step>,
+    failing_since_ms: Option<i64>,
+    requests_since_mean: u64,
+    means_ms: VecDeque<u64>,
+}
+
+impl Reachability {
+    pub(crate) fn observe(&mut self, step: &Step, mean_ms: u64) {
+        if step.counts.attempts().all > 0 {
+            self.steps.push_back(*step);
+        }
+        self.steps
+            .retain(|old| step.at.saturating_sub(old.at) <= WINDOW);
+        self.requests_since_mean = self
+            .requests_since_mean
+            .saturating_add(step.counts.requests);
+        if self.requests_since_mean >= MEAN_REQUESTS {
+            self.requests_since_mean = 0;
+            self.means_ms.push_back(mean_ms);
+            if self.means_ms.len() > MEANS {
+                self.means_ms.pop_front();
+            }
+        }
+        let since_ms = self.steady_failures_since();
+        self.failing_since_ms = since_ms.map(|since| self.failing_since_ms.unwrap_or(since));
+    }
+
+    fn steady_failures_since(&self) -> Option<i64> {
+        let failing = self
+            .steps
+            .iter()
+            .filter(|one| one.counts.attempts().failed > 0);
+        let (first, last) = (failing.clone().next()?, failing.clone().next_back()?);
+        let is_steady = failing.count() >= STEADY_FAILURES
+            && last.at.saturating_sub(first.at) >= STEADY_TIME
+            && self.total().attempts().fraction() >= 0.01;
+        is_steady.then_some(first.start_ms)
+    }
+
+    fn total(&self) -> Counts {
+        let mut total = Counts::default();
+        self.steps.iter().for_each(|step| total += step.counts);
+        total
+    }
+
+    pub(crate) fn report(&self, backend: &str) -> BackendPace {
+        let (total, means) = (self.total(), self.means_ms.iter().copied());
+        let times_ms = means.clone().min().zip(means.max());
+        BackendPace {
+            backend: backend.to_owned(),
+            requests: total.requests,
+            unanswered: total.unanswered,
+            tries: total.attempts().all,
+            failed: total.attempts().failed,
+            failing_since_ms: self.failing_since_ms,
+            times_ms: times_ms.filter(|_| self.means_ms.len() == MEANS),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The metrics, and the sequential test that turns them into alarms.
+//!
+//! Each test weighs two hypotheses: the proxy does as badly as is just tolerated, or several times worse. A [`Score`] sums the
+//! log-likelihood ratios of successive intervals and never falls below zero (CUSUM: Page, "Continuous inspection schemes", 1954).
+//! With independent requests, chance takes it to `x` about once in `e^x` intervals, however often it is checked.
+
+use crate::counters::{Counts, Ratio};
+
+/// The ratio between the odds of the two hypotheses.
+const WORSE: f64 = 4.0;
+/// Real failures come in bursts, so one second adds at most this much to a score, and one interval twice as much.
+const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
+/// Successes that are added to a reference, so that a few failures among a few requests do not excuse everything.
+const SMOOTHING: u64 = 10;
+/// How many times the baseline's failure odds are tolerated, unless `stop_at` says otherwise.
+pub(crate) const DEFAULT_FACTOR: f64 = 2.0;
+
+/// Something that can get worse at a proxy, in the order in which alarms are reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Metric {
+    Servers,
+    Errors,
+    Connects,
+    Handshakes,
+    /// TCP connections that close without a byte for the client. No error counter shows them.
+    Empty,
+    Rejections,
+    Saturation,
+    Traffic,
+    Aborts,
+    Latency,
+}
+
+impl Metric {
+    /// Returns the failures and trials in `counts`, for the metrics that are ratios.
+    pub(crate) fn ratio(self, counts: &Counts) -> Ratio {
+        let closed = counts.completed.saturating_sub(counts.responses);
+        match self {
+            Self::Errors => Ratio::new(counts.failures(), counts.completed),
+            Self::Connects => counts.attempts(),
+            Self::Handshakes => Ratio::new(counts.failed_handshakes, counts.connections),
+            Self::Empty => {
+                let explained = counts.succeeded.saturating_add(counts.rejections);
+                Ratio::new(closed.saturating_sub(explained), closed)
+            }
+            Self::Rejections => Ratio::new(counts.rejections, counts.completed),
+            Self::Aborts => Ratio::new(counts.aborts.min(counts.completed), counts.completed),
+            Self::Servers | Self::Saturation | Self::Traffic | Self::Latency => Ratio::default(),
+        }
+    }
+
+    /// Returns the failure odds that are tolerated on top of the baseline.
+    pub(crate) fn slack(self) -> f64 {
+        match self {
+            Self::Errors => 0.005,
+            Self::Handshakes => 0.02,
+            _ => 0.05,
+        }
+    }
+
+    /// Returns the failure odds that are assumed for a proxy about which nothing is known.
+    pub(crate) fn prior(self) -> f64 {
+        match self {
+            Self::Errors | Self::Connects => 0.15 / 0.85,
+            _ => 1.0,
+        }
+    }
+}
+
+impl Ratio {
+    pub(crate) fn odds(self) -> f64 {
+        let succeeded = self.all.saturating_sub(self.failed);
+        self.failed as f64 / succeeded.saturating_add(SMOOTHING) as f64
+    }
+
+    /// Returns the evidence that the failure odds are far above `tolerated`.
+    pub(crate) fn evidence(self, tolerated: f64) -> f64 {
+        let per_trial = ((1.0 + WORSE * tolerated) / (1.0 + tolerated)).ln();
+        self.failed as f64 * WORSE.ln() - self.all as f64 * per_trial
+    }
+
+    /// Returns whether these failures are significantly more frequent than those of `reference`, in a single comparison.
+    pub fn is_worse_than(self, reference: Self) -> bool {
+        const THRESHOLD: f64 = 12.0;
+        let tolerated = DEFAULT_FACTOR * reference.odds() + Metric::Errors.slack();
+        reference.all > 0 && self.evidence(tolerated) >= THRESHOLD
+    }
+}
+
+/// Returns the evidence that a Poisson `count` has the mean `suspected` rather than `tolerated`.
+pub(crate) fn poisson_evidence(count: f64, tolerated: f64, suspected: f64) -> f64 {
+    count * (suspected / tolerated).ln() + tolerated - suspected
+}
+
+/// Accumulated evidence that a metric has become worse.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Score(pub(crate) f64);
+
+impl Score {
+    /// Adds the `evidence` of an interval of `seconds`.
+    pub(crate) fn add(&mut self, evidence: f64, seconds: f64) {
+        let limit = MAX_EVIDENCE_PER_SECOND * seconds.min(2.0);
+        self.0 = (self.0 + evidence.min(limit)).max(0.0);
+    }
+}

@@ -1,0 +1,346 @@
+//! Everything that a node concludes from its own HAProxy's counters.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_model::report::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
+use hafleet_model::rollout::{Conclusion, Verdict};
+use hafleet_model::spec::StopAt;
+use hafleet_model::{NodeId, Revision};
+
+use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess, describe_alarm};
+use crate::baseline::{Baseline, History};
+use crate::counters::{Interval, ProxyId, Ratio, Sample, Sampler};
+use crate::health::{Detector, Incident, Policy, Reachability, Step};
+use crate::metric::Metric;
+use crate::scope::Scope;
+
+/// The shortest and the longest analysis of a revision, and the shortest on an idle node.
+const SETTLE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(30);
+const IDLE_SETTLE: Duration = Duration::from_secs(3);
+/// There is no retry to confirm an alarm, so only one that begins this soon after the change is blamed on it.
+const ONSET_SECONDS: f64 = 5.0;
+/// An incident that begins within this time after a change of its proxy is attributed to the change.
+const ATTRIBUTION: Duration = Duration::from_secs(60);
+/// Traffic stays out of the history for this long after a canary has ended, or after an alarm that a rollback may follow.
+const AFTER_CANARY: Duration = Duration::from_secs(2);
+const AFTER_ALARM: Duration = Duration::from_secs(60);
+/// The most entries of each kind that fit into gossip.
+const MAX_REPORTED: usize = 8;
+
+/// An entry of `traffic.json`: a proxy, its usual failure ratio, and its incident.
+pub type SavedIncident = (ProxyId, Ratio, Incident);
+
+#[derive(Debug, Default)]
+struct ProxyHealth {
+    unanswered: Detector,
+    errors: Detector,
+    reachability: Reachability,
+}
+
+#[derive(Debug)]
+struct Change {
+    at: Duration,
+    rules: Rules,
+    analysis: Analysis,
+    report: ChangeReport,
+    /// Whether the interval in which the change took effect is over.
+    has_begun: bool,
+}
+
+/// Monitors one node's traffic.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    sampler: Sampler,
+    history: History,
+    proxies: BTreeMap<ProxyId, ProxyHealth>,
+    change: Option<Change>,
+    /// Intervals that begin earlier do not enter the history.
+    record_from: Duration,
+}
+
+impl Monitor {
+    /// Restores the incidents of an earlier run of the agent. Otherwise their failures would be learned as usual.
+    pub fn restore(&mut self, saved: &[SavedIncident]) {
+        for (proxy, usual, incident) in saved {
+            let health = self.proxies.entry(proxy.clone()).or_default();
+            let detector = match incident.counts_responses {
+                true => &mut health.errors,
+                false => &mut health.unanswered,
+            };
+            (detector.usual, detector.incident) = (*usual, Some(*incident));
+        }
+    }
+
+    /// Returns the open incidents, for [`Monitor::restore`].
+    pub fn incidents(&self) -> Vec<SavedIncident> {
+        let incidents = self.proxies.iter().filter_map(|(proxy, health)| {
+            // Unanswered requests are 5xx responses too. One outage is one incident.
+            let both = [&health.errors, &health.unanswered].into_iter();
+            let open = both.filter_map(|one| Some((proxy.clone(), one.usual, one.incident?)));
+            open.max_by_key(|(.., incident)| {
+                let weight = if incident.counts_responses { 1.0 } else { 2.0 };
+                (incident.requests.fraction() * weight * 1e6) as u64
+            })
+        });
+        incidents.collect()
+    }
+
+    /// Returns the node's traffic before the canary or the revision that is being analysed, or else until now.
+    pub fn baseline(&self) -> Baseline {
+        self.history.baseline()
+    }
+
+    /// Starts the analysis of `revision`, which HAProxy has just begun to run. Without a `scope`, the revision is not analysed: the node
+    /// has already run it as a canary, or before the agent started.
+    pub fn begin(
+        &mut self,
+        now: Duration,
+        revision: Revision,
+        scope: Option<Scope>,
+        stop_at: StopAt,
+    ) {
+        let baseline = self.baseline();
+        let frontends = baseline.proxies.iter().filter(|(one, _)| one.is_frontend);
+        let load = frontends.map(|(_, one)| one.rate).sum::<f64>();
+        let rules = Rules {
+            settle: if load > 0.0 { SETTLE } else { IDLE_SETTLE },
+            patience: PATIENCE,
+            stop_at,
+            accepted: BTreeSet::new(),
+        };
+        let skipped =
+            Conclusion::inconclusive("no load balancer analysed this revision".to_owned());
+        let report = ChangeReport {
+            revision,
+            load: scope.as_ref().map_or(0, |_| load.ceil() as u64),
+            conclusion: scope.is_none().then_some(skipped),
+            alarms: Vec::new(),
+        };
+        let scope = Arc::new(scope.unwrap_or_default());
+        self.record_from = self.record_from.min(now);
+        self.change = Some(Change {
+            at: now,
+            analysis: Analysis::new(scope, rules.clone(), baseline),
+            rules,
+            report,
+            has_begun: false,
+        });
+    }
+
+    /// Takes a sample at `now` on a monotonic clock, which is `now_ms` on the wall clock. `is_canary` says that the node does not run
+    /// the fleet's spec.
+    pub fn observe(&mut self, now: Duration, now_ms: i64, sample: Sample, is_canary: bool) {
+        self.proxies
+            .retain(|proxy, _| sample.rows.contains_key(proxy));
+        let Some(interval) = self.sampler.advance(now, sample) else {
+            return;
+        };
+        let length = Duration::from_secs_f64(interval.seconds);
+        if let Some(change) = self.change.as_mut().filter(|one| one.is_running()) {
+            match is_canary {
+                true => change.interrupt(),
+                false => change.observe(now, &interval),
+            }
+            // Frequent edits must not starve the history, so traffic is recorded during an analysis unless it is suspicious.
+            if !change.report.alarms.is_empty() {
+                self.record_from = now + AFTER_ALARM;
+            } else if change.analysis.is_suspicious() {
+                self.record_from = now;
+            }
+        }
+        if is_canary {
+            self.record_from = now + AFTER_CANARY;
+        }
+        if now.saturating_sub(length) >= self.record_from {
+            self.history.record(&interval);
+        }
+        let start_ms = now_ms.saturating_sub(i64::try_from(length.as_millis()).unwrap_or(0));
+        for (proxy, counts) in &interval.proxies {
+            let step = Step {
+                start_ms,
+                at: now,
+                seconds: interval.seconds,
+                counts: *counts,
+            };
+            self.check_health(proxy, step);
+        }
+    }
+
+    fn check_health(&mut self, proxy: &ProxyId, mut step: Step) {
+        let change = self.change.as_ref().filter(|change| {
+            step.at.saturating_sub(change.at) <= ATTRIBUTION && change.analysis.scope.covers(proxy)
+        });
+        let mut policy = Policy {
+            counts_responses: false,
+            is_frontend: proxy.is_frontend,
+            change: change.map(|change| change.report.revision),
+        };
+        let health = self.proxies.entry(proxy.clone()).or_default();
+        health.unanswered.observe(&step, policy);
+        let Some(row) = self.sampler.row(proxy).filter(|_| !proxy.is_frontend) else {
+            return;
+        };
+        health.reachability.observe(&step, row.mean_ms);
+        if row.servers == 0 {
+            // These errors come from the configuration, such as a maintenance page, or they are unanswered requests.
+            step.counts.errors = 0;
+        }
+        policy.counts_responses = true;
+        health.errors.observe(&step, policy);
+    }
+
+    /// Returns the analysis of the revision that HAProxy runs.
+    pub fn change_report(&self) -> Option<&ChangeReport> {
+        self.change.as_ref().map(|change| &change.report)
+    }
+
+    /// Returns the open incidents for gossip, worst first.
+    pub fn answers(&self) -> Answers {
+        let mut incidents = self.incidents();
+        incidents.sort_by_key(|(.., incident)| Reverse(incident.requests.failed));
+        let finished = self.change.as_ref().filter(|change| !change.is_running());
+        let mut answers = Answers {
+            watched: finished.map(|change| change.report.revision),
+            ..Answers::default()
+        };
+        for (proxy, _, incident) in incidents.into_iter().take(MAX_REPORTED) {
+            let list = match incident.counts_responses {
+                true => &mut answers.failing,
+                false => &mut answers.unanswered,
+            };
+            list.push(Unanswered {
+                name: proxy.name.to_string(),
+                is_frontend: proxy.is_frontend,
+                requests: incident.requests.all,
+                unanswered: incident.requests.failed,
+                since_ms: incident.since_ms,
+                change: incident.change,
+            });
+        }
+        answers
+    }
+
+    /// Returns how well the node reaches the backends that it has trouble with, and those in `requested`.
+    pub fn paces(&self, requested: &BTreeSet<&str>) -> Vec<BackendPace> {
+        let backends = self.proxies.iter().filter(|(proxy, _)| !proxy.is_frontend);
+        let mut paces: Vec<_> = backends
+            .map(|(proxy, health)| health.reachability.report(&proxy.name))
+            .filter(|pace| pace.is_notable() || requested.contains(pace.backend.as_str()))
+            .collect();
+        paces.sort_by_key(|pace| {
+            let failed = pace.failing_since_ms.map(|_| pace.failed);
+            Reverse((failed, pace.times_ms.map(|(least, _)| least)))
+        });
+        paces.truncate(MAX_REPORTED);
+        paces
+    }
+}
+
+impl Change {
+    fn is_running(&self) -> bool {
+        self.report.conclusion.is_none()
+    }
+
+    fn interrupt(&mut self) {
+        let reason = "a canary interrupted the analysis".to_owned();
+        self.report.conclusion = Some(Conclusion::inconclusive(reason));
+    }
+
+    fn observe(&mut self, now: Duration, interval: &Interval) {
+        if std::mem::replace(&mut self.has_begun, true) || interval.is_partial {
+            self.analysis.observe(interval, &[]);
+        }
+        let suspects = self.analysis.suspects(1);
+        let alarms = suspects.iter().filter(|one| one.is_alarm);
+        self.report.alarms = alarms.map(|alarm| self.alarm(alarm, &suspects)).collect();
+        self.report
+            .alarms
+            .sort_by_key(|alarm| !alarm.is_attributable);
+        self.report.alarms.truncate(MAX_REPORTED);
+        let seconds = now.saturating_sub(self.at).as_secs_f64();
+        if let Assessment::Done(conclusion) = assess(&[&self.analysis], &self.rules, seconds) {
+            self.report.conclusion = Some(conclusion);
+        }
+    }
+
+    fn alarm(&self, alarm: &Suspect, suspects: &[Suspect]) -> TrafficAlarm {
+        let names = self.analysis.scope.accepting_names(&alarm.proxy);
+        let count = if alarm.metric == Metric::Traffic {
+            4
+        } else {
+            1
+        };
+        let with_context = Vec::from_iter(std::iter::once(alarm).chain(suspects).cloned());
+        // Scripts add deny rules and shorten timeouts on purpose. If that cuts off a backend, its traffic raises an alarm.
+        let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
+        TrafficAlarm {
+            names: names.take(count).map(str::to_owned).collect(),
+            description: describe_alarm(&with_context).unwrap_or_default(),
+            is_attributable: alarm.onset <= ONSET_SECONDS && !may_be_intended,
+            is_outage: alarm.ratio.fraction() >= 0.5,
+        }
+    }
+}
+
+/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and can analyse it.
+pub fn combine(
+    revision: Revision,
+    reports: &[(&NodeId, Option<&ChangeReport>)],
+    accepted: &BTreeSet<String>,
+) -> Assessment {
+    let current = reports
+        .iter()
+        .filter_map(|(id, report)| Some((*id, (*report)?)));
+    let current: Vec<_> = current.filter(|one| one.1.revision == revision).collect();
+    let load: u64 = current.iter().map(|(_, report)| report.load).sum();
+    let mut doubt = None;
+    for (id, report) in &current {
+        for alarm in &report.alarms {
+            let is_same = |other: &TrafficAlarm| {
+                other.is_attributable && other.names.first() == alarm.names.first()
+            };
+            let witnesses = current
+                .iter()
+                .filter(|one| one.1.alarms.iter().any(is_same));
+            // One node among many may just have a misbehaving client.
+            let is_certain = alarm.is_outage || report.load * 2 > load || witnesses.count() >= 2;
+            let is_accepted = alarm.names.iter().any(|name| accepted.contains(name));
+            let reason = format!("on {id}, {}", alarm.description);
+            if alarm.is_attributable && is_certain && !is_accepted {
+                return Assessment::Done(Conclusion::failed(reason));
+            }
+            doubt.get_or_insert(reason);
+        }
+    }
+    let is_pending = |report: Option<&ChangeReport>| {
+        report.is_none_or(|one| (one.revision, one.conclusion.is_some()) < (revision, true))
+    };
+    if let Some((id, _)) = reports.iter().find(|(_, report)| is_pending(*report)) {
+        return Assessment::Pending(format!("{id} is still analysing its traffic"));
+    }
+    let concluded = current.iter().filter_map(|(id, report)| {
+        let conclusion = report.conclusion.as_ref()?;
+        Some((
+            conclusion.verdict == Verdict::Passed,
+            report.load,
+            *id,
+            conclusion,
+        ))
+    });
+    let best = concluded.max_by_key(|(has_passed, load, ..)| (*has_passed, *load));
+    Assessment::Done(match (doubt, best) {
+        (Some(reason), _) => Conclusion::inconclusive(reason),
+        (None, Some((.., id, conclusion))) => Conclusion {
+            verdict: conclusion.verdict,
+            reason: format!("on {id}, {}", conclusion.reason),
+        },
+        (None, None) if reports.is_empty() => {
+            Conclusion::inconclusive("the agents are too old to analyse traffic".to_owned())
+        }
+        (None, None) => Conclusion::inconclusive("a later revision replaced it".to_owned()),
+    })
+}

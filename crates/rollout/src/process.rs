@@ -1,0 +1,75 @@
+//! Failures that need no statistics: HAProxy rejects the spec, or stops answering.
+
+use std::time::Duration;
+
+use hafleet_model::NodeId;
+use hafleet_model::report::BackendTrouble;
+
+use crate::counters::Sample;
+
+const HAPROXY_TIMEOUT: Duration = Duration::from_secs(2);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The result of polling one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Observation {
+    /// HAProxy answered.
+    Running {
+        /// Whether it runs the new spec.
+        is_candidate: bool,
+        /// Its statistics.
+        sample: Sample,
+        /// Its backends with servers that are down.
+        degraded: Vec<BackendTrouble>,
+    },
+    /// HAProxy rejected the new spec, with this error.
+    Rejected(String),
+    /// The agent answered that HAProxy does not.
+    HaproxyDown(String),
+    /// The agent did not answer.
+    Unreachable,
+}
+
+/// Tracks whether one node's HAProxy and agent keep answering.
+#[derive(Debug, Default)]
+pub struct ProcessCheck {
+    has_answered: bool,
+    failing_since: Option<Duration>,
+}
+
+impl ProcessCheck {
+    /// Returns whether HAProxy has answered at least once.
+    pub fn has_answered(&self) -> bool {
+        self.has_answered
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.has_answered && self.failing_since.is_none()
+    }
+
+    /// Returns why `node` has failed, if it has. `now` is on a monotonic clock.
+    pub fn observe(
+        &mut self,
+        now: Duration,
+        node: &NodeId,
+        observation: &Observation,
+    ) -> Option<String> {
+        let failing = now.saturating_sub(*self.failing_since.get_or_insert(now));
+        match observation {
+            Observation::Running { .. } => {
+                (self.has_answered, self.failing_since) = (true, None);
+                None
+            }
+            Observation::Rejected(error) => Some(format!("{node} could not apply it: {error}")),
+            Observation::HaproxyDown(error) => {
+                let timeout = match self.has_answered {
+                    true => HAPROXY_TIMEOUT,
+                    false => AGENT_TIMEOUT,
+                };
+                (failing >= timeout).then(|| format!("HAProxy on {node} does not answer: {error}"))
+            }
+            Observation::Unreachable => (failing >= AGENT_TIMEOUT)
+                .then(|| format!("{node} has not answered for {} s", failing.as_secs())),
+        }
+    }
+}

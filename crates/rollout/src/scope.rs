@@ -1,0 +1,218 @@
+//! The frontends and backends that a change can affect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hafleet_haproxy_text::{plain_words, sections};
+use hafleet_model::Spec;
+use hafleet_model::spec::{Backend, Bind, Frontend};
+
+use crate::counters::ProxyId;
+
+/// What a change from one spec to another affects.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Scope {
+    /// Any proxy may be affected, for example by `global`, a template or a file.
+    pub(crate) is_global: bool,
+    /// Proxies whose definition or routes changed. They need successful requests for the change to pass.
+    pub(crate) changed: BTreeSet<ProxyId>,
+    /// Other proxies that can fail the change, such as the backends of a changed frontend.
+    pub(crate) watched: BTreeSet<ProxyId>,
+    /// Frontends whose `bind` lines changed. Only these can lose connections without counting them.
+    pub(crate) rebound: BTreeSet<ProxyId>,
+    /// Removed proxies that an added one may replace.
+    pub(crate) replaced: BTreeSet<ProxyId>,
+    /// Proxies that are new or have a new route. They may take over the traffic of others.
+    pub(crate) gainers: BTreeSet<ProxyId>,
+    /// Proxies that were removed or lost a route. Gainers inherit their baseline.
+    pub(crate) donors: BTreeSet<ProxyId>,
+    /// The changed frontends that route to each backend.
+    pub(crate) frontends: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
+}
+
+impl Scope {
+    /// Returns the scope of a change about which nothing is known.
+    pub fn global() -> Self {
+        Self {
+            is_global: true,
+            ..Self::default()
+        }
+    }
+
+    /// Compares two specs whose `load_balancers` are expanded.
+    pub fn between(before: &Spec, after: &Spec) -> Self {
+        let (old, new) = (Outline::of(before), Outline::of(after));
+        let differs = |proxy: &&ProxyId| old.proxies.get(*proxy) != new.proxies.get(*proxy);
+        let only_in = |one: &Outline<'_>, other: &Outline<'_>| -> BTreeSet<ProxyId> {
+            let routes = one.routes.iter();
+            let routes = routes.filter(|(route, _)| !other.routes.contains_key(*route));
+            let rerouted = routes.map(|((backend, _), _)| ProxyId::new(false, backend));
+            let proxies = one.proxies.keys();
+            let proxies = proxies.filter(|proxy| !other.proxies.contains_key(*proxy));
+            proxies.cloned().chain(rerouted).collect()
+        };
+        let mut scope = Self {
+            gainers: only_in(&new, &old),
+            donors: only_in(&old, &new),
+            ..Self::default()
+        };
+        let modified: BTreeSet<_> = new.proxies.keys().filter(differs).cloned().collect();
+        let frontends = old.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
+        let rebound = frontends.filter(|(proxy, definition)| {
+            new.proxies.get(*proxy).map(Definition::binds) != Some(definition.binds())
+        });
+        scope.rebound = rebound.map(|(proxy, _)| proxy.clone()).collect();
+        let (mut routed, mut is_dynamic) = (BTreeSet::new(), false);
+        for ((backend, _), frontends) in old.routes.iter().chain(&new.routes) {
+            let frontends = frontends.iter().map(|name| ProxyId::new(true, name));
+            for frontend in frontends.filter(|frontend| modified.contains(frontend)) {
+                scope.is_global |= backend.contains("%[");
+                scope.watched.insert(ProxyId::new(false, backend));
+                let names = scope.frontends.entry((*backend).into()).or_default();
+                names.insert(frontend.name);
+            }
+        }
+        for (backend, _) in new.routes.keys() {
+            routed.insert(*backend);
+            is_dynamic |= backend.contains("%[");
+        }
+        let affected = modified.iter().chain(&scope.gainers);
+        for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
+            match proxy.is_frontend || is_dynamic || routed.contains(&*proxy.name) {
+                true => scope.changed.insert(proxy.clone()),
+                false => scope.watched.insert(proxy.clone()),
+            };
+        }
+        let added = modified
+            .iter()
+            .filter(|one| !old.proxies.contains_key(*one));
+        let added_kinds: BTreeSet<_> = added.map(|proxy| proxy.is_frontend).collect();
+        let removed = old
+            .proxies
+            .keys()
+            .filter(|one| !new.proxies.contains_key(*one));
+        let replaced = removed.filter(|proxy| added_kinds.contains(&proxy.is_frontend));
+        scope.replaced = replaced.cloned().collect();
+        scope.is_global |= old.shared != new.shared
+            || (after.template.is_some() && !modified.is_empty())
+            || (&before.global, &before.defaults, &before.files)
+                != (&after.global, &after.defaults, &after.files)
+            || (&before.template, &before.vars, &before.certificates)
+                != (&after.template, &after.vars, &after.certificates);
+        scope
+    }
+
+    pub(crate) fn covers(&self, proxy: &ProxyId) -> bool {
+        self.is_global || self.changed.contains(proxy) || self.watched.contains(proxy)
+    }
+
+    /// Returns the names with which `--accept` excuses lost traffic at `proxy`: its own, then those of its changed frontends.
+    pub(crate) fn accepting_names<'a>(
+        &'a self,
+        proxy: &'a ProxyId,
+    ) -> impl Iterator<Item = &'a str> {
+        let frontends = self.frontends.get(&proxy.name).into_iter().flatten();
+        let frontends = frontends.filter(|_| !proxy.is_frontend);
+        std::iter::once(&proxy.name)
+            .chain(frontends)
+            .map(|name| &**name)
+    }
+}
+
+#[derive(PartialEq)]
+enum Definition<'a> {
+    Frontend(&'a Frontend),
+    Backend(&'a Backend),
+    Text(Vec<Vec<&'a str>>),
+}
+
+impl<'a> Definition<'a> {
+    fn binds(&self) -> (&'a [Bind], Vec<Vec<&'a str>>) {
+        let (binds, mut lines): (&[Bind], Vec<_>) = match self {
+            Self::Frontend(frontend) => (
+                &frontend.binds,
+                frontend.raw.iter().map(|line| plain_words(line)).collect(),
+            ),
+            Self::Backend(_) => (&[], Vec::new()),
+            Self::Text(lines) => (&[], lines.clone()),
+        };
+        lines.retain(|words| words.first() == Some(&"bind"));
+        (binds, lines)
+    }
+}
+
+/// The proxies and routes of a spec, whether they are written as fields or as HAProxy configuration.
+#[derive(Default)]
+struct Outline<'a> {
+    proxies: BTreeMap<ProxyId, Definition<'a>>,
+    /// The frontends that have each route, by backend and condition.
+    routes: BTreeMap<(&'a str, String), Vec<&'a str>>,
+    /// The lines of the sections that are not proxies.
+    shared: Vec<Vec<&'a str>>,
+}
+
+impl<'a> Outline<'a> {
+    fn of(spec: &'a Spec) -> Self {
+        let mut outline = Self::default();
+        for frontend in &spec.frontends {
+            let name = frontend.name.as_str();
+            let definition = Definition::Frontend(frontend);
+            outline.proxies.insert(ProxyId::new(true, name), definition);
+            for route in &frontend.routes {
+                outline.add_route(name, &route.backend, format!("{route:?}"));
+            }
+            if let Some(backend) = &frontend.default_backend {
+                outline.add_route(name, backend, String::new());
+            }
+            for line in &frontend.raw {
+                outline.add_line(name, &plain_words(line));
+            }
+        }
+        for backend in &spec.backends {
+            let proxy = ProxyId::new(false, &backend.name);
+            outline.proxies.insert(proxy, Definition::Backend(backend));
+        }
+        for text in spec.raw.iter().chain(&spec.haproxy_cfg) {
+            outline.add_text(text);
+        }
+        outline
+    }
+
+    fn add_text(&mut self, text: &'a str) {
+        for section in sections(text) {
+            let lines = section.lines.iter().map(|(_, line)| plain_words(line));
+            let lines = std::iter::once(section.header.clone()).chain(lines);
+            let lines: Vec<_> = lines.filter(|words| !words.is_empty()).collect();
+            let name = section.name().unwrap_or_default();
+            let kinds: &[bool] = match section.kind() {
+                "frontend" => &[true],
+                "backend" => &[false],
+                "listen" => {
+                    self.add_route(name, name, String::new());
+                    &[true, false]
+                }
+                _ => {
+                    self.shared.extend(lines);
+                    continue;
+                }
+            };
+            lines.iter().for_each(|words| self.add_line(name, words));
+            for is_frontend in kinds {
+                let definition = Definition::Text(lines.clone());
+                self.proxies
+                    .insert(ProxyId::new(*is_frontend, name), definition);
+            }
+        }
+    }
+
+    fn add_line(&mut self, frontend: &'a str, words: &[&'a str]) {
+        if let ["use_backend" | "default_backend", backend, condition @ ..] = words {
+            self.add_route(frontend, backend, condition.join(" "));
+        }
+    }
+
+    fn add_route(&mut self, frontend: &'a str, backend: &'a str, condition: String) {
+        let frontends = self.routes.entry((backend, condition)).or_default();
+        frontends.push(frontend);
+    }
+}

@@ -1,0 +1,158 @@
+//! Bad and good changes of the shop's spec. HAProxy accepts all of them.
+
+use super::shop::{SERVERS, port};
+
+/// What a bad change does to clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Harm {
+    /// Every request to a service, or every TLS or TCP connection, fails.
+    Total,
+    Partial,
+    /// Every request to the site with 2% of the traffic fails.
+    SmallSite,
+    /// Like `Total`, and applied with `--now --rollback-on-failure`.
+    Direct,
+}
+
+pub(super) type Edit = fn(&str) -> String;
+
+pub(super) const BAD: [(&str, Harm, Edit); 18] = [
+    ("a route to an empty backend", Harm::Total, |spec| {
+        spec.replace("backend: s2}", "backend: nowhere}") + "  - name: nowhere\n"
+    }),
+    ("a misspelled host", Harm::Total, |spec| {
+        spec.replace("host: s2.test", "host: s2.tset")
+    }),
+    ("a timeout that is too short", Harm::Total, |spec| {
+        in_backend(spec, 3, "server: 5s", "server: 50ms")
+    }),
+    ("a rate limit that is too low", Harm::Partial, |spec| {
+        in_frontend(
+            spec,
+            "rate_limits: [{requests: 100, per: 10s, host: s1.test}]",
+        )
+    }),
+    ("a wrong health check", Harm::Total, |spec| {
+        in_backend(spec, 2, "path: /health", "path: /healthz")
+    }),
+    ("no TLS to servers", Harm::Total, |spec| {
+        spec.replace(", tls: {verify: false}", "")
+    }),
+    ("a certificate for another name", Harm::Total, |spec| {
+        spec.replace("[shop.pem]", "[other.pem]")
+    }),
+    ("a wrong server port", Harm::Total, |spec| {
+        in_backend(spec, 1, "port: 811", "port: 911")
+    }),
+    (
+        "an allow list that locks clients out",
+        Harm::Total,
+        |spec| in_frontend(spec, "access: [{host: s2.test, allow: [192.0.2.0/24]}]"),
+    ),
+    (
+        "a header that breaks the application",
+        Harm::Total,
+        |spec| set_header(spec, "content-encoding gzip"),
+    ),
+    ("maxconn 1", Harm::Partial, |spec| {
+        in_frontend(spec, "maxconn: 1")
+    }),
+    ("only one server left", Harm::Partial, |spec| {
+        keep_servers(spec, 1, 1)
+    }),
+    ("a rule that denies everything", Harm::Total, |spec| {
+        in_frontend(spec, "raw: [http-request deny]")
+    }),
+    (
+        "a small site falls to the default backend",
+        Harm::SmallSite,
+        |spec| spec.replace("host: s4.test", "host: s4.tset"),
+    ),
+    ("a small site matches no route", Harm::SmallSite, |spec| {
+        spec.replace("host: s4.test", "host: s4.tset")
+            .replace("    default_backend: rest\n", "")
+    }),
+    (
+        "a renamed frontend that denies everything",
+        Harm::Total,
+        |spec| in_frontend(spec, "raw: [http-request deny]").replace("name: web", "name: edge"),
+    ),
+    (
+        "an unexpected PROXY header in TCP mode",
+        Harm::Total,
+        |spec| spec.replace("port: 8139}", "port: 8139, send_proxy: true}"),
+    ),
+    ("servers respond with 503", Harm::Direct, |spec| {
+        set_header(spec, "x-pool none")
+    }),
+];
+
+/// Each is applied to the original spec, so it also reverts the one before.
+pub(super) const GOOD: [(&str, Edit); 11] = [
+    ("a renamed frontend", |spec| {
+        spec.replace("name: web", "name: edge")
+    }),
+    ("a renamed backend", |spec| {
+        spec.replace("backend: s1}", "backend: main}")
+            .replace("name: s1\n", "name: main\n")
+    }),
+    ("a blue/green swap", |spec| {
+        let blue = backend(spec, 2);
+        spec.replace("backend: s2}", "backend: green}")
+            + &blue.replace("name: s2\n", "name: green\n")
+    }),
+    ("a new backend with a route", |spec| {
+        spec.replace("routes:", "routes:\n      - {host: new.test, backend: new}")
+            + "  - name: new\n"
+    }),
+    ("two servers removed", |spec| {
+        keep_servers(spec, 2, SERVERS - 2)
+    }),
+    ("a longer timeout", |spec| {
+        in_backend(spec, 3, "server: 5s", "server: 8s")
+    }),
+    ("a request header", |spec| {
+        in_frontend(spec, "request_headers: {set: {X-Env: production}}")
+    }),
+    ("another balancing algorithm", |spec| {
+        in_backend(spec, 1, "servers:", "balance: leastconn\n    servers:")
+    }),
+    ("one client denied", |spec| {
+        in_frontend(spec, "access: [{deny: [203.0.113.66]}]")
+    }),
+    ("slower health checks", |spec| {
+        in_backend(spec, 0, "interval: 2s", "interval: 3s")
+    }),
+    ("a global setting", |spec| {
+        spec.replace("{threads: 1}", "{threads: 1, maxconn: 3000}")
+    }),
+];
+
+fn in_frontend(spec: &str, field: &str) -> String {
+    spec.replace("    routes:", &format!("    {field}\n    routes:"))
+}
+
+fn backend(spec: &str, service: u16) -> &str {
+    let start = spec.find(&format!("  - name: s{service}\n"));
+    let rest = &spec[start.expect("a service has a backend")..];
+    rest.find("\n  - name: s").map_or(rest, |end| &rest[..=end])
+}
+
+fn in_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
+    let backend = backend(spec, service);
+    spec.replace(backend, &backend.replace(from, to))
+}
+
+fn set_header(spec: &str, header: &str) -> String {
+    let raw = format!("[http-reuse always, http-request set-header {header}]");
+    in_backend(spec, 2, "[http-reuse always]", &raw)
+}
+
+fn keep_servers(spec: &str, service: u16, count: u16) -> String {
+    let removed = (count..SERVERS).map(|server| format!("port: {},", port(service, server)));
+    let removed: Vec<_> = removed.collect();
+    let lines = spec.split_inclusive('\n');
+    lines
+        .filter(|line| !removed.iter().any(|port| line.contains(port)))
+        .collect()
+}

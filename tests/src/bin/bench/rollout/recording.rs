@@ -1,0 +1,171 @@
+//! Records the counters of three HAProxies with 50 backends, under noisy traffic and without any change.
+//!
+//! Backends get Zipf-distributed shares of 100 requests per second and node, and have steady error rates from 0.1% to 15%. Every fifth
+//! has bursts of five times its traffic. Every ten minutes one backend has an incident, and each node has a misbehaving client four
+//! times an hour.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use hafleet_haproxy::RuntimeSocket;
+use hafleet_tests::Fleet;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::clients::{Clients, Request, SLOTS};
+use crate::change::{newest, runtime};
+
+const BACKENDS: usize = 50;
+pub(super) const NODES: usize = 3;
+const RATE: f64 = 100.0;
+
+/// For each second: its time, and the statistics page of each node.
+pub(super) type Recording = Vec<(Duration, Vec<String>)>;
+
+/// Returns a spec whose backends all lead to one frontend on the loopback interface, which responds as the path says.
+pub(super) fn spec() -> String {
+    let mut routes = String::new();
+    let mut backends = String::new();
+    for index in 0..BACKENDS {
+        let _ = writeln!(routes, "      - {{host: b{index}.test, backend: b{index}}}");
+        let _ = writeln!(
+            backends,
+            "  - {{name: b{index}, servers: [{{name: s, address: 127.0.0.1, port: 8090}}], raw: [http-reuse always]}}"
+        );
+    }
+    format!(
+        "version: 1
+global: {{threads: 1}}
+frontends:
+  - name: application
+    binds: [{{address: 127.0.0.1, port: 8090}}]
+    raw:
+      - http-request return status 500 if {{ path /broken }}
+      - http-request return status 404 if {{ path /missing }}
+      - http-request return status 200
+  - name: web
+    binds: [{{address: node, port: 8080}}]
+    routes:
+{routes}backends:
+{backends}"
+    )
+}
+
+/// Returns the generator of an episode that is in progress. One happens in every `period` seconds, and lasts 5 to 60 seconds.
+fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
+    let mut rng = StdRng::seed_from_u64(((stream as u64) << 32) + (seconds / period) as u64);
+    let (start, length) = (
+        rng.random_range(0.0..period - 60.0),
+        rng.random_range(5.0..60.0),
+    );
+    (start..start + length)
+        .contains(&(seconds % period))
+        .then_some(rng)
+}
+
+/// Traffic during one second: the rate and the error share of each backend.
+fn backends_at(seconds: f64) -> Vec<(f64, f64)> {
+    let harmonic: f64 = (1..=BACKENDS).map(|rank| 1.0 / rank as f64).sum();
+    let backend = |index: usize| {
+        let has_burst = index % 5 == 2 && episode(100 + index, 200.0, seconds).is_some();
+        let rate = RATE / harmonic / (index + 1) as f64 * if has_burst { 5.0 } else { 1.0 };
+        (
+            rate,
+            [0.001, 0.01, 0.001, 0.15, 0.001, 0.03, 0.005][index % 7],
+        )
+    };
+    let mut backends: Vec<_> = (0..BACKENDS).map(backend).collect();
+    if let Some(mut rng) = episode(0, 600.0, seconds) {
+        backends[rng.random_range(0..10)].1 = rng.random_range(0.2..1.0);
+    }
+    backends
+}
+
+fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
+    let (mut second, mut backends, mut scanners) = (-1.0, Vec::new(), Vec::new());
+    move |seconds, node, rng| {
+        if seconds.floor() > second {
+            second = seconds.floor();
+            backends = backends_at(second);
+            scanners = Vec::from_iter((1..=NODES).map(|node| {
+                let mut rng = episode(node, 900.0, second)?;
+                // A host beyond the last backend matches no route.
+                let host = [BACKENDS, rng.random_range(0..10)][rng.random_range(0..2)];
+                Some((
+                    rng.random_range(1.0..20.0),
+                    host,
+                    ["/missing", "/broken"][rng.random_range(0..2)],
+                ))
+            }));
+        }
+        let mut drawn = rng.random_range(0.0..f64::from(SLOTS));
+        let mut hits = |rate: f64| {
+            drawn -= rate;
+            drawn < 0.0
+        };
+        let (host, path) = match scanners[node - 1].filter(|scanner| hits(scanner.0)) {
+            Some((_, host, path)) => (host, path),
+            None => {
+                let host = backends.iter().position(|(rate, _)| hits(*rate))?;
+                match rng.random::<f64>() {
+                    drawn if drawn < backends[host].1 => (host, "/broken"),
+                    drawn if drawn > 0.98 => (host, "/missing"),
+                    _ => (host, "/"),
+                }
+            }
+        };
+        Some(Request {
+            port: 8080,
+            trust: None,
+            host: format!("b{host}.test"),
+            path,
+            status: "",
+        })
+    }
+}
+
+/// Records for `length`. If `HAFLEET_RECORDING` names a file, the recording is kept there and reused, which helps to tune thresholds.
+pub(super) fn obtain(length: Duration) -> Recording {
+    let path = std::env::var_os("HAFLEET_RECORDING");
+    if let Some(bytes) = path.as_ref().and_then(|path| std::fs::read(path).ok()) {
+        return serde_json::from_slice(&bytes).expect("HAFLEET_RECORDING is a recording");
+    }
+    eprintln!("recording counters for {length:?}");
+    let fleet = Fleet::builder().nodes(NODES as u8).start();
+    fleet.apply_everywhere(1, &spec());
+    let _clients = Clients::start(&fleet, &fleet.numbers(), traffic());
+    let homes = fleet
+        .numbers()
+        .into_iter()
+        .map(|number| fleet.node(number).settings().home.join("run"));
+    let sockets: Vec<_> = homes
+        .map(|home| RuntimeSocket::new(newest(&home)))
+        .collect();
+    let recording = runtime().block_on(record(&sockets, length));
+    if let Some(path) = path {
+        std::fs::write(path, serde_json::to_vec(&recording).expect("JSON"))
+            .expect("a writable file");
+    }
+    recording
+}
+
+async fn record(sockets: &[RuntimeSocket], length: Duration) -> Recording {
+    let (mut ticks, start) = (interval(Duration::from_secs(1)), Instant::now());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut recording = Vec::new();
+    while start.elapsed() < length {
+        ticks.tick().await;
+        let mut pages = Vec::new();
+        for socket in sockets {
+            let page = socket.stat().await.expect("HAProxy answers").to_csv();
+            // A real application is not in the load balancer's statistics.
+            let lines = page
+                .split_inclusive('\n')
+                .filter(|line| !line.starts_with("application,"));
+            pages.push(lines.filter(|line| !line.contains(",s,")).collect());
+        }
+        recording.push((start.elapsed(), pages));
+    }
+    recording
+}
