@@ -59,6 +59,7 @@ impl Haproxy {
     }
 
     fn sample(&mut self, process: u64) -> Sample {
+        self.rows.entry((0, self.frontend)).or_default();
         for backend in ["big", "small", "green"] {
             self.rows.entry((1, backend)).or_default().insert("act", 1);
         }

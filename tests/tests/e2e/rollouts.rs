@@ -130,8 +130,8 @@ fn a_spec_that_does_harm_is_taken_back_and_no_other_node_notices() {
     assert!(tried.stderr.contains(&id), "{tried}");
     fleet.assert_serves(canary, "first");
     let outcome = there.stop();
-    // It went back before it was sure.
-    assert!(outcome.failed() < 1_000, "{outcome}");
+    // The first attempt and the retry each last a few seconds.
+    assert!(outcome.failed() < 2_000, "{outcome}");
     let outcome = elsewhere.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
     let status = fleet.client().run(&["status"]);

@@ -100,7 +100,7 @@ fn a_change_that_does_harm_reaches_one_node_alone_and_a_person_has_the_last_word
     let status = run(&["rollout"]);
     assert!(status.stdout.contains("lunch"), "{status}");
     run(&["rollout", "resume"]);
-    run(&["rollout", "promote", "--all", "--wait", "30s"]);
+    run(&["rollout", "promote", "--all"]);
     fleet.wait_served("second");
 
     let first = in_waves(&fleet.spec("first"), 30);
