@@ -122,7 +122,7 @@ pub enum Failure {
         own: String,
     },
     /// All nodes run the fleet's spec.
-    #[error("no node tries another spec than the fleet's; `hafleet apply FILE --canary` begins it")]
+    #[error("no rollout is in progress; `hafleet apply FILE --canary` starts a canary")]
     NoRollout,
     /// A person has begun it for some nodes, and it goes no further by itself.
     #[error("it was begun by hand and has no waves: promote it or abort it")]

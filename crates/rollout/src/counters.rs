@@ -371,7 +371,8 @@ fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyI
             row.in_progress = row.in_progress.min(in_progress);
         }
         if !row.is_http && counts.bytes_out > 0 {
-            counts.succeeded = counts.served().min(counts.completed);
+            let lost = counts.failures().saturating_add(counts.rejections);
+            counts.succeeded = counts.completed.saturating_sub(lost);
         }
         counts.busy_ms = row.in_progress.saturating_mul(millis);
         counts.saturated = u64::from(row.is_saturated);

@@ -163,9 +163,19 @@ impl Detector {
             .back()
             .is_some_and(|(.., ratio)| ratio.failed > 0)
         {
-            incident.requests = total;
+            // After a restart of the agent, the window needs time to fill again.
+            if total.failed >= incident.requests.failed.min(WINDOW_REQUESTS)
+                || self.covers_a_minute()
+            {
+                incident.requests = total;
+            }
             self.incident = Some(incident);
         }
+    }
+
+    fn covers_a_minute(&self) -> bool {
+        let ends = self.window.front().zip(self.window.back());
+        ends.is_some_and(|(first, last)| last.1.saturating_sub(first.1) >= WINDOW * 9 / 10)
     }
 
     fn total(&self) -> Ratio {

@@ -425,6 +425,17 @@ fn failing_backend_is_reported_until_it_recovers() {
 }
 
 #[test]
+fn incident_keeps_its_size_over_a_restart() {
+    let trickle: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_5xx", 1);
+    let mut node = Node::after_a_minute_of(trickle);
+    let saved = node.monitor.incidents();
+    node.monitor = Monitor::default();
+    node.monitor.restore(&saved);
+    node.run(5, trickle);
+    assert!(node.monitor.answers().failing[0].unanswered >= 50);
+}
+
+#[test]
 fn unrouted_requests_are_reported_only_after_a_change() {
     let half: Traffic = |haproxy| {
         normal(haproxy);

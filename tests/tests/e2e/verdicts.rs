@@ -251,6 +251,10 @@ fn displaced_apply_exits_with_status_1() {
         current().contains("702"),
         "rollback only aborts the rollout"
     );
+    let newest = client.status().unwrap().spec.unwrap().revision;
+    displace(&slow("maxconn: 505"), false, &|| {
+        run(&["rollback", &newest, "--yes"])
+    });
     displace(&slow("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
     assert!(current().contains("702"));
 }

@@ -8,13 +8,13 @@ use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Expect, Written as Stored};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Plan, Rollout};
-use hafleet_model::spec::{Discovery, Publication, Then};
+use hafleet_model::spec::{Discovery, Finding, Publication, Then};
 use hafleet_model::{Digest, Document, Overrides, Spec, Texts};
 use hafleet_query::Level;
 use hafleet_rollout::{Next, next};
 
 use super::AdminApi;
-use super::rollouts::{Trial, message};
+use super::rollouts::{Trial, ended, message};
 use crate::leader::overrides::write::Rewrite;
 use crate::leader::written::{Written, expect_leader};
 use crate::node::candidate::Origin;
@@ -49,6 +49,8 @@ pub(super) enum Delivery {
     Direct,
     /// The same, because there is no second load balancer. The leader then analyses it with this plan.
     Guarded(Box<Plan>),
+    /// It is the fleet's spec already, so the caller aborts this rollout of another one.
+    Aborts(Arc<Rollout>),
     /// A rollout has begun.
     Staged(Box<v1::WriteSpecResponse>),
 }
@@ -69,11 +71,8 @@ impl AdminApi {
         let digest = Digest::of(spec.as_bytes());
         let under_way = self.in_waves(&current);
         if current.body() == spec {
-            if let Some(rollout) = under_way.filter(|rollout| rollout.promoted().is_none()) {
-                let reason = format!("{} applied the fleet's spec again", intent.author);
-                self.end_rollout(&rollout, &intent.author, &reason).await?;
-            }
-            return Ok(Delivery::Direct);
+            let canary = under_way.filter(|rollout| rollout.promoted().is_none());
+            return Ok(canary.map_or(Delivery::Direct, Delivery::Aborts));
         }
         match under_way {
             Some(rollout) if rollout.given == digest && options.can_follow => {
@@ -257,18 +256,18 @@ impl AdminApi {
         written.await?.ok_or(Failure::NoRollout)
     }
 
-    async fn end_rollout(
+    /// Aborts `rollout` because `author` has asked for the fleet's current spec. Returns a warning for the author.
+    pub(super) async fn abort_for_current_spec(
         &self,
         rollout: &Rollout,
         author: &str,
-        reason: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<Finding, Failure> {
+        let reason = format!("{author} applied the fleet's spec again");
         let is_it = |stored: &Rollout| stored.is_of(rollout);
-        let take_back = |overrides: &mut Overrides| {
-            overrides.take_back(reason.to_owned(), now_ms());
-        };
-        self.rewrite_tried(is_it, (author, reason), &Texts::default(), take_back)
-            .await
+        let take_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
+        self.rewrite_tried(is_it, (author, &reason), &Texts::default(), take_back)
+            .await?;
+        Ok(Finding::new("", ended(rollout)))
     }
 
     /// The answer to who applies what `rollout` tries beside `current`.

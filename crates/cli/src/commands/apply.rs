@@ -115,6 +115,9 @@ pub(crate) async fn rollback(
         spent: client::spent(),
     });
     let written = answer(client.admin.rollback_spec(request).await)?;
+    for warning in &written.warnings {
+        print::note(&format!("{} (warning)", Finding::from(warning.clone())));
+    }
     finish(client, &written, write, following, printer).await
 }
 

@@ -60,13 +60,13 @@ impl Items {
         self.0.insert(key, Value::Null);
     }
 
-    /// Returns the paths that a revision changed from `before` to `after`, that still have that value in `current`, and that this spec
-    /// changes back. Paths below another one are left out.
+    /// Returns the paths that a revision changed from `before` to `after`, and that this spec changes back. Paths that `current` has
+    /// already changed back, and paths below another one, are left out.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
         let keys = before.0.keys().chain(after.0.keys());
         let undone = keys.filter(|key| {
             let (old, new) = (before.0.get(*key), after.0.get(*key));
-            old != new && current.0.get(*key) == new && self.0.get(*key) == old
+            old != new && current.0.get(*key) != old && self.0.get(*key) == old
         });
         // If the revision replaced an entry and this spec has neither version, it has edited that entry again.
         let is_gone = |key: &&Key| !after.0.contains_key(*key) && !self.0.contains_key(*key);
@@ -122,6 +122,15 @@ mod tests {
         assert!(
             stale.undoes((&before, &after), &before).is_empty(),
             "already undone"
+        );
+    }
+
+    #[test]
+    fn stale_file_undoes_an_item_that_changed_twice() {
+        let [first, second, third] = ["5s", "6s", "7s"].map(|timeout| items(&[], &[], timeout));
+        assert_eq!(
+            first.undoes((&first, &second), &third),
+            ["backends[app].timeouts.server"]
         );
     }
 

@@ -138,7 +138,7 @@ impl AdminApi {
             let mut overrides = stored.clone();
             let is_other = |before: &Arc<Rollout>| before.given != rollout.given;
             if stored.rollout.as_ref().is_some_and(is_other) {
-                overrides.take_back(format!("{author} tried another one"), now_ms());
+                overrides.take_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
             let comment = match words(&rollout.nodes).as_str() {

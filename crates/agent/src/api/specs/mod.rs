@@ -173,18 +173,24 @@ pub(super) async fn apply(
         .and(api.documents.specs.document())
         .map(|one| one.revision());
     let expect = expected.or(checked).map_or(Expect::Any, Expect::Revision);
-    let undone = api.check_undo(&whole.text, &intent.author, seen)?;
+    let mut warnings = api.check_undo(&whole.text, &intent.author, seen)?;
     let spec = (whole.text.as_str(), Origin::to_apply(request.without_tests));
     let plan = match api.stage(spec, expect, &intent, options).await? {
         Delivery::Staged(mut response) => {
-            response.warnings.extend(undone.into_iter().map(Into::into));
+            response
+                .warnings
+                .extend(warnings.into_iter().map(Into::into));
             return Ok(Response::new(*response));
         }
         Delivery::Guarded(plan) => Some(*plan),
+        Delivery::Aborts(rollout) => {
+            warnings.push(api.abort_for_current_spec(&rollout, &intent.author).await?);
+            None
+        }
         Delivery::Direct => None,
     };
     let mut written = api.write(spec, expect, intent.clone()).await?;
-    written.warnings.extend(undone);
+    written.warnings.extend(warnings);
     if let Some(plan) = plan {
         let stamp = written.header.stamp;
         let guarded = api.guard(Rollout {
@@ -228,8 +234,17 @@ pub(super) async fn rollback(
     };
     let intent = Intent::new(author, comment, request.force_without_majority);
     let intent = intent.after(request.spent);
-    let written = api.write((earlier.body(), Origin::Stored), expect, intent);
-    Ok(written.await?.answer(&note))
+    let author = intent.author.clone();
+    let mut written = api
+        .write((earlier.body(), Origin::Stored), expect, intent)
+        .await?;
+    // A new revision ends a rollout by itself.
+    if let Some((rollout, _)) = api.documents.rollout().filter(|_| written.is_unchanged) {
+        written
+            .warnings
+            .push(api.abort_for_current_spec(&rollout, &author).await?);
+    }
+    Ok(written.answer(&note))
 }
 
 pub(super) async fn get(

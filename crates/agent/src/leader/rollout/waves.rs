@@ -83,7 +83,16 @@ impl TrialLoop {
                 Some(conclusion),
             )
         } else {
-            return self.advance(rollout, Some(conclusion)).await;
+            let reason = format!("in wave {}, {}", plan.wave + 1, conclusion.reason);
+            return self
+                .advance(
+                    rollout,
+                    Some(Conclusion {
+                        reason,
+                        ..conclusion
+                    }),
+                )
+                .await;
         };
         let pause = |rollout: &mut Rollout| {
             if let Some(plan) = &mut rollout.plan {

@@ -7,7 +7,7 @@ use hafleet_api::failure::is_rollout_under_way;
 use hafleet_api::v1::{self, rollout_node::State, traffic_analysis::Verdict};
 use pbjson_types::Timestamp;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{PAUSE, WAIT, comparison, current, names, rolled_back};
 use crate::client::{Client, answer};
@@ -56,16 +56,24 @@ pub(crate) async fn apply_in_turn(
     wait: Option<Duration>,
 ) -> Result<v1::WriteSpecResponse, Status> {
     let deadline = Instant::now() + wait.unwrap_or_default();
+    let mut may_retry = false;
     loop {
         let sent = client.request(request.clone());
         let rejection = match client.admin.apply_spec(sent).await {
             Err(status) if is_rollout_under_way(&status) && wait.is_some() => status,
+            // Another queued change got in first.
+            Err(status)
+                if status.code() == Code::Aborted && may_retry && Instant::now() < deadline =>
+            {
+                continue;
+            }
             result => return result.map(tonic::Response::into_inner),
         };
         let reason = rejection.message().split(". ").next().unwrap_or_default();
         let _progress = Progress::begin(format!("{reason}; waiting for it to end"));
         seen.unwrap_or_default()
             .clone_into(&mut request.seen_revision);
+        may_retry = request.expected_revision.is_empty();
         // Every rejected write enters the audit log, so only reads are repeated.
         loop {
             if Instant::now() >= deadline {
