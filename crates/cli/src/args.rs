@@ -38,7 +38,7 @@ const VERSION: &str = match cfg!(feature = "ec2") {
     false => concat!(env!("CARGO_PKG_VERSION"), " (without ec2)"),
 };
 
-/// Run a fleet of HAProxy load balancers as one.
+/// Manage a fleet of HAProxy load balancers.
 #[derive(Debug, Parser)]
 #[command(name = "hafleet", version = VERSION, propagate_version = true, after_help = EXIT_STATUS)]
 pub(crate) struct Cli {
@@ -66,30 +66,30 @@ impl Cli {
 }
 
 const EXIT_STATUS: &str = "\
-Exit status: 0 done, 1 failed, 2 wrong usage or invalid file, 3 refused (revision conflict, no majority), \
-4 unreachable or timed out. `check`, `query` and `wait` have their own, as monitoring systems expect.";
+Exit status: 0 success, 1 failure, 2 usage error or invalid file, 3 rejected (revision conflict, no quorum), \
+4 unreachable or timed out. `check`, `query` and `wait` use their own exit statuses, for monitoring systems.";
 
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Set up this machine: start a new fleet, or join one
+    /// Create a fleet on this machine, or join an existing fleet
     Init(InitArgs),
-    /// Take over the HAProxy that runs here, without an outage
+    /// Take over a running HAProxy with zero downtime
     Adopt(AdoptArgs),
-    /// Run the agent beside an HAProxy
+    /// Run the agent that manages the local HAProxy
     Agent(AgentArgs),
-    /// Move the spec's addresses by keepalived, also while no agent runs
+    /// Run VIP failover with keepalived, independently of the agent
     Vrrp(VrrpArgs),
-    /// Try it: start a whole fleet on this machine
+    /// Run a demo fleet on this machine
     Demo(DemoArgs),
-    /// Manage the fleet's CA, and certificates of nodes and people
+    /// Manage the fleet's CA and its node and user certificates
     #[command(subcommand)]
     Pki(PkiCommand),
-    /// Show the fleet: what is wrong, leader, spec and nodes
+    /// Show the fleet's health, leader, spec and nodes
     Status(StatusArgs),
-    /// Explain a problem that `status` names, and what to do
+    /// Explain a problem reported by `status`, and how to fix it
     Explain(ExplainArgs),
-    /// List the nodes
+    /// List nodes
     Nodes,
     /// Show, drain, reload or remove a node
     #[command(subcommand)]
@@ -100,79 +100,79 @@ pub(crate) enum Command {
     /// Add, change and remove backends
     #[command(subcommand)]
     Backend(BackendCommand),
-    /// Manage files of the spec: maps, lists, Lua, error pages, CAs
+    /// Manage the spec's files: maps, ACLs, Lua, error pages, CAs
     #[command(subcommand)]
     File(FileCommand),
     /// List servers with their state and last health check
     Servers(ServersArgs),
-    /// List manual changes, such as drained nodes and servers
+    /// List overrides, such as drained nodes and servers
     Overrides,
-    /// Refuse clients on all load balancers, within a second
+    /// Block client IPs on all load balancers within a second
     Block(BlockArgs),
-    /// Undo a block
+    /// Unblock client IPs
     Unblock(UnblockArgs),
-    /// List blocked clients, and how many requests were refused
+    /// List blocked client IPs and their denied request counts
     Blocks,
-    /// Show what a spec would change on each node
+    /// Preview the changes that a spec would make on each node
     Plan(PlanArgs),
     /// Apply a spec to the fleet
     Apply(ApplyArgs),
-    /// Show, promote or abort the spec that `apply --canary` tries
+    /// Show, promote, pause, resume or abort a canary rollout
     Rollout(RolloutArgs),
-    /// Go back to an earlier revision of the spec
+    /// Roll back to an earlier revision of the spec
     Rollback {
-        /// The revision [default: the one before the newest, after a question]
+        /// Revision to restore [default: the previous revision, after confirmation]
         revision: Option<Revision>,
         /// Conditions and comment.
         #[command(flatten)]
         write: WriteArgs,
     },
-    /// Print, check, compare and convert specs
+    /// Print, validate, compare and import specs
     #[command(subcommand)]
     Spec(SpecCommand),
-    /// Manage the TLS certificates that clients see
+    /// Manage the TLS certificates served to clients
     #[command(subcommand)]
     Certificate(CertificateCommand),
-    /// Manage access keys for clients of AWS's Elastic Load Balancing
+    /// Manage access keys for the AWS ELB-compatible API
     #[command(subcommand)]
     Elb(ElbCommand),
-    /// The earlier place of `certificate rotate-key`
+    /// Rotate the encryption key (moved to `certificate rotate-key`)
     #[command(subcommand, hide = true)]
     Secrets(SecretsCommand),
-    /// Show where servers are discovered, and approve removals
+    /// Show service discovery sources and approve server removals
     Sources(SourcesArgs),
-    /// Show and manage the DNS names of the fleet
+    /// Show and manage the fleet's DNS records
     Dns(DnsArgs),
-    /// Show who changed what, and who was denied
+    /// Show the audit log of changes and denied requests
     Audit(AuditArgs),
-    /// Show which backend gets a request, or what HAProxy answers
+    /// Trace a request to its backend or to HAProxy's own response
     Route(RouteArgs),
-    /// Run a check over all load balancers, for monitoring
+    /// Run a Nagios-style check across all load balancers
     Check(CheckArgs),
-    /// Evaluate an expression over all load balancers
+    /// Evaluate a CEL expression across all load balancers
     Query(QueryArgs),
-    /// Wait until an expression is true
+    /// Wait until a CEL expression is true
     Wait(WaitArgs),
-    /// Open the fleet in the browser
+    /// Open the web dashboard in a browser
     Dashboard(DashboardArgs),
-    /// Watch nodes, backends and servers live
+    /// Watch nodes, backends and servers in real time
     Top(TopArgs),
-    /// Deploy or restart the servers of a backend, a few at a time
+    /// Run a rolling deployment or restart of a backend's servers
     Roll(RollArgs),
-    /// Write a file for a bug report, without secrets
+    /// Create a support bundle for a bug report, without secrets
     Support(SupportArgs),
-    /// Print the haproxy.cfg that a spec becomes
+    /// Print the haproxy.cfg generated from a spec
     Render(RenderArgs),
-    /// Update one HAProxy from EC2 security groups
+    /// Update a standalone HAProxy from EC2 security groups
     Update(UpdateArgs),
-    /// Print shell completions
+    /// Generate a shell completion script
     Completions {
-        /// Which shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Print the manual page, or write one for each command
+    /// Print the man page, or write a man page for each command
     Man {
-        /// Write hafleet.1, hafleet-apply.1 and so on into this directory
+        /// Write all man pages (hafleet.1, hafleet-apply.1, ...) to this directory
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
@@ -181,10 +181,10 @@ pub(crate) enum Command {
 /// Options of `agent`.
 #[derive(Debug, Args)]
 pub(crate) struct AgentArgs {
-    /// The agent's configuration file
+    /// Agent configuration file
     #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
     pub config: PathBuf,
-    /// Check the configuration and the machine, and exit
+    /// Validate the configuration and this machine's setup, then exit
     #[arg(long)]
     pub check: bool,
 }
@@ -192,7 +192,7 @@ pub(crate) struct AgentArgs {
 /// Options of `vrrp`.
 #[derive(Debug, Args)]
 pub(crate) struct VrrpArgs {
-    /// The agent's configuration file
+    /// Agent configuration file
     #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
     pub config: PathBuf,
 }
@@ -200,16 +200,16 @@ pub(crate) struct VrrpArgs {
 /// Options of `demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Number of load balancers, on 127.0.0.11 and the addresses after it
+    /// Number of load balancers, on consecutive addresses from 127.0.0.11
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=20))]
     pub nodes: u8,
-    /// Directory for all files of the demo [default: a temporary one]
+    /// Directory for the demo's files [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// End after this time [default: at Ctrl-C]
+    /// Exit after this time [default: run until Ctrl-C]
     #[arg(long = "for", value_parser = duration, value_name = "DURATION")]
     pub run_for: Option<Duration>,
-    /// The spec to apply [default: a small one]
+    /// Spec to apply [default: a small built-in spec]
     #[arg(long, value_name = "FILE")]
     pub spec: Option<PathBuf>,
 }
@@ -217,7 +217,7 @@ pub(crate) struct DemoArgs {
 /// Options of `status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Update after each change, until Ctrl-C
+    /// Refresh after each change, until Ctrl-C
     #[arg(long, short)]
     pub watch: bool,
 }
@@ -225,23 +225,23 @@ pub(crate) struct StatusArgs {
 /// Options of `servers`.
 #[derive(Debug, Args)]
 pub(crate) struct ServersArgs {
-    /// Only those of this backend
+    /// List only this backend's servers
     pub backend: Option<String>,
 }
 
 /// The commands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Show one node in full: its HAProxy and its last reloads
+    /// Show a node's details, including its HAProxy and recent reloads
     Show {
-        /// The node [default: the one that answers]
+        /// Node name [default: the node you connect to]
         node: Option<NodeId>,
     },
-    /// Create a token for one new machine, which then joins by `hafleet init --join HOST`
+    /// Create a single-use join token for `hafleet init --join HOST`
     Token(NodeTokenArgs),
-    /// Take a node out of DNS, before you stop it. Its HAProxy keeps serving
+    /// Remove a node from DNS and move its VIPs and Elastic IPs, which closes connections to them. Its HAProxy keeps serving
     Drain {
-        /// The node
+        /// Node name
         node: NodeId,
         /// For how long.
         #[command(flatten)]
@@ -249,34 +249,34 @@ pub(crate) enum NodeCommand {
         /// Comment and conditions.
         #[command(flatten)]
         write: SmallWriteArgs,
-        /// Wait until the machine can be stopped: DNS no longer names it, and no client is connected [default: 5m]
+        /// Wait until the node is safe to stop: out of DNS, with no client connections [default: 5m]
         #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m")]
         wait: Option<Duration>,
     },
     /// Remove a live node from the fleet. Its agent exits; its HAProxy keeps serving
     Leave(LeaveArgs),
-    /// Remove a dead node that will not return. It no longer counts for majorities
+    /// Remove a permanently lost node, so that it no longer counts toward the quorum
     #[command(alias = "forget")]
     Remove(ForgetArgs),
-    /// Remove a node's own configuration, so that it runs the fleet's spec again
+    /// Discard a node's local configuration and return the node to the fleet's spec
     FollowFleet {
-        /// The node [default: the one that answers]
+        /// Node name [default: the node you connect to]
         node: Option<NodeId>,
         /// Whether to ask.
         #[command(flatten)]
         consent: Consent,
     },
-    /// Reload HAProxy on nodes, one after the other. Changed specs and files need no manual reload
+    /// Reload HAProxy, one node at a time. Spec and file changes need no manual reload
     Reload {
-        /// The nodes [default: the one that answers]
+        /// Nodes to reload [default: the node you connect to]
         nodes: Vec<NodeId>,
         /// Apply the nodes' deny lists in full, including entries that lock out all clients, a node or a trusted proxy
         #[arg(long)]
         force_lists: bool,
     },
-    /// Undo a drain
+    /// Return a drained node to service
     Undrain {
-        /// The node
+        /// Node name
         node: NodeId,
         /// Comment and conditions.
         #[command(flatten)]
@@ -287,13 +287,13 @@ pub(crate) enum NodeCommand {
 /// Options of `plan`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exit status with --exit-code: 0 no changes, 5 changes. 1 to 4 mean what they always do."
+    after_help = "Exit status with --exit-code: 0 no changes, 5 changes pending. Statuses 1 to 4 have their usual meanings."
 )]
 pub(crate) struct PlanArgs {
-    /// A spec (YAML or JSON) or a haproxy.cfg: one file, several, or a directory; - for standard input
+    /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Exit with 5 if the spec differs from the fleet's
+    /// Exit with status 5 if the spec differs from the fleet's spec
     #[arg(long)]
     pub exit_code: bool,
 }
@@ -301,12 +301,12 @@ pub(crate) struct PlanArgs {
 /// Options of `apply`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The spec is stored by a majority of the nodes, which then bring their HAProxies to it. The same text again changes \
-                  nothing. With --wait it fails if a node refuses the spec, or if a changed backend has no server up any more; the spec \
-                  stays, unless --rollback-on-failure is given. That option also watches for 10 s whether clients get errors."
+    after_help = "A quorum of nodes stores the spec, then each node applies it to its HAProxy. Reapplying an identical spec changes \
+                  nothing. With --wait, the command fails if a node rejects the spec or a changed backend has no servers left up. The spec \
+                  stays applied unless you pass --rollback-on-failure, which also waits for 10 to 30 s of traffic analysis."
 )]
 pub(crate) struct ApplyArgs {
-    /// A spec (YAML or JSON) or a haproxy.cfg: one file, several, or a directory; - for standard input
+    /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// Where to try it first.
@@ -315,7 +315,7 @@ pub(crate) struct ApplyArgs {
     /// How it goes out in waves.
     #[command(flatten)]
     pub waves: WavesArgs,
-    /// Do not ask whether requests take the ways that the spec's `tests` want
+    /// Skip the spec's routing tests
     #[arg(long)]
     pub without_tests: bool,
     /// Conditions and comment.
@@ -326,70 +326,70 @@ pub(crate) struct ApplyArgs {
 /// The commands of `spec`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SpecCommand {
-    /// Print the spec, as it was written
+    /// Print the spec in its original form
     Get {
-        /// The revision, such as 3.17 [default: the newest]
+        /// Revision, such as 3.17 [default: the latest]
         revision: Option<Revision>,
-        /// Write it into this directory, as spec.yaml, with the files that come with it. `apply` takes it from there
+        /// Write spec.yaml and the spec's files to this directory, ready for `apply`
         #[arg(long, value_name = "DIR")]
         into: Option<PathBuf>,
     },
-    /// List revisions and what was tried, newest first
+    /// List revisions and rollouts, newest first
     History {
-        /// Maximum number
+        /// Maximum number of entries
         #[arg(long, default_value_t = 20)]
         limit: u32,
     },
-    /// Show the difference between two revisions
+    /// Compare two revisions
     Diff {
-        /// The older one
+        /// Older revision
         from: Revision,
-        /// The newer one [default: the newest]
+        /// Newer revision [default: the latest]
         to: Option<Revision>,
     },
-    /// List revisions that lost in a conflict, or dismiss one
+    /// List revisions lost in write conflicts, or dismiss a conflict
     Conflicts(ConflictsArgs),
-    /// Show how long a revision took, step by step on each node
+    /// Show how long each step of applying a revision took on each node
     Explain {
-        /// The revision, such as 3.17 [default: the newest]
+        /// Revision, such as 3.17 [default: the latest]
         revision: Option<Revision>,
     },
-    /// The same as `rollback`
+    /// Alias for `rollback`
     Rollback {
-        /// The revision [default: the one before the newest, after a question]
+        /// Revision to restore [default: the previous revision, after confirmation]
         revision: Option<Revision>,
         /// Conditions and comment.
         #[command(flatten)]
         write: WriteArgs,
     },
-    /// Print the JSON Schema of a spec
+    /// Print the JSON Schema for specs
     Schema,
-    /// Print ten example specs, or one of them
+    /// Print one or all of the ten example specs
     Examples {
-        /// Which one, such as shop [default: all]
+        /// Example name, such as shop [default: all]
         #[arg(value_parser = PossibleValuesParser::new(EXAMPLES.map(|example| example.name)))]
         name: Option<String>,
     },
-    /// Check a spec without applying it: on this machine, or on the fleet with --endpoint
+    /// Validate a spec without applying it: locally, or on the fleet with --endpoint
     Check {
-        /// A spec (YAML or JSON) or a haproxy.cfg: one file, several, or a directory; - for standard input
+        /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
-    /// Convert a haproxy.cfg to a spec. Lines without a field in the spec are kept as raw text
+    /// Convert a haproxy.cfg to a spec. Lines with no equivalent spec field are kept as raw text
     Import(ImportArgs),
 }
 
 /// Options of `spec import`.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// The haproxy.cfg: one file, several, or a directory; - for standard input
+    /// HAProxy configuration: one or more files, a directory, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// The nodes' certificate directory (`certificate_dir` in agent.toml); certificates in it are named without it
+    /// Certificate directory on the nodes (`certificate_dir` in agent.toml). This prefix is stripped from certificate paths
     #[arg(long, value_name = "DIR", default_value = "/etc/hafleet/certificates")]
     pub certificate_dir: String,
-    /// Do not copy maps, lists, Lua, error pages and CAs into the spec: each node keeps its own
+    /// Keep maps, ACLs, Lua, error pages and CAs on each node instead of copying them into the spec
     #[arg(long)]
     pub leave_files: bool,
 }
@@ -399,15 +399,15 @@ pub(crate) struct ImportArgs {
 pub(crate) enum CertificateCommand {
     /// Add or replace a certificate. A replacement takes effect without a reload
     Put {
-        /// The name that binds use, such as www.example.com.pem
+        /// Certificate name used in binds, such as www.example.com.pem
         name: CertificateName,
         /// Certificate, chain and key, in any order: PEM, PKCS #12 (.pfx, .p12) or DER files; - for standard input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// File with the password of a PKCS #12 file in its first line
+        /// Read the PKCS #12 password from the first line of this file
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
-        /// Accept a certificate or chain that has expired or is not valid yet
+        /// Accept a certificate or chain that has expired or is not yet valid
         #[arg(long)]
         allow_expired: bool,
         /// Whether to ask.
@@ -417,33 +417,33 @@ pub(crate) enum CertificateCommand {
         #[command(flatten)]
         write: SmallWriteArgs,
     },
-    /// List certificates with their names, expiry, renewal and use
+    /// List certificates with their domains, expiry, renewal status and usage
     List,
-    /// Order a certificate of the spec's `certificates` at once, whenever it is due
+    /// Renew an ACME certificate from the spec's `certificates` now, even if it is not due
     Renew {
-        /// The certificate's name
+        /// Certificate name
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         name: Option<CertificateName>,
-        /// Order all of them
+        /// Renew all ACME certificates
         #[arg(long)]
         all: bool,
-        /// Others may have the key: have the issuer revoke the present certificate once it is replaced
+        /// Revoke the current certificate once it is replaced. Use this if its key may be compromised
         #[arg(long)]
         revoke: bool,
     },
-    /// Accounts at the issuers that the spec's `certificates` come from
+    /// Manage accounts with the ACME CAs that issue the spec's `certificates`
     #[command(subcommand)]
     Issuer(CertificateIssuerCommand),
-    /// Show a certificate with its chain, never its key
+    /// Show a certificate and its chain. The private key is never shown
     Show {
-        /// The certificate's name
+        /// Certificate name
         name: CertificateName,
     },
     /// Remove a certificate and its key
     Remove {
-        /// The certificate's name
+        /// Certificate name
         name: CertificateName,
-        /// Remove it even if the spec uses it. Binds then need a file of that name on each node
+        /// Remove the certificate even if the spec uses it. Binds then need a file with that name on each node
         #[arg(long)]
         force: bool,
         /// Whether to ask.
@@ -453,8 +453,8 @@ pub(crate) enum CertificateCommand {
         #[command(flatten)]
         write: SmallWriteArgs,
     },
-    /// Encrypt all certificates and keys with a new key, and change that of the accounts at issuers. Removed and revoked nodes cannot
-    /// read what is written from then on
+    /// Re-encrypt all certificates and keys with a new key, and rotate the ACME account key. Removed and revoked nodes cannot
+    /// decrypt later writes
     RotateKey {
         /// Conditions and comment.
         #[command(flatten)]
@@ -465,23 +465,23 @@ pub(crate) enum CertificateCommand {
 /// The commands of `certificate issuer`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateIssuerCommand {
-    /// List the issuers that the fleet has accounts at
+    /// List the ACME CAs where the fleet has an account
     List,
-    /// Store what an issuer gave to you as its customer (external account binding), or an account key
+    /// Store external account binding (EAB) credentials or an ACME account key
     Put {
-        /// The address of the issuer's directory, such as https://ca.example.com/acme/directory
+        /// ACME directory URL, such as https://ca.example.com/acme/directory
         #[arg(value_name = "URL", required_unless_present = "account_key")]
         directory: Option<String>,
-        /// The customer's key ID
+        /// EAB key ID
         #[arg(long, value_name = "ID", requires = "hmac_key_file")]
         key_id: Option<String>,
-        /// File with the customer's HMAC key in its first line
+        /// Read the EAB HMAC key from the first line of this file
         #[arg(long, value_name = "FILE", requires = "key_id")]
         hmac_key_file: Option<PathBuf>,
-        /// File with the private key of the accounts: P-256, PEM. Two fleets with the same names need the same one
+        /// File with the ACME account key (P-256, PEM). Fleets that use HTTP-01 for the same domains must share this key
         #[arg(long, value_name = "FILE")]
         account_key: Option<PathBuf>,
-        /// Comment for the history
+        /// Comment to record in the history
         #[arg(
             long,
             short = 'm',
@@ -496,7 +496,7 @@ pub(crate) enum CertificateIssuerCommand {
 /// The commands of `secrets`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretsCommand {
-    /// The same as `certificate rotate-key`
+    /// Alias for `certificate rotate-key`
     RotateKey {
         /// Conditions and comment.
         #[command(flatten)]
@@ -516,10 +516,10 @@ pub(crate) struct SourcesArgs {
 /// The commands of `sources`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SourcesCommand {
-    /// Approve removals of servers that are held back
+    /// Approve deferred server removals
     #[command(alias = "confirm")]
     Approve {
-        /// The backend, or `services` for services from etcd
+        /// Backend name, or `services` for services discovered from etcd
         backend: String,
         /// Whether to ask.
         #[command(flatten)]
@@ -533,7 +533,7 @@ pub(crate) struct AuditArgs {
     /// Maximum number of records
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: u32,
-    /// Only the records of the node that answers
+    /// Show only the records of the node you connect to
     #[arg(long)]
     pub this_node: bool,
 }
@@ -541,10 +541,10 @@ pub(crate) struct AuditArgs {
 /// Options of `support`.
 #[derive(Debug, Args)]
 pub(crate) struct SupportArgs {
-    /// The file to write [default: hafleet-support-FLEET-TIME.tar.gz here]
+    /// Output file [default: ./hafleet-support-FLEET-TIME.tar.gz]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// The file of this machine's agent
+    /// Agent configuration file
     #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
     pub config: PathBuf,
 }
@@ -552,13 +552,13 @@ pub(crate) struct SupportArgs {
 /// Options of `render`.
 #[derive(Debug, Args)]
 pub(crate) struct RenderArgs {
-    /// A spec (YAML or JSON) or a haproxy.cfg: one file, several, or a directory; - for standard input
+    /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// Render for this node; without --endpoint only its name is used
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// Without --endpoint: the address that `node` in a bind means
+    /// Without --endpoint: the address to substitute for `node` in binds
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     pub address: IpAddr,
     /// Without --endpoint: the node's certificate directory

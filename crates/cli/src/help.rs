@@ -12,9 +12,9 @@ use crate::args::Cli;
 
 /// All commands that are shown, in the order in which people need them.
 pub(crate) const GROUPS: [(&str, &[&str]); 5] = [
-    ("Start", &["init", "adopt", "agent", "vrrp", "demo"]),
+    ("Set up", &["init", "adopt", "agent", "vrrp", "demo"]),
     (
-        "Change",
+        "Configure",
         &[
             "spec",
             "plan",
@@ -43,7 +43,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 5] = [
         ],
     ),
     (
-        "Watch",
+        "Monitor",
         &[
             "status",
             "explain",
@@ -90,7 +90,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "block",
         &[
-            "hafleet block 203.0.113.7 --for 1h -m 'scans for passwords'",
+            "hafleet block 203.0.113.7 --for 1h -m 'password guessing'",
             "hafleet block 203.0.113.0/24 2001:db8::/48",
         ],
     ),
@@ -133,9 +133,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ),
     (
         "server set",
-        &[
-            "hafleet server set web/web3 weight=100 maxconn=    # without a value, the field is removed",
-        ],
+        &["hafleet server set web/web3 weight=100 maxconn=    # an empty value removes the field"],
     ),
     (
         "server remove",
@@ -281,7 +279,7 @@ fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)])
             .iter()
             .map(|name| format!("`{name} --help`"))
             .collect();
-        after.push(format!("More options are in {}.", above.join(" and ")));
+        after.push(format!("For more options, see {}.", above.join(" and ")));
     }
     command
         .args(hidden)
@@ -300,8 +298,8 @@ fn of_command(option: Arg, path: &[String]) -> Arg {
         ("update", "output") => option
             .value_name("FILE")
             .hide_possible_values(true)
-            .help("The file to write [default: haproxy.cfg]"),
-        ("wait", "timeout") => option.help("How long to wait [default: 5m]"),
+            .help("Output file [default: haproxy.cfg]"),
+        ("wait", "timeout") => option.help("Maximum time to wait [default: 5m]"),
         _ => option.hide(true),
     }
 }
@@ -324,7 +322,7 @@ fn overview(command: &Command) -> String {
     }
     let _ = write!(
         text,
-        "\n{header}Options of all commands:{header:#}\n{{options}}{{after-help}}"
+        "\n{header}Options for all commands:{header:#}\n{{options}}{{after-help}}"
     );
     text
 }
@@ -398,7 +396,7 @@ mod tests {
     #[test]
     fn the_overview_fits_a_terminal() {
         let help = command().render_help().to_string();
-        let listed = help.split("Options of all").next().unwrap();
+        let listed = help.split("Options for all").next().unwrap();
         let too_long = listed.lines().find(|line| line.chars().count() > 80);
         assert_eq!(too_long, None, "{help}");
         assert!(

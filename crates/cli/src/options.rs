@@ -17,7 +17,7 @@ pub(crate) const AGENT_FILE: &str = "/etc/hafleet/agent.toml";
 /// Which fleet to talk to, and as whom.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Target {
-    /// Address of any agent, port 7440 unless given. Can be repeated: they are tried in turn
+    /// Address of any agent (default port: 7440). Repeat to add fallbacks, which are tried in order
     #[arg(
         long,
         global = true,
@@ -31,7 +31,7 @@ pub(crate) struct Target {
     #[arg(long, global = true, env = "HAFLEET_IDENTITY", value_name = "DIR")]
     pub identity: Option<PathBuf>,
 
-    /// Time limit of a call [default: 30s]
+    /// Timeout for each API call [default: 30s]
     #[arg(long, global = true, value_parser = long_duration, value_name = "DURATION")]
     pub timeout: Option<Duration>,
 }
@@ -111,7 +111,7 @@ pub(crate) struct WriteArgs {
     /// Fail unless this is the current revision
     #[arg(long, value_name = "REVISION")]
     pub expect: Option<Revision>,
-    /// Comment for the history
+    /// Comment to record in the history
     #[arg(
         long,
         short = 'm',
@@ -120,22 +120,22 @@ pub(crate) struct WriteArgs {
         hide_default_value = true
     )]
     pub comment: String,
-    /// Wait up to this long for every live node to run it
+    /// Wait up to this long for every live node to apply the change
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub wait: Option<Duration>,
     /// With --wait: roll back if a node rejects the change, a backend goes down, or the traffic analysis fails
     #[arg(long, requires = "wait")]
     pub rollback_on_failure: bool,
-    /// With --wait: exit with status 4 if the traffic analysis is inconclusive. A rollout pauses there
+    /// With --wait: exit with status 4 if the traffic analysis is inconclusive. A rollout pauses at that wave
     #[arg(long, requires = "wait")]
     pub require_pass: bool,
-    /// Exclude this frontend or backend from the traffic analysis, because its change in traffic is intended
+    /// Exclude this frontend or backend from the traffic analysis, when its traffic is expected to change
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub accept: Vec<String>,
     /// Wait, and show how long each step took on each node
     #[arg(long)]
     pub explain: bool,
-    /// Write without a live majority. If the other nodes take another write meanwhile, one of the two loses
+    /// Write without a quorum. If the other nodes accept a write in the meantime, one of the two writes is lost
     #[arg(long)]
     pub force_without_majority: bool,
     /// Whether to ask.
@@ -146,7 +146,7 @@ pub(crate) struct WriteArgs {
 /// What changes of one part of the spec take.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
-    /// Do not ask whether requests take the ways that the spec's `tests` want
+    /// Skip the spec's routing tests
     #[arg(long)]
     pub without_tests: bool,
     /// Conditions and comment.
@@ -157,7 +157,7 @@ pub(crate) struct EditArgs {
 /// What writes of certificates and of overrides take.
 #[derive(Debug, Args)]
 pub(crate) struct SmallWriteArgs {
-    /// Comment for the history
+    /// Comment to record in the history
     #[arg(
         long,
         short = 'm',
@@ -166,7 +166,7 @@ pub(crate) struct SmallWriteArgs {
         hide_default_value = true
     )]
     pub comment: String,
-    /// Write without a live majority. If the other nodes take another write meanwhile, one of the two loses
+    /// Write without a quorum. If the other nodes accept a write in the meantime, one of the two writes is lost
     #[arg(long)]
     pub force_without_majority: bool,
 }

@@ -13,7 +13,7 @@ use crate::print::{self, Printer};
 /// The option of every command that may have to ask first.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Consent {
-    /// Do not ask for confirmation
+    /// Skip the confirmation prompt
     #[arg(long, short)]
     pub yes: bool,
 }

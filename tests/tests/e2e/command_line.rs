@@ -47,7 +47,7 @@ fn help_names_every_command_and_the_exit_statuses() {
     }
     for word in [
         "Exit status",
-        "2 wrong usage",
+        "2 usage error",
         "4 unreachable",
         "HAFLEET_ENDPOINT",
         "HAFLEET_IDENTITY",

@@ -67,7 +67,7 @@ fn command_line() -> String {
     let mut counts = BTreeMap::new();
     count(&command, &mut counts);
     let common = Common(counts);
-    let mut text = "## Options of all commands\n\n".to_owned();
+    let mut text = "## Options for all commands\n\n".to_owned();
     text.push_str(&list(options(&command)));
     text.push_str("\n## Options of many commands\n\n");
     text.push_str(&common.list(&command));
@@ -139,8 +139,8 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();
     let arguments = command.get_arguments().filter(|one| is_told(one));
-    // Of one that is the same as another, that says more.
-    let arguments = arguments.filter(|_| !about.starts_with("The same as "));
+    // An alias does not repeat the arguments of its target.
+    let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
     let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|one| common.has(one));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
     if !own.is_empty() || !shared.is_empty() {
@@ -152,9 +152,9 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     // Behind the examples, and before the way to other options.
     let after = command.get_after_help().map(ToString::to_string);
     let after = after.unwrap_or_default();
-    let notes = after
-        .split("\n\n")
-        .filter(|part| !part.starts_with("Examples:") && !part.starts_with("More options are in "));
+    let notes = after.split("\n\n").filter(|part| {
+        !part.starts_with("Examples:") && !part.starts_with("For more options, see ")
+    });
     for note in notes.filter(|note| !note.is_empty()) {
         write!(text, " {}", note.replace('\n', " ")).unwrap();
     }
@@ -170,7 +170,7 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     }
     let examples = help::examples(path).iter();
     let examples: Vec<_> = examples.map(|example| format!("`{example}`")).collect();
-    if !examples.is_empty() && !about.starts_with("The same as ") {
+    if !examples.is_empty() && !about.starts_with("Alias for ") {
         writeln!(text, "- for example {}", examples.join(", ")).unwrap();
     }
     for below in commands(command) {

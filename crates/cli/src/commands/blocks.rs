@@ -24,10 +24,10 @@ pub(crate) struct BlockArgs {
     /// Addresses, CIDRs or ranges, such as 203.0.113.0/24 or 203.0.113.7-203.0.113.9. An IPv6 address blocks its /64
     #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
     pub networks: Vec<Entry>,
-    /// Unblock it after this time, such as 1h or 30d; ever for never
+    /// Unblock after this time, such as 1h or 30d; `ever` blocks indefinitely
     #[arg(long = "for", value_parser = end, value_name = "DURATION", default_value = "1d")]
     pub lasting: End,
-    /// Block even yourself, a load balancer, a trusted proxy or a very large network
+    /// Allow blocking your own address, a load balancer, a trusted proxy or a very large network
     #[arg(long)]
     pub force: bool,
     /// Comment and conditions.
@@ -38,7 +38,7 @@ pub(crate) struct BlockArgs {
 /// Options of `unblock`.
 #[derive(Debug, Args)]
 pub(crate) struct UnblockArgs {
-    /// What was blocked
+    /// Addresses, CIDRs or ranges to unblock
     #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
     pub networks: Vec<Entry>,
     /// Comment and conditions.

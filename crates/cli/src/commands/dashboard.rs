@@ -30,10 +30,10 @@ use crate::print::{self, Printer};
 /// Options of `dashboard`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
-    /// Where it listens, on loopback. Port 0 is any free port
+    /// Loopback address to listen on. Port 0 selects a free port
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     pub(crate) listen: SocketAddr,
-    /// Print the address, and do not open a browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     pub(crate) no_browser: bool,
     #[command(subcommand)]
@@ -43,7 +43,7 @@ pub(crate) struct DashboardArgs {
 /// Commands of `dashboard`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DashboardCommand {
-    /// Print a link that opens an agent's own dashboard in your name, once and within 5 minutes
+    /// Print a single-use login link for an agent's built-in dashboard, valid for 5 minutes
     Login,
 }
 

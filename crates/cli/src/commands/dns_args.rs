@@ -16,21 +16,21 @@ pub(crate) struct DnsArgs {
 /// The commands of `dns`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DnsCommand {
-    /// Show what would change in DNS now
+    /// Preview pending DNS changes
     Plan,
-    /// Let hafleet manage a DNS name that already has records. They are replaced
+    /// Take over a DNS name and replace its existing records
     Adopt {
-        /// The name
+        /// DNS name
         name: String,
         /// Whether to ask.
         #[command(flatten)]
         consent: Consent,
     },
-    /// Stop publishing names: delete their DNS records now. Clients can no longer find the fleet by them
+    /// Stop publishing DNS names and delete their records now. The names no longer resolve to the fleet
     Release {
-        /// The names [default: all of the fleet in the spec's zones]
+        /// DNS names [default: all of the fleet's names in the spec's zones]
         names: Vec<String>,
-        /// All names, without confirmation
+        /// Release all names without confirmation
         #[arg(long, conflicts_with = "names")]
         all: bool,
         /// Whether to ask.

@@ -26,13 +26,13 @@ pub(crate) enum ElbCommand {
 /// The commands of `elb key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
-    /// Create an access key and print it with its secret, which is shown once
+    /// Create an access key and print it. The secret is shown only once
     Create(CreateArgs),
-    /// List the access keys and whose they are
+    /// List access keys and their owners
     List,
     /// Remove an access key
     Remove {
-        /// Its id
+        /// Access key ID
         id: String,
         /// Whether to ask.
         #[command(flatten)]
@@ -43,13 +43,13 @@ pub(crate) enum KeyCommand {
 /// Options of `elb key create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// The person or program that uses the key
+    /// User or service that owns the key
     #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text))]
     person: PersonName,
-    /// Their role: viewer to see load balancers, admin to change them
+    /// Role: viewer for read-only access to load balancers, or admin to change them
     #[arg(long, default_value = "admin")]
     role: Role,
-    /// Validity
+    /// Validity period
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     valid_for: Duration,
     #[command(flatten)]

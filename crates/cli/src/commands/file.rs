@@ -18,11 +18,11 @@ use crate::spec_file::read_content;
 pub(crate) enum FileCommand {
     /// Add a file to the spec, or replace its content
     Put {
-        /// Its name in the spec, such as countries.map
+        /// File name in the spec, such as countries.map
         name: String,
-        /// The content; - for standard input
+        /// Local file to upload, or - for standard input
         file: PathBuf,
-        /// Take a list of blocked clients though it is empty, or less than half as long as before
+        /// Accept a deny list even if it is empty or less than half its previous length
         #[arg(long)]
         allow_shorter: bool,
         /// Keep new entries of a deny list even if they lock out all clients, a node or a trusted proxy
@@ -32,21 +32,21 @@ pub(crate) enum FileCommand {
         #[command(flatten)]
         write: EditArgs,
     },
-    /// Print the content of a file of the spec
+    /// Print a file from the spec
     Get {
-        /// Its name in the spec, such as countries.map
+        /// File name in the spec, such as countries.map
         name: String,
-        /// The revision, such as 3.17 [default: the newest]
+        /// Revision, such as 3.17 [default: the latest]
         revision: Option<Revision>,
     },
-    /// List the files of the spec
+    /// List the spec's files
     List {
-        /// The revision, such as 3.17 [default: the newest]
+        /// Revision, such as 3.17 [default: the latest]
         revision: Option<Revision>,
     },
     /// Remove a file that the spec no longer uses
     Remove {
-        /// Its name in the spec, such as countries.map
+        /// File name in the spec, such as countries.map
         name: String,
         /// Conditions and comment.
         #[command(flatten)]

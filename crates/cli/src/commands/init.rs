@@ -41,7 +41,7 @@ pub(crate) struct InitArgs {
     /// Join the fleet of the node at HOST, with a token from `hafleet node token`
     #[arg(long, value_name = "HOST")]
     pub join: Option<String>,
-    /// The name of the new fleet
+    /// Name of the new fleet
     #[arg(
         long,
         value_name = "NAME",
@@ -49,16 +49,16 @@ pub(crate) struct InitArgs {
         conflicts_with = "join"
     )]
     pub fleet: FleetName,
-    /// With --join: file with the token; - for standard input [default: $HAFLEET_JOIN_TOKEN, or you are asked]
+    /// With --join: file with the join token, or - for standard input [default: $HAFLEET_JOIN_TOKEN, otherwise a prompt]
     #[arg(long, value_name = "FILE", requires = "join")]
     pub token_file: Option<PathBuf>,
-    /// With --join: only count for majorities, without an HAProxy. With two load balancers, changes then need only one of them
+    /// With --join: count toward the quorum without running HAProxy, so that changes need only one of two load balancers
     #[arg(long, requires = "join")]
     pub witness: bool,
-    /// This node's name [default: the token's, or the machine's]
+    /// Name of this node [default: the name in the token, otherwise the hostname]
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// The address at which other nodes reach this one [default: found]
+    /// Address that other nodes use to reach this node [default: auto-detected]
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
     /// Do not start the agent

@@ -11,15 +11,15 @@ use crate::question::Consent;
 /// Options of `node leave`.
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
-    /// The node [default: the one that answers]
+    /// Node name [default: the node you connect to]
     pub node: Option<NodeId>,
-    /// Do not wait until DNS no longer names it
+    /// Do not wait for the node to be removed from DNS
     #[arg(long)]
     pub now: bool,
-    /// How long to wait until DNS no longer names it; with --stop-haproxy also until no client is connected
+    /// Time to wait for the node's removal from DNS and, with --stop-haproxy, for clients to disconnect
     #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "5m", conflicts_with = "now")]
     pub wait: Duration,
-    /// Stop its HAProxy too, and kill it after 30 s
+    /// Also stop the node's HAProxy, and kill it if it is still running after 30 s
     #[arg(long)]
     pub stop_haproxy: bool,
     /// Whether to ask.
@@ -33,7 +33,7 @@ pub(crate) struct LeaveArgs {
 /// Options of `node forget`.
 #[derive(Debug, Args)]
 pub(crate) struct ForgetArgs {
-    /// The node
+    /// Node name
     pub node: NodeId,
     /// Comment and conditions.
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct ForgetArgs {
 /// What every change of who is in the fleet takes.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
-    /// Comment for the history
+    /// Comment to record in the history
     #[arg(
         long,
         short = 'm',
@@ -52,8 +52,8 @@ pub(crate) struct MemberArgs {
         hide_default_value = true
     )]
     pub comment: String,
-    /// Do it without a live majority. Dangerous if the missing nodes are only unreachable: two fleets may result, and when they
-    /// meet again, one loses its changes
+    /// Proceed without a quorum. Dangerous during a network partition: the fleet may split in two, and one side loses its
+    /// changes when they reconnect
     #[arg(long)]
     pub force_without_majority: bool,
 }
@@ -70,11 +70,11 @@ pub(crate) struct ConflictsArgs {
 /// The commands of `spec conflicts`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConflictsCommand {
-    /// Dismiss a conflict: `status` no longer names it
+    /// Dismiss a conflict, so that `status` no longer reports it
     Dismiss {
-        /// The revision, as listed by `spec conflicts` or `overrides`
+        /// Revision, as listed by `spec conflicts` or `overrides`
         revision: Revision,
-        /// The document: spec, overrides or secrets
+        /// Document with the conflict: spec, overrides or secrets
         #[arg(long, default_value = "spec", value_name = "DOCUMENT")]
         document: DocumentKind,
         /// Comment and conditions.

@@ -21,7 +21,7 @@ const ALIKE: f64 = 0.75;
 /// Options of `explain`.
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// Ids of problems, such as backend-down [default: list all]
+    /// Problem IDs, such as backend-down [default: list all]
     #[arg(value_name = "ID")]
     pub ids: Vec<String>,
 }

@@ -37,16 +37,16 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Where a spec is tried before the whole fleet gets it.
 #[derive(Debug, Args)]
 pub(crate) struct TrialArgs {
-    /// Apply only to the load balancer with the most traffic for the change, until `rollout promote` or --for
+    /// Apply only to the load balancer with the most affected traffic, until you run `rollout promote` or --for expires
     #[arg(long, group = "trial", conflicts_with_all = ["force_without_majority", "rollback_on_failure", "require_pass", "accept", "explain"])]
     pub canary: bool,
-    /// Apply it to these load balancers only
+    /// Apply only to these load balancers, as canaries
     #[arg(
         long, group = "trial", value_delimiter = ',', value_name = "NODE",
         conflicts_with_all = ["force_without_majority", "rollback_on_failure", "require_pass", "accept", "explain"]
     )]
     pub nodes: Vec<NodeId>,
-    /// With --canary or --nodes: when they go back to the fleet's spec by themselves [default: 1h]
+    /// With --canary or --nodes: revert to the fleet's spec automatically after this time [default: 1h]
     #[arg(long = "for", value_parser = long_duration, value_name = "DURATION", requires = "trial")]
     pub lasting: Option<Duration>,
 }
@@ -70,25 +70,25 @@ pub(crate) struct RolloutArgs {
 /// The commands of `rollout`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RolloutCommand {
-    /// Show which load balancers run it, how far they are, and how it differs from the fleet's spec [default]
+    /// Show the rollout's canaries, progress and diff against the fleet's spec [default]
     Status,
-    /// Apply it to the whole fleet; or, if it goes out in waves, to the next one
+    /// Start the next wave, or promote a manual canary to the whole fleet
     Promote {
-        /// Apply it to the whole fleet, whatever wave is next
+        /// Skip the remaining waves and apply to the whole fleet
         #[arg(long)]
         all: bool,
-        /// Comment for the history
+        /// Comment to record in the history
         #[arg(long, short = 'm', value_name = "TEXT", default_value = "")]
         comment: String,
-        /// Wait up to this long for every live node to run it
+        /// Wait up to this long for every live node to apply the change
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         wait: Option<Duration>,
     },
-    /// Stay at this wave, until `resume` or `promote`
+    /// Pause at the current wave until `resume` or `promote`, for up to a day
     Pause(HoldArgs),
-    /// Go on by itself
+    /// Resume a paused rollout
     Resume(HoldArgs),
-    /// Roll back to the previous spec, also during the last wave
+    /// Roll back to the previous spec, even during the last wave
     Abort {
         /// Words and conditions.
         #[command(flatten)]
@@ -99,7 +99,7 @@ pub(crate) enum RolloutCommand {
 /// Options of `rollout pause` and `rollout resume`.
 #[derive(Debug, Args)]
 pub(crate) struct HoldArgs {
-    /// Comment for the history
+    /// Comment to record in the history
     #[arg(long, short = 'm', value_name = "TEXT", default_value = "")]
     pub comment: String,
 }

@@ -19,25 +19,25 @@ use crate::spec_file::SpecFile;
 /// Options of `route`.
 #[derive(Debug, Args)]
 pub(crate) struct RouteArgs {
-    /// Such as https://shop.example.com/cart, or tcp://db.example.com:5432 for a connection without HTTP
+    /// URL to trace, such as https://shop.example.com/cart, or tcp://db.example.com:5432 for a TCP connection
     #[arg(value_name = "URL")]
     pub url: String,
-    /// Ask this spec or haproxy.cfg, not the fleet's. Without --endpoint, this machine's HAProxy answers, if it has one
+    /// Use this spec or haproxy.cfg instead of the fleet's spec. Without --endpoint, the local HAProxy is used if installed
     #[arg(long, short, value_name = "FILE")]
     pub file: Vec<PathBuf>,
-    /// The request's method [default: GET]
+    /// HTTP method [default: GET]
     #[arg(long, short = 'X', value_name = "METHOD")]
     pub method: Option<String>,
-    /// A header of the request. Can be repeated
+    /// Request header. Can be repeated
     #[arg(long, short = 'H', value_name = "NAME: VALUE", value_parser = header)]
     pub header: Vec<(String, String)>,
-    /// The client's address [default: 203.0.113.1]
+    /// Client address [default: 203.0.113.1]
     #[arg(long, value_name = "IP")]
     pub from: Option<IpAddr>,
-    /// The load balancer's address, where several frontends listen at one port
+    /// Destination address, if several frontends listen on the same port
     #[arg(long, value_name = "IP")]
     pub to: Option<IpAddr>,
-    /// Ask by this node's configuration [default: the one that answers]
+    /// Use this node's configuration [default: the node you connect to]
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
 }

@@ -23,11 +23,11 @@ pub(crate) enum ServerCommand {
         #[command(flatten)]
         write: EditArgs,
     },
-    /// Let a server finish its sessions. It gets no new clients
+    /// Drain a server: existing sessions continue, but it receives no new clients
     Drain(ServerStateArgs),
-    /// Take a server out of service, without health checks
+    /// Put a server into maintenance mode, which stops traffic and health checks
     Maint(ServerStateArgs),
-    /// Put a server back into service after `drain` or `maint`
+    /// Return a server to service after `drain` or `maint`
     Ready {
         /// BACKEND/SERVER
         server: ServerPath,
@@ -38,11 +38,11 @@ pub(crate) enum ServerCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change a server's weight for a while, or undo that
+    /// Override a server's weight, or clear the override
     Weight {
         /// BACKEND/SERVER
         server: ServerPath,
-        /// 0 to 256 [default: undo an earlier change]
+        /// Weight from 0 to 256 [default: clear the override]
         #[arg(value_parser = clap::value_parser!(u16).range(0..=256))]
         weight: Option<u16>,
         /// Whether to ask.
@@ -63,12 +63,12 @@ pub(crate) enum ServerCommand {
 /// Options of `server add` and `server set`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The rest of the spec keeps its text and comments. Repeating the command changes nothing."
+    after_help = "The rest of the spec, including comments, is preserved. The command is idempotent."
 )]
 pub(crate) struct ServerEditArgs {
     /// BACKEND/SERVER
     pub server: ServerPath,
-    /// ADDRESS:PORT, and fields as the spec has them: weight=50, backup=true
+    /// ADDRESS:PORT and spec fields, such as weight=50 or backup=true
     #[arg(required = true, value_name = "FIELD")]
     pub fields: Vec<String>,
     /// Conditions and comment.
@@ -79,11 +79,11 @@ pub(crate) struct ServerEditArgs {
 /// The commands of `backend`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendCommand {
-    /// Add a backend to the spec. `server add` gives it servers
+    /// Add a backend to the spec. Use `server add` to add its servers
     Add {
-        /// Its name
+        /// Backend name
         backend: String,
-        /// Fields as the spec has them: balance=leastconn, mode=tcp
+        /// Spec fields, such as balance=leastconn or mode=tcp
         #[arg(value_name = "FIELD")]
         fields: Vec<String>,
         /// Conditions and comment.
@@ -92,18 +92,18 @@ pub(crate) enum BackendCommand {
     },
     /// Change a backend in the spec
     Set {
-        /// Its name
+        /// Backend name
         backend: String,
-        /// Fields as the spec has them: balance=leastconn, mode=tcp
+        /// Spec fields, such as balance=leastconn or mode=tcp
         #[arg(required = true, value_name = "FIELD")]
         fields: Vec<String>,
         /// Conditions and comment.
         #[command(flatten)]
         write: EditArgs,
     },
-    /// Remove a backend with its servers from the spec
+    /// Remove a backend and its servers from the spec
     Remove {
-        /// Its name
+        /// Backend name
         backend: String,
         /// Conditions and comment.
         #[command(flatten)]
@@ -133,7 +133,7 @@ pub(crate) struct ServerStateArgs {
 /// For how long something is asked.
 #[derive(Debug, Args)]
 pub(crate) struct LastingArgs {
-    /// Undo it after this time, such as 2h or 7d [default: never]
+    /// Expire the override after this time, such as 2h or 7d [default: no expiry]
     #[arg(long = "for", value_parser = long_duration, value_name = "DURATION")]
     pub lasting: Option<Duration>,
 }
@@ -141,7 +141,7 @@ pub(crate) struct LastingArgs {
 /// Whether to wait.
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait until HAProxy has it on every live node [default: 30s]
+    /// Wait until HAProxy has applied the change on every live node [default: 30s]
     #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = "30s")]
     pub wait: Option<Duration>,
 }

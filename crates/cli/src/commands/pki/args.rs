@@ -16,41 +16,41 @@ use crate::question::Consent;
 /// The commands of `pki`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PkiCommand {
-    /// Create the CA of a new fleet
+    /// Create the root CA for a new fleet
     Init {
-        /// The fleet's name
+        /// Fleet name
         #[arg(long)]
         fleet: FleetName,
         /// Output directory for ca.pem and ca-key.pem
         #[arg(long, default_value = "pki", value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Issue a certificate for a node or a person
+    /// Issue a node or user certificate
     Issue(IssueArgs),
-    /// List the users and nodes that agents have certified, and who admitted them
+    /// List users and nodes with agent-issued certificates, and who admitted them
     List,
     /// Renew the certificate and key in a directory
     Renew(RenewArgs),
-    /// Give the fleet an intermediate CA, with which nodes renew certificates and admit new nodes
+    /// Create the intermediate CA that nodes use to renew certificates and admit new nodes
     Issuer(IssuerArgs),
-    /// Revoke the certificates of a node or a person, or single ones
+    /// Revoke individual certificates, or all certificates of a node or user
     Revoke(RevokeArgs),
-    /// Publish a revocation list that `revoke` has written
+    /// Publish a revocation list created by `revoke`
     PublishRevocations {
-        /// The list [default: revocations.pem in the CA's directory]
+        /// Revocation list [default: revocations.pem in the CA directory]
         file: Option<PathBuf>,
         /// Whether to ask.
         #[command(flatten)]
         consent: Consent,
     },
-    /// Manage join tokens, with which new nodes get certificates
+    /// Manage the join tokens that new nodes use to obtain certificates
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Get the certificate of this new node with a join token
+    /// Obtain a certificate for this node with a join token
     Join(JoinArgs),
-    /// Show what a certificate says
+    /// Show a certificate's details
     Show {
-        /// A certificate (PEM), or a directory with a cert.pem or a ca.pem
+        /// PEM certificate, or a directory that contains cert.pem or ca.pem
         path: PathBuf,
     },
 }
@@ -60,7 +60,7 @@ pub(crate) enum PkiCommand {
 pub(crate) struct IssueArgs {
     #[command(flatten)]
     pub authority: AuthorityArgs,
-    /// For a node
+    /// Issue the certificate for this node
     #[arg(
         long,
         value_name = "ID",
@@ -68,19 +68,19 @@ pub(crate) struct IssueArgs {
         conflicts_with = "person"
     )]
     pub node: Option<NodeId>,
-    /// An address of the node, which peers check. Can be repeated
+    /// Node address, which peers verify. Can be repeated
     #[arg(long, value_name = "IP", requires = "node")]
     pub address: Vec<IpAddr>,
-    /// For a person or a program
+    /// Issue the certificate for this user or service
     #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text))]
     pub person: Option<PersonName>,
-    /// Their role: viewer, operator or admin
+    /// User role: viewer, operator or admin
     #[arg(long, default_value = "viewer", conflicts_with = "node")]
     pub role: Role,
-    /// Validity. This does not limit access: the certificate is renewed while it is in use, until you revoke it
+    /// Validity period. This does not limit access: a certificate in use is renewed until you revoke it
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     pub valid_for: Duration,
-    /// End the user's access after this time, such as 8h or 7d. The certificate is never renewed
+    /// Expire the user's access after this time, such as 8h or 7d. The certificate is never renewed
     #[arg(long, value_parser = long_duration, value_name = "DURATION", conflicts_with_all = ["node", "valid_for"])]
     pub expires_in: Option<Duration>,
     /// Output directory for ca.pem, cert.pem and key.pem
@@ -98,11 +98,11 @@ impl IssueArgs {
 /// Options of `pki renew`.
 #[derive(Debug, Args)]
 pub(crate) struct RenewArgs {
-    /// The directory with the ca.pem, cert.pem and key.pem to renew [default: your own]
+    /// Identity directory to renew, with ca.pem, cert.pem and key.pem [default: your identity]
     pub dir: Option<PathBuf>,
     #[command(flatten)]
     pub authority: AuthorityArgs,
-    /// Validity of the new certificate
+    /// Validity period of the new certificate
     #[arg(long, default_value = "365d", value_parser = long_duration, value_name = "DURATION")]
     pub valid_for: Duration,
 }
@@ -112,7 +112,7 @@ pub(crate) struct RenewArgs {
 pub(crate) struct IssuerArgs {
     #[command(flatten)]
     pub authority: AuthorityArgs,
-    /// Replace the intermediate CA that the fleet has
+    /// Replace the fleet's current intermediate CA
     #[arg(long, conflicts_with = "node")]
     pub replace: bool,
     /// Whether to ask.
@@ -125,10 +125,10 @@ pub(crate) struct IssuerArgs {
 /// Options of `pki issuer` for a single node.
 #[derive(Debug, Args)]
 pub(crate) struct SingleIssuerArgs {
-    /// Write one into files, for this node only, that certifies nodes only
+    /// Write an intermediate CA for this node to files instead. It can issue only node certificates
     #[arg(long, value_name = "ID", requires = "out")]
     pub node: Option<NodeId>,
-    /// With --node: validity. The certificates that it issues expire no later
+    /// With --node: validity period, which also limits the certificates that this CA issues
     #[arg(long, default_value = "90d", value_parser = long_duration, value_name = "DURATION")]
     pub valid_for: Duration,
     /// With --node: output directory for issuer.pem and issuer-key.pem
@@ -146,10 +146,10 @@ pub(crate) struct RevokeArgs {
     /// Revoke all current certificates of this node. Can be repeated
     #[arg(long, value_name = "ID", group = "whom")]
     pub node: Vec<NodeId>,
-    /// Revoke all current certificates of this person. Can be repeated
+    /// Revoke all current certificates of this user. Can be repeated
     #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text), group = "whom")]
     pub person: Vec<PersonName>,
-    /// Revoke this node's intermediate CA, and every node that it has certified. Can be repeated
+    /// Revoke this node's intermediate CA and all node certificates that it issued. Can be repeated
     #[arg(long, value_name = "ID", group = "whom")]
     pub issuer: Vec<NodeId>,
     /// Revoke the certificate with this serial number. Can be repeated
@@ -158,10 +158,10 @@ pub(crate) struct RevokeArgs {
     /// Revoke the certificate in this file. Can be repeated
     #[arg(long, value_name = "FILE", group = "whom")]
     pub certificate: Vec<PathBuf>,
-    /// Add them to the fleet's revocation list, too
+    /// Also publish the revocations to the fleet
     #[arg(long)]
     pub publish: bool,
-    /// Accept names that neither the CA's directory nor the fleet knows
+    /// Accept names that are unknown to both the CA directory and the fleet
     #[arg(long)]
     pub force: bool,
     /// Whether to ask.
@@ -182,29 +182,29 @@ impl RevokeArgs {
 /// The commands of `pki token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Create a token and print it. Any machine that has it can join as the node
+    /// Create and print a join token. Any machine with the token can join as the node
     Create {
-        /// The node's name; it may exist already [default: any new name]
+        /// Name of a new or existing node [default: any new name]
         #[arg(long, value_name = "ID")]
         node: Option<NodeId>,
-        /// An address for the certificate. Can be repeated [default: the one from which the node calls]
+        /// Address to include in the certificate. Can be repeated [default: the source address of the join request]
         #[arg(long, value_name = "IP")]
         address: Vec<IpAddr>,
-        /// Validity, at most a day
+        /// Validity period, at most one day
         #[arg(long = "for", default_value = "15m", value_parser = duration, value_name = "DURATION")]
         lasting: Duration,
-        /// The node whose intermediate CA is used [default: any]
+        /// Use this node's intermediate CA [default: any]
         #[arg(long, value_name = "ID")]
         issuer: Option<NodeId>,
-        /// Write the token to this file, readable by its owner only
+        /// Write the token to this file, readable only by its owner
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// List valid tokens, and those that were used or expired within the last day
+    /// List valid tokens, and tokens that were used or expired in the last day
     List,
     /// Revoke a token
     Remove {
-        /// The token's id, as shown by `list`
+        /// Token ID, as shown by `list`
         id: String,
     },
 }
@@ -212,12 +212,12 @@ pub(crate) enum TokenCommand {
 /// Options of `node token`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeTokenArgs {
-    /// The node's name; it may exist already [default: any new name]
+    /// Name of a new or existing node [default: any new name]
     pub node: Option<NodeId>,
-    /// Validity, at most a day
+    /// Validity period, at most one day
     #[arg(long = "for", default_value = "15m", value_parser = duration, value_name = "DURATION")]
     pub lasting: Duration,
-    /// Write the token to this file, readable by its owner only
+    /// Write the token to this file, readable only by its owner
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
@@ -237,19 +237,19 @@ impl From<NodeTokenArgs> for PkiCommand {
 /// Options of `pki join`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The token cannot be an argument, because all users of a machine can see the arguments of its processes."
+    after_help = "The token cannot be passed as an argument, because all local users can see command-line arguments."
 )]
 pub(crate) struct JoinArgs {
-    /// File with the token; - for standard input [default: $HAFLEET_JOIN_TOKEN]
+    /// File with the join token, or - for standard input [default: $HAFLEET_JOIN_TOKEN]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// This node's name, if the token has none
+    /// Name of this node, if the token does not specify a name
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// An address for the certificate. Can be repeated [default: the one from which the call comes]
+    /// Address to include in the certificate. Can be repeated [default: the source address of the join request]
     #[arg(long, value_name = "IP")]
     pub address: Vec<IpAddr>,
-    /// The address of the node that issues it [default: the one in the token]
+    /// Address of the node that issues the certificate [default: the address in the token]
     #[arg(long, value_name = "HOST:PORT")]
     pub issuer: Option<String>,
     /// Output directory for ca.pem, cert.pem and key.pem

@@ -16,7 +16,7 @@ pub(crate) const MADE_BY_INIT: &str = "/etc/hafleet/authority";
 /// The option that names the directory of an authority.
 #[derive(Debug, Default, Args)]
 pub(crate) struct AuthorityArgs {
-    /// Directory of the fleet's CA [default: pki, or else /etc/hafleet/authority]
+    /// Directory of the fleet's root CA [default: ./pki, otherwise /etc/hafleet/authority]
     #[arg(long = "authority", value_name = "DIR")]
     directory: Option<PathBuf>,
 }

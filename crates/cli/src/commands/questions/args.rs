@@ -23,76 +23,76 @@ pub(crate) struct CheckArgs {
 }
 
 const STATUS_OF_CHECKS: &str = "\
-Exit status, as monitoring systems expect: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.";
+Exit status (Nagios convention): 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.";
 
 /// The checks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CheckCommand {
-    /// Can the servers of a backend be restarted, a few at a time?
+    /// Check whether a backend can tolerate a rolling restart
     RollingRestart {
-        /// The backend
+        /// Backend name
         backend: String,
-        /// How many of its servers restart at once
+        /// Number of servers that restart concurrently
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
         at_a_time: u32,
-        /// The share of active servers that must stay up, such as 80%
+        /// Percentage of active servers that must stay up, such as 80%
         #[arg(long, default_value = "80%", value_name = "SHARE")]
         min_up: Share,
     },
-    /// What happens to each backend if these servers restart at once?
+    /// Check the impact on each backend of restarting these servers concurrently
     RestartImpact {
         /// SERVER in all backends, or BACKEND/SERVER
         #[arg(required = true, value_name = "SERVER")]
         servers: Vec<String>,
     },
-    /// Is a backend up on all load balancers?
+    /// Check that a backend is up on all load balancers
     Up {
-        /// The backend
+        /// Backend name
         backend: String,
-        /// Warn if fewer of its servers are up: a number, or a share such as 80%
+        /// Warn if fewer servers are up: a number, or a percentage such as 80%
         #[arg(long, value_name = "N|SHARE")]
         warn_below: Option<LeastServers>,
-        /// Critical if fewer are [default: one]
+        /// Report CRITICAL if fewer servers are up [default: 1]
         #[arg(long, value_name = "N|SHARE")]
         crit_below: Option<LeastServers>,
     },
-    /// Does every node run the newest spec and discovered servers?
+    /// Check that every node has applied the latest spec and discovered servers
     Converged,
-    /// How many client connections are there?
+    /// Check the number of client connections
     Connections {
-        /// Warn above this number
+        /// Warn above this many connections
         #[arg(long, value_name = "N")]
         warn: Option<u64>,
-        /// Critical above this number
+        /// Report CRITICAL above this many connections
         #[arg(long, value_name = "N")]
         crit: Option<u64>,
     },
-    /// Do certificates expire soon? Those that clients see, and those of the nodes
+    /// Check for site and node certificates that expire soon
     Certificates {
-        /// Warn if one expires within this many days [default: 21, or a quarter of its life]
+        /// Warn if a certificate expires within this many days [default: 1/4 of its lifetime, at most 21]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=36_500))]
         days: Option<u32>,
-        /// Critical if one expires within this many days [default: 7, or a twelfth of its life]
+        /// Report CRITICAL if a certificate expires within this many days [default: 1/12 of its lifetime, at most 7]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=36_500))]
         critical_days: Option<u32>,
     },
-    /// What is insecure, and how is it fixed?
+    /// Check for security problems and show how to fix them
     Security,
-    /// Does DNS have the names that the spec publishes?
+    /// Check that the spec's DNS records are published
     Dns,
-    /// Do the sources of servers answer?
+    /// Check that service discovery sources respond
     Sources,
-    /// Is anything wrong with the fleet? The same as in `status`, with an exit status
+    /// Check for the problems that `status` reports, and set the exit status
     Health,
 }
 
 /// Options of `query`.
 #[derive(Debug, Args)]
 pub(crate) struct QueryArgs {
-    /// The expression (docs: Checks and queries, Columns)
+    /// CEL expression (docs: Checks and queries, Columns)
     #[arg(value_name = "EXPRESSION")]
     pub(crate) expression: String,
-    /// Exit with 0 if the value is true, and with 2 if it is false
+    /// Exit with status 0 if the result is true, or 2 if it is false
     #[arg(long)]
     pub(crate) exit_code: bool,
     /// Whom to ask, and how strictly.
@@ -102,15 +102,15 @@ pub(crate) struct QueryArgs {
 
 /// Options of `wait`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exit status: 0 it is true, 1 it was not true in time, 3 unknown.")]
+#[command(after_help = "Exit status: 0 true, 1 timed out, 3 unknown.")]
 pub(crate) struct WaitArgs {
-    /// The expression, which is true or false (docs: Checks and queries, Columns)
+    /// Boolean CEL expression (docs: Checks and queries, Columns)
     #[arg(value_name = "EXPRESSION")]
     pub(crate) expression: String,
-    /// How often to ask
+    /// Polling interval
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "DURATION")]
     pub(crate) interval: Duration,
-    /// How many times in a row it must be true
+    /// Number of consecutive true results required
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     pub(crate) successes: u32,
     /// Whom to ask, and how strictly.
@@ -121,20 +121,20 @@ pub(crate) struct WaitArgs {
 /// Whom to ask, and how strictly.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct QuestionArgs {
-    /// How many load balancers may fail to answer, before the result is unknown
+    /// Number of unresponsive load balancers to tolerate before the result is unknown
     #[arg(long, global = true, default_value_t = 0, value_name = "N")]
     pub(crate) allow_missing: u32,
-    /// Time limit for each load balancer
+    /// Timeout per load balancer
     #[arg(long, global = true, default_value = "5s", value_parser = duration, value_name = "DURATION")]
     pub(crate) node_timeout: Duration,
     /// Maximum age of the data
     #[arg(long, global = true, default_value = "10s", value_parser = long_duration, value_name = "DURATION")]
     pub(crate) max_age: Duration,
-    /// Ask HAProxies without agents: [NAME=]http://HOST/stats;csv, https://…, unix:/PATH, tcp://HOST:PORT or a file. Can be
+    /// Query HAProxy directly, without an agent: [NAME=]http://HOST/stats;csv, https://…, unix:/PATH, tcp://HOST:PORT or a file. Can be
     /// repeated
     #[arg(long, global = true, value_name = "URL", env = "HAFLEET_STATS", hide_env_values = true, value_delimiter = ' ', action = clap::ArgAction::Append)]
     pub(crate) stats: Vec<Given>,
-    /// CA for https:// statistics [default: those of the machine]
+    /// CA certificate for https:// statistics URLs [default: the system trust store]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) stats_ca: Option<PathBuf>,
 }

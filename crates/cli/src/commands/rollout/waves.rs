@@ -29,10 +29,10 @@ pub(crate) struct WavesArgs {
     /// Apply even if this spec was just rolled back
     #[arg(long, conflicts_with = "trial")]
     pub again: bool,
-    /// Abort a rollout that is in progress. Without this option, --wait queues behind it
+    /// Abort the rollout in progress. Without this option, --wait queues behind that rollout
     #[arg(long, conflicts_with = "trial")]
     pub replace: bool,
-    /// After queuing, apply even if this undoes changes that were made meanwhile
+    /// After queuing, apply even if this undoes changes made in the meantime
     #[arg(long, conflicts_with = "trial")]
     pub overwrite: bool,
 }

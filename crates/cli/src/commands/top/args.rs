@@ -9,10 +9,10 @@ use crate::options::duration;
 /// Options of `top`.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Time between updates
+    /// Refresh interval
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "DURATION")]
     pub(crate) interval: Duration,
-    /// Exit after this many updates
+    /// Exit after this many refreshes
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     pub(crate) count: Option<u64>,
 }

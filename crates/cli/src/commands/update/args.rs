@@ -14,57 +14,57 @@ const MAX_DELAY: i64 = 28 * 24 * 3600;
 /// Options of `update`. The global `--output` is the file here, as in scripts of this kind; see [`crate::options::Output`].
 #[derive(Debug, Args)]
 #[command(after_help = "\
-AWS credentials are found as by the aws command: environment, profile, role of the container or instance.")]
+AWS credentials are resolved as in the AWS CLI: environment variables, profile, then container or instance role.")]
 pub(crate) struct UpdateArgs {
-    /// Security groups, by id or name. Their running instances become servers
+    /// Security group IDs or names. Their running instances become servers
     #[arg(long, required = true, num_args = 1.., value_name = "SG")]
     pub security_group: Vec<String>,
-    /// AWS regions [default: that of the environment, or else all]
+    /// AWS regions [default: the region from the environment, otherwise all]
     #[arg(long, num_args = 1.., value_name = "REGION")]
     pub region: Vec<String>,
-    /// Template for haproxy.cfg, in Jinja or Mako [default: a small one]
+    /// Jinja or Mako template for haproxy.cfg [default: a small built-in template]
     #[arg(long, value_name = "FILE")]
     pub template: Option<PathBuf>,
-    /// The haproxy program [default: searched for]
+    /// Path to the haproxy binary [default: auto-detected]
     #[arg(long, value_name = "FILE")]
     pub haproxy: Option<PathBuf>,
-    /// HAProxy's pid file
+    /// HAProxy PID file
     #[arg(long, value_name = "FILE", default_value = "/var/run/haproxy.pid")]
     pub pid: PathBuf,
-    /// The service that runs HAProxy, and is reloaded [default: found by HAProxy's process]
+    /// HAProxy service to reload [default: detected from the HAProxy process]
     #[arg(long, value_name = "NAME")]
     pub servicename: Option<String>,
-    /// Repeat with about this time in between, until SIGTERM or Ctrl-C
+    /// Repeat at approximately this interval, until SIGTERM or Ctrl-C
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub interval: Option<Duration>,
-    /// The same in whole seconds; 0 is once
+    /// Like --interval, in whole seconds; 0 runs once
     #[arg(long, value_name = "SECONDS", conflicts_with = "interval")]
     pub sleep: Option<u32>,
-    /// Leave out instances that were launched within this time, up to 28 days
+    /// Exclude instances launched within this time (at most 28 days)
     #[arg(long, value_parser = clap::value_parser!(u32).range(..=MAX_DELAY), value_name = "SECONDS", default_value_t = 0)]
     pub delay: u32,
-    /// Continue even if a security group has no running instance
+    /// Continue even if a security group has no running instances
     #[arg(long)]
     pub allow_empty: bool,
-    /// Change nothing if AWS fails or a group is empty. This is always so without --allow-empty
+    /// Make no changes if an AWS call fails or a group is empty. Always on without --allow-empty
     #[arg(long, conflicts_with = "allow_empty")]
     pub safe_mode: bool,
-    /// Leave out instances that are in Standby or terminating in their Auto Scaling group
+    /// Exclude Auto Scaling instances that are in Standby or terminating
     #[arg(long)]
     pub leave_out_standby: bool,
-    /// How the result is printed
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub format: Option<Format>,
-    /// AWS access key. Better use the environment: all users of this machine can read arguments
+    /// AWS access key ID. Prefer environment variables: all local users can see command-line arguments
     #[arg(long, value_name = "ID", requires = "secret_key")]
     pub access_key: Option<String>,
-    /// AWS secret key. Better use the environment
+    /// AWS secret access key. Prefer environment variables
     #[arg(long, value_name = "SECRET", requires = "access_key")]
     pub secret_key: Option<Secret>,
-    /// Of scripts that moved an Elastic IP; refused with what replaces it
+    /// Unsupported option of Elastic IP failover scripts. The error names its replacement
     #[arg(long, hide = true, value_name = "IP")]
     pub eip: Option<String>,
-    /// The same
+    /// Unsupported, like --eip
     #[arg(long, hide = true, value_name = "URL")]
     pub health_check_url: Option<String>,
 }
