@@ -44,7 +44,7 @@ macro_rules! name {
     ($(#[$doc:meta])* $type:ident, $what:literal, $allowed:literal, $is_allowed:expr) => {
         $(#[$doc])*
         ///
-        /// Cloning is cheap: a node names each other one again and again.
+        /// Cloning is cheap, because node names are copied frequently.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
         #[schemars(with = "String")]
         pub struct $type(Arc<str>);
@@ -84,8 +84,8 @@ macro_rules! name {
 }
 
 name!(
-    /// The name of a fleet: all load balancers that share it and one certificate authority. It is also the
-    /// trust domain of the fleet's SPIFFE ids, hence lower case.
+    /// A fleet name, shared by all load balancers in the fleet, which also share one root CA. It is lowercase because it is also
+    /// the trust domain of the fleet's SPIFFE IDs.
     FleetName,
     "fleet name",
     "a-z, 0-9, '.', '_' and '-'",
@@ -93,7 +93,7 @@ name!(
 );
 
 name!(
-    /// The stable name of one agent and its HAProxy: an instance id or a host name.
+    /// The stable identifier of an agent and its HAProxy, such as an instance ID or a hostname.
     NodeId,
     "node id",
     "A-Z, a-z, 0-9, '.', '_' and '-'",

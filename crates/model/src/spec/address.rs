@@ -8,12 +8,12 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use super::Spec;
 use crate::TextError;
 
-/// An address that one node has at a time. It moves when that node is drained or fails. Either an address of the nodes' own network,
-/// or an Elastic IP of AWS.
+/// A virtual IP (VIP) in the nodes' own network, or an AWS Elastic IP. One node holds it at a time, and it fails over when that
+/// node is drained or fails.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MovingAddress {
-    /// An IPv4 or IPv6 address in a network of the nodes; keepalived moves it.
+    /// An IPv4 or IPv6 VIP in one of the nodes' subnets. keepalived handles its failover.
     #[serde(
         default,
         deserialize_with = "read_ip",
@@ -21,11 +21,11 @@ pub struct MovingAddress {
     )]
     #[schemars(with = "Option<String>")]
     pub ip: Option<IpAddr>,
-    /// The id by which keepalived tells it from others of that network, 1 to 255 (VRRP's virtual router id). Absent: the address's last
-    /// byte.
+    /// The VRRP virtual router ID, 1 to 255, which distinguishes this VIP from others in the same network. Defaults to the last
+    /// byte of the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u8>,
-    /// The allocation id of an Elastic IP; the leader moves it.
+    /// The allocation ID of an Elastic IP. The leader handles its failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub elastic_ip: Option<String>,
 }

@@ -7,49 +7,49 @@ use serde::{Deserialize, Serialize};
 
 use super::{DiscoveredServers, ErrorPages, Mode, ServerLimit, Source, TimeSpan, Timeouts};
 
-/// HAProxy's `backend`: servers that are alike, and how requests are spread over them.
+/// A pool of equivalent servers and its load-balancing settings: HAProxy's `backend` section.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Backend {
-    /// Unique among frontends and backends.
+    /// The backend name. Must be unique among frontends and backends.
     pub name: String,
-    /// What its servers speak.
+    /// The proxy mode.
     #[serde(default)]
     pub mode: Mode,
-    /// HAProxy's `balance` algorithm with its arguments, such as `leastconn`, `hdr(X-User)` or `uri depth 2`.
+    /// The load-balancing algorithm and its arguments (`balance`), such as `leastconn`, `hdr(X-User)` or `uri depth 2`.
     #[serde(default = "Backend::default_balance")]
     pub balance: String,
-    /// How an algorithm that hashes, such as `source`, gets from a hash to a server. Absent: as HAProxy does it, `map-based`.
+    /// The hashing method for a hash-based algorithm such as `source`. Defaults to `map-based`, as in HAProxy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_type: Option<HashType>,
-    /// What its servers speak in place of HTTP/1.1, which gRPC needs (mode http only).
+    /// The protocol to use to the servers instead of HTTP/1.1 (`http` mode only). gRPC requires `h2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proto: Option<Proto>,
-    /// How to tell whether a server works. Absent: servers are taken to be up.
+    /// The active health check. If omitted, all servers count as up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,
-    /// Keep a client on one server by a cookie (mode http only).
+    /// Cookie-based sticky sessions (`http` mode only).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cookie: Option<Cookie>,
-    /// Timeouts that differ from the defaults'.
+    /// Timeouts that override those in `defaults`.
     #[serde(default)]
     pub timeouts: Timeouts,
-    /// Pages in place of HAProxy's own, by status: 503 is the one when no server is up (mode http only).
+    /// Custom error pages by status code (`http` mode only). The 503 page is served when no server is up.
     #[serde(default, skip_serializing_if = "ErrorPages::is_empty")]
     pub error_pages: ErrorPages,
-    /// How long connections to a server that was removed may go on. Absent: as `hard_stop_after` has it.
+    /// How long connections to a removed server may stay open. Defaults to `global.hard_stop_after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_timeout: Option<TimeSpan>,
-    /// The servers that are always there. Specs that have one alike share it, so that what differs is soon found.
+    /// Static servers. Identical entries are shared in memory between specs, which speeds up comparisons.
     #[serde(default)]
     pub servers: Vec<Arc<Server>>,
-    /// Where further servers come from.
+    /// Service discovery sources that provide additional servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<Source>,
-    /// What the servers from sources have in common.
+    /// Settings for all discovered servers.
     #[serde(default)]
     pub discovered: DiscoveredServers,
-    /// Further lines of this section, as HAProxy's manual has them.
+    /// Additional HAProxy directives for this section.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub raw: Vec<String>,
 }
@@ -110,17 +110,17 @@ impl Backend {
     }
 }
 
-/// How a server follows from a hash (`hash-type`).
+/// The method of mapping a hash to a server (`hash-type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum HashType {
-    /// By the server's address. Where one comes or goes, only its share of the clients moves.
+    /// Consistent hashing by server address. Adding or removing a server remaps only that server's clients.
     Consistent,
-    /// By its place among all. Where one comes or goes, most clients move.
+    /// Hashing by position in the server list. Adding or removing a server remaps most clients.
     MapBased,
 }
 
-/// A version of HTTP that servers speak (`proto`; with TLS `alpn`).
+/// The HTTP version used to connect to servers (`proto`, or `alpn` with TLS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Proto {
@@ -128,67 +128,66 @@ pub enum Proto {
     H2,
 }
 
-/// What a health check speaks.
+/// The protocol of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthCheckType {
-    /// A request and its status.
+    /// Sends an HTTP request and checks the response status.
     Http,
-    /// A connection that is accepted.
+    /// Checks that the server accepts a TCP connection.
     Tcp,
-    /// A `PING` that Redis answers; one that asks for a password is up.
+    /// Checks that Redis responds to `PING`. A server that requests a password counts as up.
     Redis,
-    /// A PostgreSQL server that answers a start message.
+    /// Checks that PostgreSQL responds to a startup message.
     #[serde(alias = "postgres", alias = "postgresql")]
     Pgsql,
-    /// A MySQL or MariaDB server that greets; with `user`, one that lets that user in without a password.
+    /// Checks that MySQL or MariaDB sends its greeting. With `user`, the server must accept a passwordless login as that user.
     #[serde(alias = "mariadb")]
     Mysql,
-    /// A mail server that answers `EHLO`.
+    /// Checks that a mail server responds to `EHLO`.
     Smtp,
-    /// An LDAP server that answers an anonymous bind.
+    /// Checks that an LDAP server responds to an anonymous bind.
     Ldap,
 }
 
-/// How to tell whether a server works.
+/// An active health check for a backend's servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
-    /// What it speaks.
+    /// The check protocol.
     #[serde(rename = "type")]
     pub check_type: HealthCheckType,
-    /// The path asked for (type http). `/` if absent.
+    /// The request path (type `http`). Defaults to `/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// The method used (type http). `GET` if absent.
+    /// The request method (type `http`). Defaults to `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
-    /// The `Host` header sent (type http), or the name that a mail server is greeted with (type smtp).
+    /// The `Host` header (type `http`), or the `EHLO` name (type `smtp`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The user in whose name the check asks (types pgsql, where it is `haproxy` if absent, and mysql).
+    /// The database user (types `pgsql` and `mysql`). Defaults to `haproxy` for `pgsql`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Statuses that mean well, such as `200` or `200-399` (type http). `200-399` if absent.
+    /// Healthy status codes, such as `200` or `200-399` (type `http`). Defaults to `200-399`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expect_status: Option<String>,
-    /// Time between two checks (`inter`).
+    /// The interval between checks (`inter`).
     #[serde(default = "HealthCheck::default_interval")]
     pub interval: TimeSpan,
-    /// Good checks in a row that bring a server up.
+    /// The number of consecutive successful checks that mark a server up.
     #[serde(default = "HealthCheck::default_rise")]
     pub rise: u16,
-    /// Bad checks in a row that take a server down.
+    /// The number of consecutive failed checks that mark a server down.
     #[serde(default = "HealthCheck::default_fall")]
     pub fall: u16,
-    /// For so long after a server has come up again its share of the load grows to the whole (`slowstart`). Whole
-    /// seconds; parts of one count as one.
+    /// The time over which a recovered server ramps up to its full share of traffic (`slowstart`). Rounded up to whole seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_start: Option<TimeSpan>,
-    /// The port checked, if it is not the server's.
+    /// The port to check. Defaults to the server's port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// Whether the check speaks TLS. If absent, it does as clients' connections to the server do, and not at a port of its own.
+    /// Whether the check uses TLS. Defaults to the server's TLS setting, or to cleartext if the check has its own `port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
 }
@@ -207,22 +206,22 @@ impl HealthCheck {
     }
 }
 
-/// Stickiness by a cookie that HAProxy inserts.
+/// Sticky sessions based on a cookie that HAProxy inserts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Cookie {
     /// The cookie's name.
     pub name: String,
-    /// Only sent over TLS.
+    /// Whether the cookie is sent only over TLS (`Secure`).
     #[serde(default)]
     pub secure: bool,
-    /// Hidden from scripts.
+    /// Whether the cookie is hidden from scripts (`HttpOnly`).
     #[serde(default = "Cookie::default_httponly")]
     pub httponly: bool,
-    /// A cookie unused for so long is ignored.
+    /// The idle time after which a cookie is ignored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxidle: Option<TimeSpan>,
-    /// A cookie older than this is ignored.
+    /// The age after which a cookie is ignored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxlife: Option<TimeSpan>,
 }
@@ -233,36 +232,37 @@ impl Cookie {
     }
 }
 
-/// HAProxy's `server`.
+/// A static server in a backend: HAProxy's `server` directive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Server {
-    /// Unique in its backend.
+    /// The server name. Must be unique within the backend.
     pub name: String,
-    /// An IPv4 or IPv6 address, a host name that each node resolves when HAProxy starts, or the whole path of a UNIX socket.
+    /// An IPv4 or IPv6 address, a hostname, or the absolute path of a UNIX socket. Each node resolves hostnames when HAProxy
+    /// starts.
     pub address: String,
-    /// TCP port; a UNIX socket has none.
+    /// The TCP port. Omit it for a UNIX socket.
     #[serde(default, skip_serializing_if = "Server::is_without_port")]
     pub port: u16,
-    /// Its share of the load, 0 (none) to 256.
+    /// The relative weight, 0 to 256. A server with weight 0 receives no traffic.
     #[serde(default = "Server::default_weight")]
     pub weight: u16,
-    /// Used only when no other server of the backend is up.
+    /// Whether the server is a backup, used only when no other server in the backend is up.
     #[serde(default)]
     pub backup: bool,
-    /// Most connections to it at once; more wait in a queue.
+    /// The maximum number of concurrent connections to the server. Excess connections are queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxconn: Option<ServerLimit>,
-    /// Speak TLS to it.
+    /// TLS settings for connections to the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<ServerTls>,
-    /// Begin each connection to it with the client's address, by the PROXY protocol (`send-proxy`).
+    /// Whether to send the client address using PROXY protocol version 1 (`send-proxy`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub send_proxy: bool,
-    /// The same in the second version of that protocol (`send-proxy-v2`).
+    /// Whether to send the client address using PROXY protocol version 2 (`send-proxy-v2`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub send_proxy_v2: bool,
-    /// Whether the backend's `health_check` is for it too; one that is not checked is taken to be up.
+    /// Whether the backend's `health_check` applies to this server. An unchecked server counts as up.
     #[serde(
         default = "Server::default_check",
         skip_serializing_if = "Server::is_checked"
@@ -300,18 +300,18 @@ impl Server {
     }
 }
 
-/// TLS to a server.
+/// TLS settings for connections to a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServerTls {
-    /// Refuse a server whose certificate does not verify.
+    /// Whether to verify the server's certificate and reject the server if verification fails.
     #[serde(default = "ServerTls::default_verify")]
     pub verify: bool,
-    /// File with the authorities that may vouch for it: one of `files`, or one in the node's certificate directory. Absent:
-    /// the system's authorities (needs HAProxy 2.6).
+    /// The trusted CA file: an entry in `files`, or a file in the node's certificate directory. Defaults to the system trust
+    /// store, which requires HAProxy 2.6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// The name asked for (SNI), and expected in the certificate.
+    /// The name to send as SNI and to verify in the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_name: Option<String>,
 }

@@ -5,34 +5,34 @@ use serde::{Deserialize, Serialize};
 
 use super::{DnsProvider, Spec};
 
-/// One certificate that the fleet orders and renews.
+/// A certificate that the fleet obtains and renews automatically through ACME.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateOrder {
-    /// What binds call it. Absent: the first of `names`.
+    /// The name by which binds refer to the certificate. Defaults to the first entry in `names`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The names in DNS that it is for, such as `www.example.com` or `*.example.com`, or IP addresses.
+    /// The DNS names or IP addresses that the certificate covers, such as `www.example.com` or `*.example.com`.
     pub names: Vec<String>,
-    /// How the fleet proves that the names are its own. Absent: `dns` with a `*` among `names`, else `http`.
+    /// The ACME challenge type. Defaults to `dns` if `names` contains a wildcard, and to `http` otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub challenge: Option<Challenge>,
-    /// Who issues it. The next one is asked when one is down or refuses.
+    /// The ACME CAs to order from. If a CA is unavailable or rejects the order, the next is used.
     #[serde(
         default = "CertificateOrder::default_issuers",
         skip_serializing_if = "CertificateOrder::is_default"
     )]
     pub issuers: Vec<AcmeDirectory>,
-    /// The kind of its key.
+    /// The key algorithm.
     #[serde(default, skip_serializing_if = "CertificateKey::is_default")]
     pub key: CertificateKey,
-    /// The issuer's profile, such as `shortlived`. Absent: the issuer's usual one.
+    /// The ACME profile, such as `shortlived`. Defaults to the CA's default profile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// With `challenge: dns`: the zone that has the names, by name or, in Route53, by id. Absent: one of `dns.records`.
+    /// The zone for `challenge: dns`, as a zone name or a Route 53 zone ID. Defaults to the matching zone in `dns.records`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// With `zone`: who has it.
+    /// The DNS provider that hosts `zone`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provider: Option<DnsProvider>,
 }
@@ -91,24 +91,24 @@ impl Spec {
     }
 }
 
-/// How a fleet proves that a name is its own (RFC 8555, section 8).
+/// The ACME challenge that validates control of a name (RFC 8555, section 8).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Challenge {
-    /// HAProxy answers the issuer at port 80 of the name (HTTP-01).
+    /// HTTP-01: HAProxy responds to the CA's validation request on port 80.
     Http,
-    /// The leader writes a TXT record (DNS-01).
+    /// DNS-01: the leader creates a TXT record.
     Dns,
 }
 
-/// The kind of a certificate's key.
+/// The key algorithm of a certificate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CertificateKey {
-    /// ECDSA with P-256, which all browsers know.
+    /// ECDSA with P-256, which all browsers support.
     #[default]
     Ecdsa,
-    /// RSA with 2048 bits, for very old clients.
+    /// 2048-bit RSA, for legacy clients.
     Rsa,
 }
 
@@ -118,20 +118,20 @@ impl CertificateKey {
     }
 }
 
-/// An ACME issuer.
+/// An ACME certificate authority (CA).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(
     untagged,
     expecting = "`letsencrypt`, or a mapping with `name` and `directory` and no more than `staging`, `ca` and `contact` beside them"
 )]
 pub enum AcmeDirectory {
-    /// One whose addresses hafleet knows.
+    /// A built-in CA, specified by name.
     Known(KnownIssuer),
-    /// Any other.
+    /// A custom CA, specified by its directory URL.
     Other(OtherIssuer),
 }
 
-/// Issuers whose addresses hafleet knows.
+/// ACME CAs whose directory URLs are built into hafleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KnownIssuer {
@@ -139,21 +139,21 @@ pub enum KnownIssuer {
     LetsEncrypt,
 }
 
-/// An ACME issuer with its addresses.
+/// A custom ACME CA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OtherIssuer {
-    /// What answers call it.
+    /// The name that identifies the CA in output.
     pub name: String,
-    /// The address of its directory, which begins with `https://`.
+    /// The ACME directory URL. Must start with `https://`.
     pub directory: String,
-    /// The directory that is asked first after a failure, since the issuer limits how often that may happen.
+    /// The staging directory URL. Retries after a failure use staging first, because CAs rate-limit failed attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<String>,
-    /// Which of `files` has the authority that the issuer's own TLS is checked with. Absent: those of the machine.
+    /// The entry in `files` with the CA certificate that verifies the ACME server. Defaults to the system trust store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// Whom the issuer may write to, such as `mailto:ops@example.com`.
+    /// The contact URL for the ACME account, such as `mailto:ops@example.com`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contact: Option<String>,
 }

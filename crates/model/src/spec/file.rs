@@ -10,24 +10,24 @@ use crate::revision::Digest;
 
 const PRIVATE_KEY_FAULT: &str = "it has a private key, which everybody who may read the spec could read: upload it with `hafleet certificate put`";
 
-/// The content of a file, or where it is.
+/// A file's inline content, or a reference to its content.
 #[derive(Clone, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged, expecting = "a text, or `from:` with the path of a file")]
 pub enum SpecFile {
-    /// The content itself.
+    /// Inline content.
     Text(Arc<str>),
-    /// Content that the fleet keeps beside the spec.
+    /// Content that the fleet stores separately from the spec.
     Kept(KeptFile),
 }
 
-/// A file whose content is not in the spec's text.
+/// A file whose content is stored separately from the spec text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeptFile {
-    /// Where `hafleet apply` finds it, from the directory of the spec's file. Agents do not read it.
+    /// The path from which `hafleet apply` reads the file, relative to the spec file's directory. Agents do not read this path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The SHA-256 of its content, in hexadecimal. Agents write it when they store the spec.
+    /// The SHA-256 digest of the content, in hexadecimal. Agents set it when they store the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub sha256: Option<Digest>,

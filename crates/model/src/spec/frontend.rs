@@ -15,27 +15,27 @@ use crate::TextError;
 
 crate::serde_as_text!(BindAddress);
 
-/// HAProxy's `frontend`: listeners, and the choice of a backend for what arrives there.
+/// Listeners and their routing rules: HAProxy's `frontend` section.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Frontend {
-    /// Unique among frontends and backends.
+    /// The frontend name. Must be unique among frontends and backends.
     pub name: String,
-    /// What it speaks.
+    /// The proxy mode.
     #[serde(default)]
     pub mode: Mode,
-    /// Where it listens; at least one.
+    /// The addresses and ports to listen on. At least one is required.
     pub binds: Vec<Bind>,
-    /// Most connections at once.
+    /// The maximum number of concurrent connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxconn: Option<u32>,
-    /// Timeouts that differ from the defaults'.
+    /// Timeouts that override those in `defaults`.
     #[serde(default)]
     pub timeouts: Timeouts,
-    /// Where requests are logged, and how. Absent: as `global` and `defaults` have it.
+    /// The destination and format of the request log. Defaults to the settings in `global` and `defaults`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<RequestLog>,
-    /// Tell applications who asks, and by which scheme (mode http only).
+    /// Passes the client IP and scheme to applications in forwarded headers (`http` mode only).
     #[serde(
         default,
         deserialize_with = "switch::read",
@@ -43,19 +43,19 @@ pub struct Frontend {
     )]
     #[schemars(schema_with = "switch::schema::<Forwarded>")]
     pub forwarded: Option<Forwarded>,
-    /// Who may ask for what: by network or password.
+    /// Access control rules: IP filtering and basic authentication.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub access: Vec<Access>,
-    /// How often clients may ask; at most three (mode http only).
+    /// Up to three request rate limits (`http` mode only).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rate_limits: Vec<RateLimit>,
-    /// Headers that applications get otherwise than clients send them (mode http only).
+    /// Request headers to set, add or remove (`http` mode only).
     #[serde(default, skip_serializing_if = "Headers::is_empty")]
     pub request_headers: Headers,
-    /// Headers that clients get otherwise than applications send them (mode http only).
+    /// Response headers to set, add or remove (`http` mode only).
     #[serde(default, skip_serializing_if = "Headers::is_empty")]
     pub response_headers: Headers,
-    /// Have browsers come by TLS alone (mode http only).
+    /// HTTP Strict Transport Security, which instructs browsers to use only HTTPS (`http` mode only).
     #[serde(
         default,
         deserialize_with = "switch::read",
@@ -63,10 +63,10 @@ pub struct Frontend {
     )]
     #[schemars(schema_with = "switch::schema::<Hsts>")]
     pub hsts: Option<Hsts>,
-    /// Let pages of other sites ask (mode http only).
+    /// Allows cross-origin requests (`http` mode only).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cors: Option<Cors>,
-    /// Compress answers (mode http only).
+    /// Compresses responses (`http` mode only).
     #[serde(
         default,
         deserialize_with = "switch::read",
@@ -74,19 +74,19 @@ pub struct Frontend {
     )]
     #[schemars(schema_with = "switch::schema::<Compression>")]
     pub compression: Option<Compression>,
-    /// Pages in place of HAProxy's own, by status (mode http only).
+    /// Custom error pages by status code (`http` mode only).
     #[serde(default, skip_serializing_if = "ErrorPages::is_empty")]
     pub error_pages: ErrorPages,
-    /// Requests answered with another place to go, in order, before routes (mode http only).
+    /// HTTP redirects, evaluated in order before routes (`http` mode only).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redirects: Vec<Redirect>,
-    /// Requests sent to a backend; the first that matches decides.
+    /// Rules that select a backend. The first matching route wins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
-    /// Where all others go.
+    /// The backend for requests that match no route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_backend: Option<String>,
-    /// Further lines of this section, as HAProxy's manual has them.
+    /// Additional HAProxy directives for this section.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub raw: Vec<String>,
 }
@@ -124,41 +124,41 @@ impl Frontend {
     }
 }
 
-/// HAProxy's `bind`: one address and port.
+/// A listening address and port: HAProxy's `bind` directive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Bind {
-    /// `*` for all addresses of the machine, `node` for the address that the node's agent was told, or an IPv4 or
-    /// IPv6 address.
+    /// The address to listen on: `*` for all local addresses, `node` for the address in the node's agent configuration, or an
+    /// IPv4 or IPv6 address.
     #[serde(default)]
     pub address: BindAddress,
-    /// TCP port.
+    /// The TCP port to listen on.
     pub port: u16,
-    /// Decrypt TLS here.
+    /// TLS termination settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<BindTls>,
-    /// Clients are proxies that send the PROXY protocol (`accept-proxy`).
+    /// Whether clients are proxies that send the PROXY protocol (`accept-proxy`).
     #[serde(default)]
     pub accept_proxy: bool,
-    /// Speak HTTP/3 too, by QUIC at the same UDP port, and tell clients of it (mode http with `tls` only).
+    /// Whether to also serve and advertise HTTP/3, over QUIC on the same UDP port. Requires `http` mode and `tls`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub http3: bool,
 }
 
-/// Where a bind listens.
+/// The address that a bind listens on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
 #[schemars(
     with = "String",
-    description = "*, node, or an IPv4 or IPv6 address",
+    description = "The address to listen on: *, node, or an IPv4 or IPv6 address.",
     extend("default" = "*", "examples" = ["*", "node", "192.0.2.1", "2001:db8::1"])
 )]
 pub enum BindAddress {
     /// All addresses, IPv4 and IPv6.
     #[default]
     Any,
-    /// The address that the node's agent was told clients use.
+    /// The client-facing address in the node's agent configuration.
     Node,
-    /// This address on every node.
+    /// A specific address, bound on every node.
     Ip(IpAddr),
 }
 
@@ -189,45 +189,45 @@ impl FromStr for BindAddress {
     }
 }
 
-/// TLS of a bind.
+/// TLS termination settings for a bind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BindTls {
-    /// Each a PEM with a certificate, its chain and its key: the fleet's certificate of that name, or else a file in the
-    /// node's certificate directory. The first serves clients whose name (SNI) none of them has.
+    /// The certificates to serve. Each name refers to a fleet certificate, or else to a PEM file (certificate, chain and key) in
+    /// the node's certificate directory. The first is the default when none matches the SNI name.
     pub certificates: Vec<String>,
-    /// Protocols offered (`alpn`), most wanted first. Absent: h2 and http/1.1 in mode http, none in mode tcp.
+    /// ALPN protocols, in order of preference (`alpn`). Defaults to h2 and http/1.1 in `http` mode, and to none in `tcp` mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alpn: Option<Vec<String>>,
-    /// The oldest version accepted (`ssl-min-ver`).
+    /// The minimum TLS version (`ssl-min-ver`).
     #[serde(default)]
     pub min_version: TlsVersion,
-    /// Ciphers for TLS 1.2 and older, most wanted first, in OpenSSL's words with colons between them (`ciphers`). Absent:
-    /// HAProxy's.
+    /// Ciphers for TLS 1.2 and older, as a colon-separated OpenSSL cipher list in order of preference (`ciphers`). Defaults to
+    /// HAProxy's list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ciphers: Option<String>,
-    /// Clients must show a certificate that this file vouches for: one of `files`, or one in the certificate directory.
+    /// The CA file for verifying client certificates (mTLS): an entry in `files`, or a file in the node's certificate directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<String>,
-    /// Whether clients need one (`verify`). Only with `client_ca`.
+    /// Whether clients must present a certificate (`verify`). Requires `client_ca`.
     #[serde(default, skip_serializing_if = "ClientVerify::is_required")]
     pub client_verify: ClientVerify,
-    /// The request header in which applications are told whose certificate the client has, such as `CN=ada,O=Example`. What
-    /// clients send there themselves is taken away (mode http only).
+    /// The request header that passes the client certificate's subject, such as `CN=ada,O=Example`, to applications (`http` mode
+    /// only). Client-supplied values are stripped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_header: Option<String>,
 }
 
-/// Whether clients of a bind need a certificate.
+/// The client certificate requirement of a bind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientVerify {
-    /// Without one they are refused.
+    /// Rejects clients that do not present a certificate.
     #[default]
     Required,
-    /// They are asked for one, and need none. One that nobody vouches for is refused.
+    /// Requests a certificate, but accepts clients without one. An untrusted certificate is rejected.
     Optional,
-    /// They are not asked.
+    /// Does not request a certificate.
     None,
 }
 
@@ -246,7 +246,7 @@ impl ClientVerify {
     }
 }
 
-/// Versions of TLS.
+/// A TLS protocol version.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]

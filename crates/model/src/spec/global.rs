@@ -5,44 +5,44 @@ use serde::{Deserialize, Serialize};
 
 use super::TimeSpan;
 
-/// HAProxy's `global` section: settings of the process. hafleet adds the runtime socket itself.
+/// Process settings: HAProxy's `global` section. hafleet adds the Runtime API socket automatically.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Global {
-    /// Most connections of the process at once (`maxconn`). HAProxy derives one from the file limit if absent.
+    /// The maximum number of concurrent connections per process (`maxconn`). By default, HAProxy derives it from the open-file
+    /// limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maxconn: Option<u32>,
-    /// Threads (`nbthread`). One per core if absent.
+    /// The number of threads (`nbthread`). Defaults to one per core.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<u16>,
-    /// User that the process becomes after it has bound its ports. If absent, one that root starts becomes `haproxy` where it
-    /// can; `root` has it stay.
+    /// The user to switch to after binding ports. By default, a process started as root switches to `haproxy` if possible. Set
+    /// `root` to keep running as root.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Group that the process becomes after it has bound its ports.
+    /// The group to switch to after binding ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
-    /// How long an old process may finish its connections after a reload (`hard-stop-after`). 10m if absent, without a
-    /// limit if 0s.
+    /// How long an old process may drain connections after a reload (`hard-stop-after`). Defaults to 10m; 0s means unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hard_stop_after: Option<TimeSpan>,
-    /// Over how long an old process spreads the closing of its idle connections after a reload (`close-spread-time`, HAProxy
-    /// 2.6 and later; left out for older ones), so that clients do not all connect anew at once. At once if absent.
+    /// The period over which an old process closes idle connections after a reload, to avoid a reconnection storm
+    /// (`close-spread-time`). By default, they are all closed at the same time. Omitted for HAProxy versions before 2.6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub close_spread_time: Option<TimeSpan>,
-    /// Further lines of this section, as HAProxy's manual has them.
+    /// Additional HAProxy directives for this section.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub raw: Vec<String>,
 }
 
-/// What a proxy speaks.
+/// The proxy mode of a frontend or backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Requests are read, so that they can be routed and logged one by one.
+    /// Layer 7: requests are parsed, so they can be routed and logged individually.
     #[default]
     Http,
-    /// Bytes are passed on unread.
+    /// Layer 4: data is forwarded without inspection.
     Tcp,
 }
 
@@ -56,46 +56,46 @@ impl Mode {
     }
 }
 
-/// HAProxy's `defaults` section: what frontends and backends have unless they say otherwise.
+/// Settings that frontends and backends inherit unless they override them: HAProxy's `defaults` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Defaults {
-    /// Timeouts. Absent ones of connect, client and server are 5s, 30s and 30s.
+    /// Default timeouts. If omitted, `connect` is 5s, and `client` and `server` are 30s.
     pub timeouts: Timeouts,
-    /// Most connections of each frontend at once.
+    /// The maximum number of concurrent connections per frontend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maxconn: Option<u32>,
-    /// Further lines of this section, as HAProxy's manual has them.
+    /// Additional HAProxy directives for this section.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub raw: Vec<String>,
 }
 
-/// HAProxy's `timeout` settings. Each is absent unless given.
+/// HAProxy's `timeout` settings. All are optional.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timeouts {
-    /// To connect to a server.
+    /// The timeout for connecting to a server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connect: Option<TimeSpan>,
-    /// Client silent.
+    /// The client inactivity timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<TimeSpan>,
-    /// Server silent.
+    /// The server inactivity timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server: Option<TimeSpan>,
-    /// A whole request's headers to arrive (`http-request`).
+    /// The timeout for receiving the complete request headers (`http-request`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_request: Option<TimeSpan>,
-    /// Between two requests of one connection (`http-keep-alive`).
+    /// The timeout for the next request on a keep-alive connection (`http-keep-alive`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_keep_alive: Option<TimeSpan>,
-    /// In the queue for a server.
+    /// The maximum time spent in the queue for a server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<TimeSpan>,
-    /// Both sides silent in a tunnel such as a WebSocket.
+    /// The inactivity timeout for a tunnel, such as a WebSocket, that is idle in both directions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TimeSpan>,
-    /// A health check's answer.
+    /// The timeout for a health check response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check: Option<TimeSpan>,
 }

@@ -7,29 +7,29 @@ use serde::{Deserialize, Serialize};
 
 use super::{Network, TimeSpan};
 
-/// Tells applications the client's address, the scheme, host and port that it asked for: in `X-Forwarded-For`, `X-Real-IP`,
-/// `X-Forwarded-Proto`, `X-Forwarded-Host` and `X-Forwarded-Port`. What clients say there themselves is replaced.
+/// Passes the client IP and the requested scheme, host and port to applications. Sets `X-Forwarded-For`, `X-Real-IP`,
+/// `X-Forwarded-Proto`, `X-Forwarded-Host` and `X-Forwarded-Port`, overwriting client-supplied values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Forwarded {
-    /// Proxies before this one, such as a CDN, whose word on these headers counts. The client's address is then the one that they
-    /// name, for rules and logs too.
+    /// CIDRs of proxies in front of HAProxy, such as a CDN, whose forwarded headers are trusted. The client IP that they report
+    /// is also used in rules and logs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted: Vec<Network>,
 }
 
-/// Where each request is logged, and how.
+/// The destination and format of the request log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RequestLog {
-    /// A syslog server: the path of its socket, such as `/dev/log`, or its address and UDP port. Absent: where the `log` line in
-    /// `raw` of `global` says.
+    /// The syslog server: a socket path such as `/dev/log`, or an address and UDP port. Defaults to the `log` line in
+    /// `global.raw`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// Syslog's facility.
+    /// The syslog facility.
     #[serde(default = "RequestLog::default_facility")]
     pub facility: String,
-    /// What a line looks like.
+    /// The format of log entries.
     #[serde(default)]
     pub format: LogFormat,
 }
@@ -47,30 +47,30 @@ impl RequestLog {
     }
 }
 
-/// What a line of the log looks like.
+/// The format of request log entries.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// HAProxy's own (`option httplog`, in mode tcp `option tcplog`).
+    /// HAProxy's own format (`option httplog`, or `option tcplog` in `tcp` mode).
     #[default]
     Haproxy,
-    /// The common log format of web servers (mode http only).
+    /// Common Log Format (`http` mode only).
     Clf,
-    /// A JSON object.
+    /// One JSON object per entry.
     Json,
 }
 
-/// Headers that are set, added and removed.
+/// HTTP headers to set, add and remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Headers {
-    /// Names and their one value, which takes the place of those that are there. It stands for itself; `%` has no meaning in it.
+    /// Headers to set, replacing any existing values. Values are literal: `%` has no special meaning.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub set: BTreeMap<String, String>,
-    /// Names and a value beside those that are there.
+    /// Headers to add, keeping any existing values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub add: BTreeMap<String, String>,
-    /// Names of headers that go.
+    /// Names of headers to remove.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remove: Vec<String>,
 }
@@ -82,15 +82,16 @@ impl Headers {
     }
 }
 
-/// Has browsers come by TLS alone from now on (`Strict-Transport-Security`). Said only where the request came so.
+/// HTTP Strict Transport Security (HSTS), which instructs browsers to use only HTTPS. The `Strict-Transport-Security` header is
+/// sent only in responses to HTTPS requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Hsts {
-    /// For so many days.
+    /// The number of days for which browsers remember the policy.
     pub days: u32,
-    /// For all names below the host too.
+    /// Whether the policy also applies to all subdomains.
     pub subdomains: bool,
-    /// Consent to be in the lists that browsers come with, which is hard to take back.
+    /// Whether to consent to inclusion in browsers' HSTS preload lists. Inclusion is hard to undo.
     pub preload: bool,
 }
 
@@ -104,25 +105,25 @@ impl Default for Hsts {
     }
 }
 
-/// Lets pages of other sites ask (cross-origin resource sharing). HAProxy answers what browsers ask beforehand.
+/// Cross-origin resource sharing (CORS) settings. HAProxy responds to preflight requests itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Cors {
-    /// The sites, such as `https://app.example.com`, or `*` for all.
+    /// Allowed origins, such as `https://app.example.com`, or `*` for any origin.
     pub origins: Vec<String>,
-    /// What they may do.
+    /// Allowed HTTP methods.
     #[serde(default = "Cors::default_methods")]
     pub methods: Vec<String>,
-    /// Headers that they may send. Absent: those that they ask for.
+    /// Allowed request headers. By default, any header that the preflight requests is allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub headers: Option<Vec<String>>,
-    /// Headers of answers that their scripts may read, beyond the plain ones.
+    /// Response headers that scripts may read, in addition to the CORS-safelisted headers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expose: Vec<String>,
-    /// Whether cookies and passwords go along.
+    /// Whether requests may include credentials, such as cookies and HTTP authentication.
     #[serde(default)]
     pub credentials: bool,
-    /// For how long browsers need not ask again.
+    /// How long browsers may cache a preflight response.
     #[serde(default = "Cors::default_max_age")]
     pub max_age: TimeSpan,
 }
@@ -138,11 +139,11 @@ impl Cors {
     }
 }
 
-/// Compresses answers with gzip, where the client takes that and the application has not done so.
+/// Compresses responses with gzip if the client accepts it and the application has not already compressed them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Compression {
-    /// The content types that are (`compression type`).
+    /// The content types to compress (`compression type`).
     pub types: Vec<String>,
 }
 
@@ -165,7 +166,7 @@ impl Default for Compression {
     }
 }
 
-/// Pages that HAProxy answers with in place of its own, by status.
+/// Custom error pages that replace HAProxy's built-in pages, by status code.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ErrorPages(pub BTreeMap<String, String>);
@@ -194,7 +195,7 @@ impl JsonSchema for ErrorPages {
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
             "type": "object",
-            "description": "HTML by status, such as 503: the page when no server is up",
+            "description": "HTML error pages by status code. For example, the 503 page is served when no server is up.",
             "propertyNames": {"enum": Self::STATUSES},
             "additionalProperties": {"type": "string", "maxLength": Self::MAX_BYTES}
         })

@@ -25,80 +25,81 @@ pub const SECURITY_POLICIES: [&str; 9] = [
     "ELBSecurityPolicy-2011-08",
 ];
 
-/// One load balancer: where clients connect, and the instances behind it.
+/// An ELB-compatible load balancer, with its listeners and instances.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LoadBalancer {
-    /// Unique: 1 to 32 letters, digits and hyphens.
+    /// A unique name of 1 to 32 letters, digits and hyphens.
     pub name: String,
-    /// Where clients connect.
+    /// The ports and protocols on which clients connect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<Listener>,
-    /// The instances: ids of EC2 (`i-…`), addresses, host names, or names of servers that a backend or a source has.
+    /// Registered instances: EC2 instance IDs (`i-…`), IP addresses, hostnames, or names of servers in a backend or discovery
+    /// source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instances: Vec<String>,
-    /// All instances of this Auto Scaling group too.
+    /// An Auto Scaling group whose instances are also registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_scaling_group: Option<String>,
-    /// Instances that get nothing all the same: by this one of the group is taken out.
+    /// Instances that receive no traffic. Use this to deregister a member of the Auto Scaling group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_instances: Vec<String>,
-    /// Zones of EC2 whose instances get nothing.
+    /// Availability Zones whose instances receive no traffic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_zones: Vec<String>,
-    /// Subnets whose instances get nothing, by id. EC2 says which those are.
+    /// IDs of subnets whose instances receive no traffic. Subnet membership is queried from EC2.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_subnets: Vec<String>,
-    /// Names in requests that are for this one, where several share a port. Its name in DNS always is.
+    /// Request hosts routed to this load balancer when several share a port. Its own DNS name is always included.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
-    /// How to tell whether an instance works. Absent: it accepts connections.
+    /// The health check for instances. By default, an instance is healthy if it accepts TCP connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<InstanceCheck>,
-    /// What listeners and instances may refer to.
+    /// Policy definitions that `listeners` and `instance_policies` can refer to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<Policy>,
-    /// Which policies apply to connections to the instances.
+    /// The policies that apply to connections to the instances.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instance_policies: Vec<InstancePolicies>,
-    /// Further settings.
+    /// Load balancer attributes, such as timeouts and access logging.
     #[serde(default, skip_serializing_if = "Attributes::is_default")]
     pub attributes: Attributes,
-    /// Words of its owners.
+    /// User-defined tags.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
-    /// `internet-facing` or `internal`. Kept for programs that ask; HAProxy listens on all addresses either way.
+    /// `internet-facing` or `internal`. Only stored for API clients; HAProxy listens on all addresses in both cases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheme: Option<String>,
-    /// Kept for programs that ask.
+    /// Availability Zones. Only stored for API clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub availability_zones: Vec<String>,
-    /// Kept for programs that ask.
+    /// Subnet IDs. Only stored for API clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<String>,
-    /// Kept for programs that ask.
+    /// Security groups. Only stored for API clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub security_groups: Vec<String>,
-    /// When a program made it (RFC 3339).
+    /// The time at which an API client created the load balancer (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at: Option<String>,
 }
 
-/// What a side of a listener speaks.
+/// The protocol on the client side or instance side of a listener.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// Requests are read.
+    /// HTTP (layer 7).
     #[default]
     #[serde(alias = "HTTP")]
     Http,
-    /// The same over TLS.
+    /// HTTP over TLS.
     #[serde(alias = "HTTPS")]
     Https,
-    /// Bytes are passed on unread.
+    /// TCP (layer 4): data is forwarded without inspection.
     #[serde(alias = "TCP")]
     Tcp,
-    /// The same over TLS.
+    /// TCP over TLS.
     #[serde(alias = "SSL")]
     Ssl,
 }
@@ -134,24 +135,24 @@ impl Protocol {
     }
 }
 
-/// Where clients connect, and where their connections lead.
+/// A client-facing port, and the instance port that it forwards to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Listener {
-    /// TCP port. Unique in its load balancer.
+    /// The TCP port that clients connect to. Must be unique within the load balancer.
     pub port: u16,
-    /// What clients speak.
+    /// The client-facing protocol.
     #[serde(default)]
     pub protocol: Protocol,
     /// The instances' TCP port.
     pub instance_port: u16,
-    /// What instances speak. Absent: the same without TLS.
+    /// The protocol used to connect to instances. Defaults to `protocol` without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_protocol: Option<Protocol>,
-    /// A certificate of the fleet, by name or by an ARN that ends in `/NAME`.
+    /// A fleet certificate, specified by name or by an ARN that ends in `/NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// Names of policies that apply to clients.
+    /// Names of the policies that apply to client connections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
 }
@@ -167,19 +168,19 @@ impl Listener {
     }
 }
 
-/// How to tell whether an instance works.
+/// A health check for a load balancer's instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceCheck {
-    /// `TCP:PORT`, `SSL:PORT`, `HTTP:PORT/PATH` or `HTTPS:PORT/PATH`. A path has to be answered with status 200.
+    /// The check target: `TCP:PORT`, `SSL:PORT`, `HTTP:PORT/PATH` or `HTTPS:PORT/PATH`. HTTP and HTTPS checks require status 200.
     pub target: String,
-    /// Seconds between two checks.
+    /// The interval between checks, in seconds.
     pub interval: u16,
-    /// Seconds that an answer may take.
+    /// The response timeout, in seconds.
     pub timeout: u16,
-    /// Bad checks in a row that take an instance out of service.
+    /// The number of consecutive failed checks that take an instance out of service.
     pub unhealthy_threshold: u16,
-    /// Good checks in a row that bring it back.
+    /// The number of consecutive successful checks that return an instance to service.
     pub healthy_threshold: u16,
 }
 
@@ -207,16 +208,16 @@ impl InstanceCheck {
     }
 }
 
-/// Something that listeners and instances may refer to.
+/// A named ELB policy that can be applied to listeners or instance ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
-    /// Unique in its load balancer.
+    /// The policy name. Must be unique within the load balancer.
     pub name: String,
-    /// AWS's name of its type, such as `LBCookieStickinessPolicyType`.
+    /// The AWS policy type, such as `LBCookieStickinessPolicyType`.
     #[serde(rename = "type")]
     pub policy_type: String,
-    /// What AWS has for the type.
+    /// The attributes that AWS defines for the policy type.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attributes: Vec<PolicyAttribute>,
 }
@@ -253,43 +254,44 @@ impl Policy {
     }
 }
 
-/// One setting of a policy.
+/// An attribute of an ELB policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyAttribute {
-    /// AWS's name for it.
+    /// The attribute name, as defined by AWS.
     pub name: String,
-    /// Its value.
+    /// The attribute value.
     #[serde(default)]
     pub value: String,
 }
 
-/// The policies of connections to one port of the instances.
+/// The policies that apply to connections to one instance port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InstancePolicies {
     /// The instances' TCP port.
     pub instance_port: u16,
-    /// Names of policies.
+    /// Names of the policies to apply.
     pub policies: Vec<String>,
 }
 
-/// Further settings, as `ModifyLoadBalancerAttributes` has them.
+/// Load balancer attributes, as in `ModifyLoadBalancerAttributes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Attributes {
-    /// Kept for programs that ask: HAProxy always sends to instances of all zones.
+    /// Cross-zone load balancing. Only stored for API clients; HAProxy always balances across all zones.
     pub cross_zone: bool,
-    /// A connection on which nothing moves for so many seconds is closed.
+    /// The number of seconds after which an idle connection is closed.
     pub idle_timeout: u16,
-    /// Whether what has begun on an instance that is taken out ends after `draining_timeout`. Otherwise it goes on to its end.
+    /// Whether open connections to a deregistered instance are closed after `draining_timeout`. Otherwise, they are left to
+    /// finish.
     pub connection_draining: bool,
-    /// Seconds.
+    /// The connection draining timeout, in seconds.
     pub draining_timeout: u16,
-    /// Whether and where requests are logged, by agents that have a directory for it (`elb.access_logs`).
+    /// Access log settings. Only agents that have a log directory (`elb.access_logs`) write access logs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access_log: Option<AccessLog>,
-    /// Others, by AWS's names.
+    /// Additional attributes, by their AWS names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub additional: BTreeMap<String, String>,
 }
@@ -373,17 +375,17 @@ fn wildcard(spec: &super::Spec) -> Option<(&super::PublishedName, &str)> {
     })
 }
 
-/// Where a bucket's access log would be written, and whether it is wanted.
+/// The access log settings of a load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AccessLog {
-    /// Whether it is wanted.
+    /// Whether access logging is enabled.
     pub enabled: bool,
-    /// A bucket of S3: here a directory.
+    /// The S3 bucket name, which hafleet uses as a directory name.
     pub bucket: String,
-    /// What names in it begin with.
+    /// The path prefix of log files within the bucket.
     pub prefix: String,
-    /// Minutes between two files: 5 or 60. 60 if absent.
+    /// The interval between log files, in minutes: 5 or 60. Defaults to 60.
     pub interval: u16,
 }
 

@@ -83,62 +83,63 @@ pub use undo::Items;
 pub use validate::{collisions, faults_of_load_balancer, nearest};
 pub use whole::of_haproxy_cfg;
 
-/// Everything that people tell a fleet about the traffic it serves.
+/// The declarative configuration of a fleet and the traffic it serves.
 ///
-/// Most fleets use `frontends` and `backends`. Where those do not reach, every section takes `raw` lines; and
-/// `template` or `haproxy_cfg` replace the generated configuration altogether.
+/// Most fleets use `frontends` and `backends`. For settings that these do not cover, every section accepts `raw` lines.
+/// `template` or `haproxy_cfg` replaces the generated configuration entirely.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Spec {
-    /// The version of this format; 1.
+    /// The spec format version. Must be 1.
     pub version: u32,
-    /// Settings of the process.
+    /// HAProxy process settings.
     #[serde(default)]
     pub global: Global,
-    /// Defaults of all frontends and backends.
+    /// Settings that all frontends and backends inherit.
     #[serde(default)]
     pub defaults: Defaults,
-    /// Where clients connect.
+    /// Listeners and their routing rules.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub frontends: Vec<Frontend>,
-    /// The applications.
+    /// Server pools, and how traffic is balanced across them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backends: Vec<Backend>,
-    /// Load balancers as programs written for Elastic Load Balancing manage them.
+    /// Load balancers managed through the API that is compatible with Elastic Load Balancing (ELB).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub load_balancers: Vec<LoadBalancer>,
-    /// How servers are found that backends do not list.
+    /// Service discovery settings.
     #[serde(default)]
     pub discovery: Discovery,
-    /// The names in DNS through which clients find the nodes.
+    /// DNS records that point to the load balancers.
     #[serde(default)]
     pub dns: Publication,
-    /// Addresses that are always at a node in service.
+    /// Virtual IPs (VIPs) and Elastic IPs that fail over to a node in service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<MovingAddress>,
-    /// How a changed spec reaches the load balancers; all at once if absent.
+    /// The canary rollout strategy for spec changes. By default, all load balancers apply a change at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutRules>,
-    /// The certificates that the fleet gets from Let's Encrypt or another ACME issuer, and renews, by itself.
+    /// Certificates that the fleet obtains and renews automatically from Let's Encrypt or another ACME CA.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<CertificateOrder>,
-    /// Requests, and the way that each is to take. The fleet refuses a spec by which one takes another.
+    /// Routing tests: requests and their expected results. A spec that fails a test is rejected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tests: Arc<Vec<RouteTest>>,
-    /// Files that HAProxy reads, by the names by which the rest of the spec finds them: maps, lists, Lua, pages, CAs.
+    /// Files that HAProxy reads, such as maps, lists, Lua scripts, pages and CA certificates. The rest of the spec refers to them
+    /// by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, SpecFile>,
-    /// Further sections, as HAProxy's manual has them.
+    /// Additional configuration sections, in HAProxy syntax.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raw: Option<String>,
-    /// A Jinja template of the whole configuration; the spec's other parts are its variables.
+    /// A Jinja template for the whole configuration. The spec's other fields are available as variables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// Values of your own for the template.
+    /// User-defined variables for the template.
     #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
     pub vars: serde_json::Map<String, serde_json::Value>,
-    /// The whole configuration as it is. Excludes everything but `version`, `dns`, `addresses`, `certificates`, `rollout`,
-    /// `tests` and `files`.
+    /// A complete HAProxy configuration, used verbatim. Can be combined only with `version`, `dns`, `addresses`, `certificates`,
+    /// `rollout`, `tests` and `files`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub haproxy_cfg: Option<String>,
 }

@@ -11,11 +11,11 @@ use crate::TextError;
 
 crate::serde_as_text!(Network);
 
-/// An address, or all addresses that begin alike: `192.0.2.7`, `10.0.0.0/8` or `2001:db8::/32`.
+/// An IP address or CIDR: `192.0.2.7`, `10.0.0.0/8` or `2001:db8::/32`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
 #[schemars(
     with = "String",
-    description = "an IPv4 or IPv6 address, or a network such as 10.0.0.0/8",
+    description = "An IPv4 or IPv6 address, or a CIDR such as 10.0.0.0/8.",
     extend("examples" = ["192.0.2.7", "10.0.0.0/8", "2001:db8::/32"])
 )]
 pub struct Network(IpNet);

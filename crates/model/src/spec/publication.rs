@@ -10,18 +10,18 @@ use super::TimeSpan;
 use super::time::in_seconds;
 use crate::name::NodeId;
 
-/// Where clients find the fleet. Absent records: nothing is published.
+/// DNS records that point to the load balancers. Without `records`, nothing is published.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Publication {
-    /// The names that the leader keeps equal to the nodes in service.
+    /// The DNS names that the leader keeps in sync with the nodes in service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub records: Vec<PublishedName>,
-    /// What becomes of records that somebody else has changed.
+    /// The handling of records that were changed outside hafleet.
     pub drift: Drift,
-    /// A leader without a majority may write a name only when nobody has for so long.
+    /// How long a name must go without writes before a leader without a quorum can take it over.
     pub lease_ttl: TimeSpan,
-    /// Most requests to Route53 about records in a second; the account's own limit is 10.
+    /// The maximum number of Route 53 record requests per second. An AWS account allows 10.
     pub requests_per_second: u16,
 }
 
@@ -36,50 +36,50 @@ impl Default for Publication {
     }
 }
 
-/// What becomes of records that are not as they were published.
+/// The handling of DNS records that were changed outside hafleet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Drift {
-    /// They are put right.
+    /// Reverts external changes.
     #[default]
     Repair,
-    /// They are shown, and left.
+    /// Reports external changes without reverting them.
     Report,
 }
 
-/// One name, and the nodes behind it.
+/// A DNS name that resolves to the fleet's nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedName {
-    /// The zone: in Route53 its id or its name; a name that a public and a private zone have needs the id.
+    /// The zone name, or the Route 53 zone ID. The ID is required if a public and a private zone share the name.
     pub zone: String,
-    /// The name, in that zone.
+    /// The DNS name to publish. Must be within the zone.
     pub name: String,
-    /// Who has the zone.
+    /// The DNS provider that hosts the zone.
     #[serde(default)]
     pub provider: DnsProvider,
-    /// How long resolvers may keep an answer.
+    /// The TTL, which limits how long resolvers may cache the records.
     #[serde(
         default = "PublishedName::default_ttl",
         deserialize_with = "in_seconds"
     )]
     pub ttl: TimeSpan,
-    /// Which of each node's addresses are published; A or AAAA records by their family.
+    /// The node addresses to publish, as A or AAAA records depending on the address family.
     #[serde(default = "PublishedName::default_addresses")]
     pub addresses: Vec<NodeAddress>,
-    /// The spec's addresses that move, for a name that publishes them. Whoever publishes fills it.
+    /// The spec's VIPs, if this name publishes them. Set by the publisher.
     #[serde(skip)]
     pub moving: BTreeSet<IpAddr>,
-    /// How clients are spread over the nodes.
+    /// The routing policy that distributes clients across the nodes.
     #[serde(default)]
     pub routing: Routing,
-    /// Fewer nodes than this are never published: the last ones stay.
+    /// The minimum number of published nodes. If fewer are in service, the last published nodes are kept.
     #[serde(default = "PublishedName::default_min_published")]
     pub min_published: u32,
-    /// Health checks of Route53's own, one per node, so that DNS fails over with all agents gone.
+    /// Route 53 health checks, one per node, so that DNS failover works even if all agents are down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<DnsHealthCheck>,
-    /// Further names of the same zone that stand for this one.
+    /// Additional names in the same zone that point to this name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<DnsAlias>,
 }
@@ -98,14 +98,14 @@ impl PublishedName {
     }
 }
 
-/// Who answers for a zone.
+/// The DNS provider that hosts a zone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DnsProvider {
-    /// Amazon Route53.
+    /// Amazon Route 53.
     #[default]
     Route53,
-    /// Any name server that takes dynamic updates (RFC 2136).
+    /// Any name server that accepts dynamic updates (RFC 2136).
     Rfc2136(Rfc2136),
 }
 
@@ -124,68 +124,69 @@ impl DnsProvider {
     }
 }
 
-/// A name server that takes dynamic updates. The key (TSIG) is in the agents' own configuration.
+/// A name server that accepts dynamic updates. The TSIG key is set in the agent configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rfc2136 {
-    /// The zone's primary: address and port.
+    /// The address and port of the zone's primary name server.
     #[schemars(with = "String")]
     pub server: SocketAddr,
-    /// The name of the key in the agents' configuration; absent: updates are not signed.
+    /// The name of the TSIG key in the agent configuration. If omitted, updates are unsigned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
 }
 
-/// One of the addresses that an agent was told of its node.
+/// The type of node address to publish.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum NodeAddress {
-    /// Reached from everywhere.
+    /// The node's public address.
     Public,
-    /// Reached within the network.
+    /// The node's private address.
     Private,
-    /// IPv6.
+    /// The node's IPv6 address.
     Ipv6,
-    /// None of its own: the spec's addresses that move, whoever has them.
+    /// The spec's virtual IPs (VIPs) instead of a node address, regardless of which node holds them.
     Moving,
 }
 
-/// How clients are spread over the nodes (Route53's Developer Guide, "Choosing a routing policy").
+/// The policy that distributes clients across the nodes (Route 53 Developer Guide, "Choosing a routing policy").
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Routing {
     /// One record set with the addresses of all nodes.
     #[default]
     Simple,
-    /// A record set for each node; up to eight healthy ones are answered.
+    /// One record set per node. Responses contain up to eight healthy records.
     Multivalue,
-    /// A record set for each node with its weight; 0 while it is drained.
+    /// One record set per node, with the node's weight. A drained node has weight 0.
     Weighted,
-    /// The nodes named first serve, the others when those do not. Needs `health_check`.
+    /// Active/passive failover: the other nodes receive traffic only when the primary nodes are unavailable. Requires
+    /// `health_check`.
     Failover {
-        /// The nodes that serve while they can.
+        /// The nodes that receive traffic while they are healthy.
         primary: Vec<NodeId>,
     },
 }
 
-/// A health check of Route53's own.
+/// A health check run by Route 53.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DnsHealthCheck {
-    /// The TCP port that is checked.
+    /// The TCP port to check.
     pub port: u16,
-    /// Ask for this path over HTTP. Absent: a TCP connection is enough.
+    /// The path to request over HTTP. If omitted, the check only opens a TCP connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Time between two checks: 10s or 30s. AWS charges more for 10s.
+    /// The interval between checks: 10s or 30s. AWS charges more for 10s.
     #[serde(
         default = "DnsHealthCheck::default_interval",
         deserialize_with = "in_seconds"
     )]
     pub interval: TimeSpan,
-    /// Bad checks in a row that take a node out, 1 to 10.
+    /// The number of consecutive failed checks that mark a node unhealthy, 1 to 10.
     #[serde(default = "DnsHealthCheck::default_fall")]
     pub fall: u16,
 }
@@ -200,24 +201,24 @@ impl DnsHealthCheck {
     }
 }
 
-/// A further name for a published one.
+/// An additional DNS name that points to a published name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DnsAlias {
-    /// The name.
+    /// The DNS name of the alias.
     pub name: String,
-    /// What stands there.
+    /// The record type of the alias.
     #[serde(default, rename = "type")]
     pub alias_type: DnsAliasType,
 }
 
-/// How a name stands for another.
+/// The record type of a DNS alias.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DnsAliasType {
-    /// A CNAME record; not at the top of a zone.
+    /// A CNAME record. Not allowed at the zone apex.
     #[default]
     Cname,
-    /// An alias record of Route53's.
+    /// A Route 53 alias record.
     Alias,
 }

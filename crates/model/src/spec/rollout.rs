@@ -18,7 +18,8 @@ use crate::name::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RolloutRules {
-    /// The load balancers that have the change after each wave: a number, a share such as 25%, or names. The last wave is 100%.
+    /// The load balancers that run the change after each wave: a count, a percentage such as 25%, or names. The last wave is
+    /// 100%.
     #[serde(default = "waves")]
     pub waves: Vec<Wave>,
     /// The shortest time for which each wave is analysed.
@@ -27,10 +28,10 @@ pub struct RolloutRules {
     /// The longest time to wait for 100 successful requests at each changed frontend and backend.
     #[serde(default = "patience")]
     pub patience: TimeSpan,
-    /// What follows an inconclusive wave.
+    /// The action to take after an inconclusive wave.
     #[serde(default)]
     pub then: Then,
-    /// How many times the usual rate of failures is tolerated.
+    /// The tolerated increase in failures, as a multiple of the baseline rate.
     #[serde(default)]
     pub stop_at: StopAt,
 }
@@ -64,34 +65,34 @@ impl Default for RolloutRules {
     }
 }
 
-/// What follows an inconclusive wave.
+/// The action to take after an inconclusive wave.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Then {
-    /// The next wave.
+    /// The rollout continues with the next wave.
     #[default]
     GoOn,
     /// The rollout pauses until it is resumed, promoted or aborted.
     Pause,
 }
 
-/// How many times the usual rate of failures is tolerated.
+/// The tolerated increase in failures, as a multiple of the baseline rate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopAt {
-    /// With status 5xx.
+    /// The tolerated multiple for 5xx responses.
     #[serde(default)]
     pub errors: Times,
-    /// With status 4xx.
+    /// The tolerated multiple for 4xx responses.
     #[serde(default)]
     pub refused: Times,
 }
 
-/// So many times as often, written `2x`.
+/// A multiplier, written as `2x`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[schemars(
     with = "String",
-    description = "A whole number from 1 to 1000 and x.",
+    description = "A multiplier: an integer from 1 to 1000, followed by x.",
     extend("pattern" = "^[0-9]+x$", "examples" = ["2x"])
 )]
 pub struct Times(pub u16);
@@ -138,19 +139,19 @@ impl FromStr for Times {
     }
 }
 
-/// Who runs a spec after one wave.
+/// The load balancers that run a spec after one wave.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(
     with = "serde_json::Value",
-    description = "A number of load balancers, a share such as 25%, a name, or a list of names.",
+    description = "A number of load balancers, a percentage such as 25%, a node name, or a list of node names.",
     extend("type" = ["integer", "string", "array"], "examples" = [1, "25%", "lb3", ["lb3", "lb4"]])
 )]
 pub enum Wave {
-    /// So many load balancers.
+    /// A number of load balancers.
     Count(usize),
-    /// So many of a hundred.
+    /// A percentage of the load balancers.
     Share(u8),
-    /// These.
+    /// Specific load balancers.
     Nodes(BTreeSet<NodeId>),
 }
 

@@ -7,40 +7,40 @@ use serde::{Deserialize, Serialize};
 
 use super::Network;
 
-/// Which requests go to which backend. All that is given has to match.
+/// A rule that routes requests to a backend. All specified conditions must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
-    /// The request's host, without port and regardless of case; `*.example.com` matches all names below it.
+    /// The request host, ignoring port and case. `*.example.com` matches all subdomains.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The beginning of the request's path in whole segments: `/api` matches `/api` and `/api/x`, not `/apix`.
+    /// The path prefix, matched by whole segments: `/api` matches `/api` and `/api/x`, but not `/apix`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_prefix: Option<String>,
-    /// Any of these methods.
+    /// The HTTP methods to match.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub methods: Vec<String>,
-    /// Headers, by name, each with one of its values; one without a value has to be there.
+    /// Required request headers and their values. An entry without a value tests only for presence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Option<String>>,
-    /// Parameters of the query, by name, each with its value; one without a value has to be there.
+    /// Required query parameters and their values. An entry without a value tests only for presence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub query: BTreeMap<String, Option<String>>,
-    /// Clients of any of these networks; in mode tcp too.
+    /// The client CIDRs to match. Also supported in `tcp` mode.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<Network>,
-    /// The name that a TLS client asks for (SNI), regardless of case; `*.example.com` matches all names below it (mode tcp only).
+    /// The TLS server name (SNI), ignoring case (`tcp` mode only). `*.example.com` matches all subdomains.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sni: Option<String>,
-    /// So many percent of what else matches, 0 to 100; in mode tcp too.
+    /// The percentage of otherwise matching traffic that takes this route, 0 to 100. Also supported in `tcp` mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<u8>,
-    /// How a share is drawn.
+    /// The method of splitting traffic for `share`.
     #[serde(default, skip_serializing_if = "ShareBy::is_default")]
     pub share_by: ShareBy,
-    /// The name of a backend.
+    /// The name of the backend that receives matching requests.
     pub backend: String,
-    /// Take `path_prefix` off the path before the request goes to the backend.
+    /// Whether to remove `path_prefix` from the path before forwarding the request.
     #[serde(default)]
     pub strip_prefix: bool,
 }
@@ -64,14 +64,14 @@ impl Route {
     }
 }
 
-/// How requests are drawn for a share.
+/// The method of splitting traffic for a route's `share`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ShareBy {
-    /// Each by itself.
+    /// Splits randomly per request.
     #[default]
     Request,
-    /// By the client's address, so that a client stays on its side.
+    /// Splits by client IP, so that a client consistently takes the same route.
     Address,
 }
 
@@ -81,41 +81,41 @@ impl ShareBy {
     }
 }
 
-/// Which requests are answered with another place to go. All that is given has to match; nothing given matches all.
+/// An HTTP redirect rule. All specified conditions must match; a rule without conditions matches every request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Redirect {
-    /// As in a route.
+    /// The request host, matched as in a route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// As in a route.
+    /// The path prefix, matched as in a route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_prefix: Option<String>,
-    /// Exactly this path: `/` is the front page alone.
+    /// The exact path to match. `/` matches only the root path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Not requests whose path begins with one of these, in whole segments.
+    /// Path prefixes to exclude, matched by whole segments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_paths: Vec<String>,
-    /// Not requests for one of these hosts.
+    /// Request hosts to exclude.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_hosts: Vec<String>,
-    /// Where to go: exactly one of `scheme`, `prefix`, `location`, `replace_prefix` and `www`.
+    /// The scheme to redirect to. Set exactly one of `scheme`, `prefix`, `location`, `replace_prefix` and `www`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheme: Option<RedirectScheme>,
-    /// This text before the request's own path.
+    /// Redirects to this prefix followed by the request path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// Exactly this place.
+    /// Redirects to exactly this URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<String>,
-    /// This text in place of `path_prefix`: with `/new`, `/old/x` goes to `/new/x`.
+    /// The replacement for `path_prefix`: with `/old` and `/new`, `/old/x` redirects to `/new/x`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replace_prefix: Option<String>,
-    /// To the same place of the host with or without `www.` before it.
+    /// Redirects to the same URL with `www.` added to or removed from the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub www: Option<Www>,
-    /// Status code: 301, 302, 303, 307 or 308.
+    /// The status code: 301, 302, 303, 307 or 308.
     #[serde(default = "Redirect::default_code")]
     pub code: u16,
 }
@@ -129,22 +129,22 @@ impl Redirect {
     }
 }
 
-/// What becomes of `www.` before a host.
+/// Whether a redirect adds or removes the `www.` prefix of the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Www {
-    /// `example.com` goes to `www.example.com`.
+    /// Redirects `example.com` to `www.example.com`.
     Add,
-    /// `www.example.com` goes to `example.com`.
+    /// Redirects `www.example.com` to `example.com`.
     Remove,
 }
 
-/// A scheme to which a request can be sent.
+/// The target scheme of a redirect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RedirectScheme {
-    /// Requests that came without TLS go to the same place with it.
+    /// Redirects HTTP requests to the same URL over HTTPS.
     Https,
-    /// Requests that came with TLS go to the same place without it.
+    /// Redirects HTTPS requests to the same URL over HTTP.
     Http,
 }

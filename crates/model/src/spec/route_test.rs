@@ -11,34 +11,35 @@ use serde::{Deserialize, Serialize};
 
 use super::Finding;
 
-/// A request, and what is to become of it. HAProxy decides that, without servers, before it gets a changed spec.
+/// A routing test: a request and its expected result. HAProxy evaluates it, without contacting servers, before a spec change is
+/// applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RouteTest {
-    /// What the client asks for, such as `https://shop.example.com/cart`; `tcp://db.example.com:5432` for a connection without HTTP.
+    /// The request URL, such as `https://shop.example.com/cart`, or `tcp://db.example.com:5432` for a plain TCP connection.
     pub url: String,
-    /// The request's method; GET if absent.
+    /// The HTTP method. Defaults to `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
-    /// Headers of the request, by name.
+    /// Request headers, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
-    /// The client's address; 203.0.113.1 if absent.
+    /// The client IP. Defaults to 203.0.113.1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<IpAddr>,
-    /// The load balancer's address that the client connects to, where several frontends listen at one port.
+    /// The load balancer address that the client connects to, if several frontends listen on the same port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<IpAddr>,
-    /// The backend that gets it.
+    /// The backend that is expected to receive the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// The status with which HAProxy answers by itself.
+    /// The expected status code of a response that HAProxy generates itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
-    /// Where HAProxy sends the client.
+    /// The expected redirect location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirect: Option<String>,
-    /// Headers of an answer that HAProxy gives by itself, by name.
+    /// The expected headers of a response that HAProxy generates itself, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub response_headers: BTreeMap<String, String>,
 }

@@ -9,23 +9,24 @@ use serde::{Deserialize, Serialize};
 
 use super::{RateScope, Spec};
 
-/// Most connections to a server at once: a number for each load balancer, or `{fleet: 200}` for all together.
+/// The maximum number of concurrent connections to a server: a number per load balancer, or `{fleet: 200}` for a fleet-wide
+/// limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum ServerLimit {
-    /// From each load balancer.
+    /// A limit per load balancer.
     Each(u32),
-    /// From all together.
+    /// A fleet-wide limit.
     Fleet(FleetLimit),
 }
 
-/// Most connections to a server at once from all load balancers in service, each of which takes its share.
+/// A fleet-wide limit on concurrent connections to a server, divided among the load balancers in service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FleetLimit {
-    /// So many.
+    /// The maximum number of concurrent connections from all load balancers combined.
     pub fleet: u32,
-    /// How many load balancers share them, as far as that is known.
+    /// The number of load balancers that share the limit, if known.
     #[serde(skip)]
     among: u32,
 }

@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 use super::{ServerLimit, ServerTls, TimeSpan};
 use crate::TextError;
 
-/// Where servers of a backend come from. The leader asks; every node gets the answer.
+/// A service discovery source for a backend's servers. The leader queries it and replicates the result to every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
-    /// Instances of EC2.
+    /// EC2 instances.
     Ec2(Ec2Source),
-    /// Addresses and services in DNS.
+    /// DNS address or SRV records.
     Dns(DnsSource),
-    /// Keys of etcd.
+    /// Keys in etcd.
     Etcd(EtcdSource),
-    /// Containers of the nodes' own Docker engines. Not asked by the leader but by every node that has one.
+    /// Containers in the nodes' local Docker engines. Unlike other sources, this is queried by every node that has an engine.
     Docker(DockerSource),
-    /// A file on the leader's machine.
+    /// A JSON file on the leader's machine.
     File(FileSource),
 }
 
@@ -40,59 +40,59 @@ impl Source {
     }
 }
 
-/// Instances of EC2 that match everything given, as `DescribeInstances` has its filters (Amazon EC2 API Reference).
-/// Of lists, any one has to match. Only running instances are taken.
+/// Running EC2 instances that match all specified filters, as in `DescribeInstances` (Amazon EC2 API Reference). A list matches
+/// if any of its values matches.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ec2Source {
-    /// Security groups, by id (`sg-…`) or by name.
+    /// Security groups, by ID (`sg-…`) or by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub security_groups: Vec<String>,
-    /// Tags and their values; `*` and `?` stand for any text and any character.
+    /// Tags and their required values. The wildcard `*` matches any text, and `?` matches any single character.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
-    /// Auto Scaling groups by name.
+    /// Auto Scaling group names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auto_scaling_groups: Vec<String>,
-    /// A VPC by id.
+    /// A VPC ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vpc: Option<String>,
-    /// Any other filter of `DescribeInstances`, with its values.
+    /// Additional `DescribeInstances` filters and their values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub filters: BTreeMap<String, Vec<String>>,
-    /// Regions to ask. None: the region of the agent's own environment or instance.
+    /// The regions to query. Defaults to the region of the agent's environment or instance.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<String>,
-    /// Roles to assume, by ARN; each is asked for itself. None: the agent's own credentials.
+    /// ARNs of IAM roles to assume; EC2 is queried separately with each role. Defaults to the agent's own credentials.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<String>,
-    /// Which address of an instance is its server's.
+    /// The instance address to use as the server address.
     #[serde(default)]
     pub address: Ec2Address,
     /// The servers' TCP port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// A tag whose value is the port; `port` is for instances without it.
+    /// The name of a tag that contains the port. Instances without the tag use `port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_tag: Option<String>,
     /// The servers' weight, 0 to 256.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// A tag whose value is the weight; `weight` is for instances without it.
+    /// The name of a tag that contains the weight. Instances without the tag use `weight`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight_tag: Option<String>,
-    /// A tag whose value is the server's name. Absent, or for instances without it: the instance's id.
+    /// The name of a tag that contains the server name. If this is omitted or an instance lacks the tag, the instance ID is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_tag: Option<String>,
-    /// What becomes of instances that their Auto Scaling group holds in Standby or is terminating.
+    /// The handling of instances that their Auto Scaling group holds in Standby or is terminating.
     #[serde(default)]
     pub standby: Standby,
-    /// Whether servers may be on loopback, which is the machine of each load balancer. Otherwise those are refused.
+    /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback: bool,
 }
 
-/// Which address of an instance.
+/// The instance address to use as the server address.
 #[derive(
     Debug,
     Clone,
@@ -118,48 +118,48 @@ pub enum Ec2Address {
     Ipv6,
 }
 
-/// What becomes of instances that are in service no more, or not yet.
+/// The handling of instances that are no longer, or not yet, in service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Standby {
-    /// They are no servers.
+    /// Excludes the instances from the backend.
     #[default]
     LeaveOut,
-    /// They stay servers with weight 0: what has begun there goes on, nothing new comes.
+    /// Keeps the instances as servers with weight 0: in-flight requests finish, but no new traffic is sent.
     Drain,
 }
 
-/// What a name in DNS stands for.
+/// Servers discovered by resolving a DNS name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DnsSource {
-    /// The name asked for. It is taken as fully qualified.
+    /// The DNS name to resolve. It is treated as fully qualified.
     pub name: String,
-    /// Which records.
+    /// The record type to query.
     #[serde(default)]
     pub record: DnsRecord,
-    /// The servers' TCP port. Needed for addresses; with `srv` it replaces the records' own.
+    /// The servers' TCP port. Required for `a` and `aaaa`; with `srv`, it overrides the port in the records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The servers' weight, 0 to 256; with `srv` it replaces the records' own.
+    /// The servers' weight, 0 to 256. With `srv`, it overrides the weight in the records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Name servers to ask, each an address or an address and a port. None: those of the agent's system.
+    /// The name servers to query, each an IP address with an optional port. Defaults to the agent's system resolvers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<Resolver>,
-    /// Whether servers may be on loopback, which is the machine of each load balancer. Otherwise those are refused.
+    /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback: bool,
 }
 
-/// A name server: an IP address, with port 53 unless it says another.
+/// A name server: an IP address with an optional port, which defaults to 53.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(try_from = "String", into = "String")]
 #[schemars(
     with = "String",
-    description = "an IP address, or an address and a port",
+    description = "An IP address with an optional port, which defaults to 53.",
     extend("examples" = ["192.0.2.53", "192.0.2.53:5353", "[2001:db8::53]:53"])
 )]
 pub struct Resolver(pub SocketAddr);
@@ -183,7 +183,7 @@ impl From<Resolver> for String {
     }
 }
 
-/// Records of DNS that stand for servers.
+/// The DNS record type used to discover servers.
 #[derive(
     Debug,
     Clone,
@@ -200,111 +200,110 @@ impl From<Resolver> for String {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum DnsRecord {
-    /// IPv4 addresses.
+    /// A records (IPv4 addresses).
     #[default]
     A,
-    /// IPv6 addresses.
+    /// AAAA records (IPv6 addresses).
     Aaaa,
-    /// Services with port and weight (RFC 2782).
+    /// SRV records, which include a port and a weight (RFC 2782).
     Srv,
 }
 
-/// Servers that are keys of etcd, below `backends/<the backend's name>/` of the fleet's prefix: the last part of a key is
-/// the server's name, the value is `address:port` or JSON with `address`, `port`, `weight` and `zone`.
+/// Servers registered as etcd keys under `backends/<backend name>/` in the fleet's prefix. The last key segment is the server
+/// name. The value is `address:port`, or a JSON object with `address`, `port`, `weight` and `zone`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EtcdSource {
-    /// Another prefix than that.
+    /// A key prefix to use instead of the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// The TCP port of servers whose value has none.
+    /// The TCP port for servers whose value does not specify a port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The weight of servers whose value has none, 0 to 256.
+    /// The weight, 0 to 256, for servers whose value does not specify a weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Whether servers may be on loopback, which is the machine of each load balancer. Otherwise those are refused.
+    /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback: bool,
 }
 
-/// Containers with the label `hafleet.backend`. `hafleet.port` and `hafleet.weight` say the rest.
+/// Docker containers with the label `hafleet.backend`. The labels `hafleet.port` and `hafleet.weight` set the port and weight.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DockerSource {
-    /// The value of `hafleet.backend`. Absent: the backend's name.
+    /// The value of the `hafleet.backend` label to match. Defaults to the backend name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// The network in which the servers' addresses are. Absent: the label `hafleet.network` says, or the container has
-    /// only one.
+    /// The Docker network that provides the server addresses. Defaults to the container's `hafleet.network` label, or to its only
+    /// network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// The TCP port of containers that do not say theirs.
+    /// The TCP port for containers that do not specify a port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The weight of containers that do not say theirs, 0 to 256.
+    /// The weight, 0 to 256, for containers that do not specify a weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Whether servers may be on loopback, which is the machine of each load balancer. Otherwise those are refused.
+    /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback: bool,
 }
 
-/// A JSON file that is read again whenever it changes: a list of mappings with `address`, and `name`, `port`, `weight` and
-/// `zone` if they have one.
+/// Servers listed in a JSON file, which is reloaded whenever it changes. The file contains an array of objects with `address`
+/// and, optionally, `name`, `port`, `weight` and `zone`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileSource {
-    /// The file, with its whole path, on every node that may lead.
+    /// The absolute path of the file. It must exist on every node that can become leader.
     pub path: String,
-    /// The TCP port of servers that have none there.
+    /// The TCP port for entries that do not specify a port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The weight of servers that have none there, 0 to 256.
+    /// The weight, 0 to 256, for entries that do not specify a weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Whether servers may be on loopback, which is the machine of each load balancer. Otherwise those are refused.
+    /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback: bool,
 }
 
-/// What all servers of a backend that come from sources have in common.
+/// Settings for all of a backend's discovered servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiscoveredServers {
-    /// Most connections to each at once; more wait in a queue.
+    /// The maximum number of concurrent connections to each server. Excess connections are queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxconn: Option<ServerLimit>,
-    /// Speak TLS to them.
+    /// TLS settings for connections to the servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<ServerTls>,
-    /// Begin each connection to them with the client's address, by the PROXY protocol (`send-proxy`).
+    /// Whether to send the client address using PROXY protocol version 1 (`send-proxy`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub send_proxy: bool,
-    /// The same in the second version of that protocol (`send-proxy-v2`).
+    /// Whether to send the client address using PROXY protocol version 2 (`send-proxy-v2`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub send_proxy_v2: bool,
-    /// Where servers are in the load balancer's own zone, those of other zones are backups.
+    /// Whether servers in other zones become backups when the load balancer's own zone has servers.
     #[serde(default)]
     pub prefer_own_zone: bool,
 }
 
-/// How sources are asked, and how far their answers are believed.
+/// Service discovery settings, including polling and protection against mass removal of servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Discovery {
-    /// Time between two questions to a source that cannot tell of changes by itself; each is up to a tenth longer or
-    /// shorter.
+    /// The polling interval for sources that do not push changes. Jitter shortens each interval by up to 10%.
     pub poll_interval: TimeSpan,
-    /// The largest share of a backend, in percent, that may go at once. An answer that removes more, or everything, is
-    /// held back.
+    /// The maximum percentage of a backend's servers that one update may remove. An update that removes more, or all servers, is
+    /// held back until it is confirmed.
     pub max_shrink: u8,
-    /// An answer held back is believed when it has come so many times in a row.
+    /// The number of consecutive responses that confirm a held-back removal.
     pub shrink_confirm: u32,
-    /// The etcd cluster that sources of that kind are keys of.
+    /// The etcd cluster that `etcd` sources read from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etcd: Option<Etcd>,
-    /// Whole services, with their routes and certificates, out of etcd.
+    /// Complete services defined in etcd, including their routes and certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<ServicesSource>,
 }
@@ -321,44 +320,44 @@ impl Default for Discovery {
     }
 }
 
-/// An etcd cluster (version 3). User, password and certificates are in the agents' own configuration.
+/// An etcd v3 cluster. The username, password and certificates are set in the agent configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Etcd {
-    /// Its members' client URLs, such as `https://192.0.2.10:2379`.
+    /// The client URLs of the cluster members, such as `https://192.0.2.10:2379`.
     pub endpoints: Vec<String>,
-    /// What the fleet's keys begin with. Absent: `/hafleet/<fleet>/`.
+    /// The prefix of the fleet's keys. Defaults to `/hafleet/<fleet>/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
 }
 
-/// Services as keys of etcd in the layout of confd users: below the prefix,
-/// `services/<name>/{domain,url_beg,port,cert,balance}` for HTTP and
-/// `tcp-services/<name>/{external_port,internal_port}` for TCP. Each becomes a backend, and a route or a frontend.
+/// Services defined in etcd, in the key layout commonly used with confd. Under the prefix, HTTP services use
+/// `services/<name>/{domain,url_beg,port,cert,balance}` and TCP services use `tcp-services/<name>/{external_port,internal_port}`.
+/// Each service becomes a backend, plus a route or a frontend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServicesSource {
-    /// What the keys begin with, such as `/haproxy-prod`.
+    /// The key prefix, such as `/haproxy-prod`.
     pub prefix: String,
-    /// The frontend that HTTP services get their routes in.
+    /// The frontend that receives the routes of HTTP services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub frontend: Option<String>,
-    /// The frontend of services with a certificate; the certificates are added to its binds with TLS. Absent: the same.
+    /// The frontend for services that have a certificate. The certificates are added to its TLS binds. Defaults to `frontend`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_frontend: Option<String>,
-    /// Take `url_beg` off the path before a request goes to the service.
+    /// Whether to remove `url_beg` from the path before forwarding a request to the service.
     #[serde(default)]
     pub strip_prefix: bool,
-    /// A service's servers are what its name stands for in DNS; this is put after the name, such as `.internal`.
+    /// A suffix, such as `.internal`, appended to a service's name to resolve its servers in DNS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain_suffix: Option<String>,
-    /// Which records of that name.
+    /// The DNS record type to query for a service's servers.
     #[serde(default)]
     pub record: DnsRecord,
-    /// Name servers to ask. None: those of the agent's system.
+    /// The name servers to query. Defaults to the agent's system resolvers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<Resolver>,
-    /// Whether servers may be on loopback, which is the machine of each load balancer. Otherwise those are refused.
+    /// Whether to allow loopback addresses, which refer to each load balancer's own machine. By default, they are rejected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback: bool,
 }

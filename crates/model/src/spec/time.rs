@@ -13,13 +13,13 @@ use crate::TextError;
 /// The longest time that HAProxy's timers hold, in milliseconds (`INT_MAX`: 24 days, 20 hours and 31 minutes).
 const MAX_MS: u128 = i32::MAX as u128;
 
-/// A length of time: a whole number and one of the units `ms`, `s`, `m`, `h` and `d` (HAProxy's Configuration
-/// Manual, section 2.5, "Time format"). A number without a unit is refused where it could mean either, since HAProxy would read it
-/// as milliseconds and people mean seconds.
+/// A duration: an integer and one of the units `ms`, `s`, `m`, `h` and `d` (HAProxy's Configuration Manual, section 2.5, "Time
+/// format"). A number without a unit is rejected where it is ambiguous, because HAProxy would read it as milliseconds while users
+/// usually mean seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema)]
 #[schemars(
     with = "String",
-    description = "A whole number and a unit: ms, s, m, h or d. At most 24d.",
+    description = "A duration: an integer and a unit (ms, s, m, h or d). At most 24d.",
     extend("pattern" = "^[0-9]+(ms|s|m|h|d)$", "examples" = ["30s", "500ms"])
 )]
 pub struct TimeSpan(Duration);
