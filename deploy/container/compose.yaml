@@ -1,4 +1,4 @@
-# Three load balancers as one fleet. Containers with the label hafleet.backend=web are their servers, as they come and go.
+# A fleet of three load balancers. Containers labelled hafleet.backend=web are added and removed as servers automatically.
 #
 #   docker compose up --detach --scale web=3
 #   curl localhost:8081                      # 8082 and 8083 are the other load balancers
@@ -11,7 +11,7 @@ x-balancer: &balancer
     identities: {condition: service_completed_successfully}
   volumes:
     - identities:/identities:ro
-    # The agents ask the engine which containers there are. `stat -c %g /var/run/docker.sock` is its group.
+    # The agents discover containers through the Docker socket. `stat -c %g /var/run/docker.sock` prints its group ID.
     - ${DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
   group_add: ["${DOCKER_GROUP:-0}"]
   stop_grace_period: 30s
@@ -50,7 +50,7 @@ services:
       HAFLEET_AGENT_TLS__KEY: /identities/lb3/key.pem
     ports: ["8083:80"]
 
-  # Once: an authority, and a certificate for each.
+  # One-off job: creates the root CA, and certificates for each node and the admin user.
   identities:
     image: ${HAFLEET_IMAGE:-hafleet}
     user: root
@@ -65,7 +65,8 @@ services:
         hafleet pki issue --person admin --role admin --out admin
         chown -R hafleet .
 
-  # Once: what they serve, and that they renew their certificates themselves. Change it later with `hafleet apply` in lb1.
+  # One-off job: applies the initial spec and enables automatic renewal of node certificates. To change the spec later, run
+  # `hafleet apply` in lb1.
   spec:
     image: ${HAFLEET_IMAGE:-hafleet}
     depends_on: [lb1, lb2, lb3]

@@ -1,4 +1,4 @@
-# `promtool test rules deploy/prometheus/hafleet.rules.test.yml`: when somebody is called, and how often.
+# Tests when and how often alerts fire. Run with `promtool test rules deploy/prometheus/hafleet.rules.test.yml`.
 rule_files: [hafleet.rules.yml]
 evaluation_interval: 15s
 tests:
@@ -15,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: {fleet: shop, subject: site, severity: critical}
             exp_annotations:
-              summary: "Fleet shop: site has no server up on some load balancers"
+              summary: "Fleet shop: site has no healthy servers on some load balancers"
               nodes: "lb1 "
               runbook: "hafleet explain backend-down-on-some"
     promql_expr_test:
@@ -35,7 +35,7 @@ tests:
         exp_alerts:
           - exp_labels: {fleet: shop, subject: site, severity: critical}
             exp_annotations:
-              summary: "Fleet shop: site has no server up on any load balancer"
+              summary: "Fleet shop: site has no healthy servers on any load balancer"
               nodes: "lb1,lb2,lb3 "
               runbook: "hafleet explain backend-down"
     promql_expr_test: [*one]
@@ -83,13 +83,13 @@ tests:
         alertname: HafleetNoLeader
         exp_alerts:
           - exp_labels: {fleet: shop, id: no-leader, severity: warning}
-            exp_annotations: {summary: "Fleet shop: nobody leads, so changes, new servers and DNS wait", runbook: "hafleet explain no-leader"}
+            exp_annotations: {summary: "Fleet shop: no leader; spec changes, discovery and DNS updates are paused", runbook: "hafleet explain no-leader"}
       - {eval_time: 7m, alertname: HafleetNoAgent, exp_alerts: []}
       - eval_time: 7m15s
         alertname: HafleetNoAgent
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "No agent of hafleet answers", runbook: "hafleet explain no-agent", description: "HAProxies serve on without agents; how well, nobody can say."}
+            exp_annotations: {summary: "No hafleet agent is responding", runbook: "hafleet explain no-agent", description: "HAProxy keeps serving without its agent, but its health is unknown."}
   - name: only agents that judge no certificate are judged by its end
     interval: 5m
     input_series:
@@ -103,5 +103,5 @@ tests:
         exp_alerts:
           - exp_labels: {fleet: old, name: www.pem, id: certificate-ends, severity: warning}
             exp_annotations:
-              summary: "Fleet old: certificate www.pem ends in less than 21 days"
+              summary: "Fleet old: certificate www.pem expires in less than 21 days"
               runbook: hafleet explain certificate-ends

@@ -1,10 +1,11 @@
-# Alerts over what the agents export at /metrics. What is wrong is judged by the fleet itself: these rules only say how long
-# it has to last. `runbook` is a command that says what it means and what to do.
+# Alerting rules for the metrics that agents export at /metrics. The fleet detects problems itself; these rules only set how long
+# a problem must persist. The `runbook` annotation is a command that explains the alert and how to resolve it.
 groups:
   - name: hafleet
     rules:
-      # A problem is one, whoever tells it and however many nodes see it: it is known by its subject, or by its node where it has none.
-      # All agents tell what they see, so that none of them is missed. One without a majority counts only where nobody has one.
+      # Deduplicates problems across the nodes that report or see them. A problem is identified by its subject, or by its node if
+      # it has no subject. Every agent reports what it sees, so that losing one agent hides nothing. Reports from an agent without
+      # a quorum count only if no agent has a quorum.
       - record: hafleet:problem
         expr: |
           max by (fleet, id, subject, nodes, severity) (
@@ -22,8 +23,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No agent of hafleet answers
-          description: HAProxies serve on without agents; how well, nobody can say.
+          summary: No hafleet agent is responding
+          description: HAProxy keeps serving without its agent, but its health is unknown.
           runbook: hafleet explain no-agent
       - alert: HafleetNoMajority
         expr: max by (fleet) (hafleet_has_majority) == 0
@@ -31,16 +32,16 @@ groups:
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: too few nodes are live, and nothing can be changed"
+          summary: "Fleet {{ $labels.fleet }}: quorum lost; changes are blocked"
           runbook: hafleet explain no-majority
       - alert: HafleetNoLeader
         expr: hafleet:problem{id="no-leader"}
         for: 1m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: nobody leads, so changes, new servers and DNS wait"
+          summary: "Fleet {{ $labels.fleet }}: no leader; spec changes, discovery and DNS updates are paused"
           runbook: hafleet explain no-leader
-      # An outage that more load balancers come to see, or fewer, goes on under the name under which it began.
+      # An outage that spreads to more load balancers, or shrinks to fewer, keeps firing under its original alert name.
       - alert: HafleetBackendDown
         expr: |
           max by (fleet, subject, severity) (
@@ -50,7 +51,7 @@ groups:
         for: 30s
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.subject }} has no server up on any load balancer"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.subject }} has no healthy servers on any load balancer"
           nodes: &nodes >-
             {{ range query (printf "max by (nodes) ({__name__=~\"hafleet_problem|hafleet_problem_seen\", fleet=%q, subject=%q})" $labels.fleet
             $labels.subject) }}{{ .Labels.nodes }} {{ end }}
@@ -62,7 +63,7 @@ groups:
         for: 1m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.subject }} has no server up on some load balancers"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.subject }} has no healthy servers on some load balancers"
           nodes: *nodes
           runbook: hafleet explain backend-down-on-some
       - alert: HafleetLoadBalancerDiffers
@@ -74,7 +75,7 @@ groups:
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: some load balancers see servers of {{ $labels.subject }} DOWN that others reach"
+          summary: "Fleet {{ $labels.fleet }}: servers of {{ $labels.subject }} are DOWN on some load balancers but UP on others"
           nodes: *nodes
           runbook: hafleet explain lb-differs
       - alert: HafleetServerDown
@@ -92,7 +93,7 @@ groups:
         for: 30s
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: HAProxy on {{ $labels.nodes }} does not serve"
+          summary: "Fleet {{ $labels.fleet }}: HAProxy on {{ $labels.nodes }} is not serving"
           runbook: &explain hafleet explain {{ $labels.id }}
       - alert: HafleetNoneInService
         expr: hafleet:problem{id="none-in-service"}
@@ -106,77 +107,77 @@ groups:
         for: 2m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} refused a spec"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} rejected a spec"
           runbook: *explain
       - alert: HafleetNodeBehind
         expr: hafleet:problem{id="node-behind"}
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} does not run the newest spec or servers"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} is running an outdated spec or server list"
           runbook: *explain
       - alert: HafleetNodeSilent
         expr: hafleet:problem{id="node-silent"}
         for: 2m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} does not answer"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} is unreachable"
           runbook: *explain
       - alert: HafleetOldProcesses
         expr: hafleet:problem{id="old-processes"}
         for: 15m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: old HAProxy processes pile up on {{ $labels.nodes }}"
+          summary: "Fleet {{ $labels.fleet }}: old HAProxy processes are accumulating on {{ $labels.nodes }}"
           runbook: *explain
       - alert: HafleetDiskFails
         expr: hafleet:problem{id="disk-fails"}
         for: 2m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: the disk of {{ $labels.nodes }} takes no writes of the agent"
+          summary: "Fleet {{ $labels.fleet }}: the agent on {{ $labels.nodes }} cannot write to its disk"
           runbook: *explain
       - alert: HafleetAddressLost
         expr: hafleet:problem{id="address-lost"}
         for: 2m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} has lost its address"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} has lost its configured IP address"
           runbook: *explain
       - alert: HafleetPathCut
         expr: hafleet:problem{id="path-cut"}
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: nodes get no answer from a live node"
+          summary: "Fleet {{ $labels.fleet }}: some nodes cannot reach a live node's agent port"
           runbook: *explain
       - alert: HafleetTwins
         expr: hafleet:problem{id="twins"}
         for: 0m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: two machines want to be {{ $labels.nodes }}"
+          summary: "Fleet {{ $labels.fleet }}: duplicate node ID {{ $labels.nodes }}"
           runbook: *explain
       - alert: HafleetClockApart
         expr: hafleet:problem{id="clock-apart"}
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: the clock of {{ $labels.nodes }} is wrong"
+          summary: "Fleet {{ $labels.fleet }}: clock skew on {{ $labels.nodes }}"
           runbook: *explain
       - alert: HafleetIdentityEnds
         expr: hafleet:problem{id="identity-ends"}
         for: 1h
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: the certificate of the agent of {{ $labels.nodes }} ends or is faulty"
+          summary: "Fleet {{ $labels.fleet }}: the node certificate of {{ $labels.nodes }} expires soon or is invalid"
           runbook: *explain
       - alert: HafleetCannotLead
         expr: hafleet:problem{id="cannot-lead"}
         for: 15m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: only one node can lead"
+          summary: "Fleet {{ $labels.fleet }}: only one node is eligible to be leader"
           runbook: *explain
       - alert: HafleetConflict
         expr: hafleet:problem{id="conflict"}
@@ -197,7 +198,7 @@ groups:
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} cannot run the configuration that it was given alone"
+          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} cannot run its node-specific configuration"
           runbook: *explain
       - alert: HafleetRolloutTakenBack
         expr: hafleet:problem{id="rollout-taken-back"}
@@ -211,16 +212,17 @@ groups:
         for: 1m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.nodes }} runs another spec than the others, until a person decides"
+          summary: "Fleet {{ $labels.fleet }}: a rollout needs operator action; the canary spec is still running on {{ $labels.nodes }}"
           runbook: *explain
       - alert: HafleetCertificateEnds
         expr: hafleet:problem{id="certificate-ends"}
         for: 10m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: certificate {{ $labels.subject }} ends soon, or has ended"
+          summary: "Fleet {{ $labels.fleet }}: certificate {{ $labels.subject }} expires soon or has expired"
           runbook: *explain
-      # Agents of 0.2.0 do not judge it. They tell only when it ends, and lack both figures that others have.
+      # Fallback for 0.2.0 agents, which export the expiry time but do not report this problem. They are recognized by the absence
+      # of both metrics in the `unless` clause.
       - alert: HafleetCertificateEnds
         expr: |
           min by (fleet, name) (
@@ -230,37 +232,37 @@ groups:
         for: 10m
         labels: {id: certificate-ends, severity: warning}
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: certificate {{ $labels.name }} ends in less than 21 days"
+          summary: "Fleet {{ $labels.fleet }}: certificate {{ $labels.name }} expires in less than 21 days"
           runbook: hafleet explain certificate-ends
       - alert: HafleetSourceFails
         expr: hafleet:problem{id="source-fails"}
         for: 10m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: source {{ $labels.subject }} does not answer"
+          summary: "Fleet {{ $labels.fleet }}: discovery source {{ $labels.subject }} is not responding"
           runbook: *explain
       - alert: HafleetServersHeldBack
         expr: hafleet:problem{id="source-held-back"}
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: many servers of {{ $labels.subject }} are gone at once, and stay for now"
+          summary: "Fleet {{ $labels.fleet }}: removal of many servers from {{ $labels.subject }} is awaiting confirmation"
           runbook: *explain
       - alert: HafleetDnsNotPublished
         expr: hafleet:problem{id="dns-not-as-wanted"}
         for: 5m
         keep_firing_for: 10m
         annotations:
-          summary: "Fleet {{ $labels.fleet }}: {{ $labels.subject }} is not published as wanted"
+          summary: "Fleet {{ $labels.fleet }}: DNS records for {{ $labels.subject }} are not in the desired state"
           runbook: *explain
       - alert: HafleetMisconfigured
         expr: hafleet:problem{id=~"elb-in-clear|lb-agent-user-unknown|port-taken|scrape-token-refused|server-on-loopback|server-refused"}
         for: 10m
         keep_firing_for: 10m
         annotations:
-          summary: &told "Fleet {{ $labels.fleet }}: {{ $labels.id }} {{ $labels.subject }}{{ $labels.nodes }}; `hafleet status` says what to do"
+          summary: &told "Fleet {{ $labels.fleet }}: {{ $labels.id }} {{ $labels.subject }}{{ $labels.nodes }}; run `hafleet status` for next steps"
           runbook: *explain
-      # All others, also those of later versions. What has a rule above is left out here.
+      # Catch-all for the remaining problems, including those added in later versions. Excludes problems that have a rule above.
       - record: hafleet:other_problem
         expr: "hafleet:problem{id!~'address-lost|backend-down|backend-down-on-some|cannot-lead|certificate-ends|clock-apart|\
           conflict|disk-fails|dns-not-as-wanted|drain-forgotten|elb-in-clear|haproxy-down|identity-ends|\

@@ -1,13 +1,13 @@
-# A part of prometheus.yml: scrapes all agents of a fleet. `[http]` in agent.toml listens on an address that Prometheus reaches, with
-# `tls = true` and a token.
+# A prometheus.yml fragment that scrapes all agents in a fleet. In agent.toml, `[http]` must listen on an address that Prometheus
+# can reach, with `tls = true` and a token.
 rule_files: [hafleet.rules.yml]
 scrape_configs:
   - job_name: hafleet
     scheme: https
     authorization: &token {credentials_file: /etc/prometheus/hafleet.token}
-    # Certificates of agents name nodes, and no hosts.
+    # Agent certificates identify nodes, not hostnames.
     tls_config: &tls {ca_file: /etc/prometheus/hafleet-ca.pem, insecure_skip_verify: true}
-    # Of HAProxy's figures those that the page for Grafana shows. Without `params` all of them come, 50 for each server.
+    # Scrape only the HAProxy metrics that the Grafana dashboard uses. Without `params`, all are returned: 50 series per server.
     params:
       scope: [global, frontend, backend]
       metrics:
@@ -17,7 +17,7 @@ scrape_configs:
         - haproxy_backend_backup_servers
         - haproxy_backend_current_queue
         - haproxy_backend_response_time_average_seconds
-    # Each agent names all of them. Several are asked, since one may be down when Prometheus starts.
+    # Each agent lists the whole fleet. Query several agents, because one may be down when Prometheus starts.
     http_sd_configs:
       - {url: "https://192.0.2.11:7443/sd", authorization: *token, tls_config: *tls}
       - {url: "https://192.0.2.12:7443/sd", authorization: *token, tls_config: *tls}

@@ -1,12 +1,13 @@
-# The fleet's name, as in its certificates.
+# The fleet name. Must match the name in the fleet's certificates.
 hafleet_fleet: shop
-# The Debian package of `make packages`, on the machine that runs Ansible.
+# The path, on the Ansible control node, of the Debian package built by `make packages`.
 hafleet_package: hafleet.deb
-# A directory on that machine with a directory for each node: ca.pem, cert.pem and key.pem, as `hafleet pki issue` writes them.
+# A directory on the control node with one subdirectory per node, containing ca.pem, cert.pem and key.pem from `hafleet pki
+# issue`.
 hafleet_identities: identities
 hafleet_node_id: "{{ inventory_hostname_short }}"
 hafleet_address: "{{ ansible_default_ipv4.address }}"
-# Nodes to meet first.
+# Seed nodes, which an agent contacts first to find the fleet.
 hafleet_seeds: "{{ ansible_play_hosts_all | map('extract', hostvars, 'hafleet_address') | list }}"
-# Further keys of agent.toml, by part: {haproxy: {certificate_dir: /etc/ssl/fleet}}
+# Additional agent.toml settings, by section: {haproxy: {certificate_dir: /etc/ssl/fleet}}
 hafleet_settings: {}

@@ -1,4 +1,4 @@
-# HAProxy goes on while its agent is restarted. One node after the other, so that writes go on too.
+# HAProxy keeps serving while its agent restarts. Restart one node at a time, so that the fleet keeps accepting writes.
 - name: Restart the agent
   ansible.builtin.service:
     name: hafleet
