@@ -94,16 +94,6 @@ pub(crate) struct Suspect {
     pub(crate) description: String,
 }
 
-/// Describes the first alarm among `suspects`. If it is at a frontend, adds the backend that is affected too.
-pub(crate) fn describe_alarm(suspects: &[Suspect]) -> Option<String> {
-    let alarm = suspects.iter().find(|suspect| suspect.is_alarm)?;
-    let backend = suspects.iter().find(|suspect| !suspect.proxy.is_frontend);
-    Some(match backend.filter(|_| alarm.proxy.is_frontend) {
-        Some(backend) => format!("{}, and {}", alarm.description, backend.description),
-        None => alarm.description.clone(),
-    })
-}
-
 /// Compares one node's traffic after a change with its baseline.
 #[derive(Debug)]
 pub(crate) struct Analysis {
@@ -336,7 +326,7 @@ impl Analysis {
                 is_alarm: test.score.0 >= threshold,
                 onset: test.onset,
                 ratio: metric.ratio(&test.counts),
-                description: self.describe(proxy, *metric, test),
+                description: self.explain(proxy, *metric, test),
             }
         });
         suspects.collect()
@@ -347,6 +337,25 @@ impl Analysis {
         self.tests
             .values()
             .any(|test| test.score.0 >= SUSPICIOUS / 2.0)
+    }
+
+    /// Describes `test`, and the backend that has lost its traffic meanwhile, whose route is probably the cause.
+    fn explain(&self, proxy: &ProxyId, metric: Metric, test: &Test) -> String {
+        let starved = self.tests.iter().filter(|((metric, other), test)| {
+            let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
+            is_candidate && test.counts.served() == 0 && test.score.0 >= 1.0
+        });
+        let starved = starved.max_by(|one, other| one.1.score.0.total_cmp(&other.1.score.0));
+        let description = self.describe(proxy, metric, test);
+        match starved.filter(|_| metric != Metric::Traffic) {
+            Some(((_, other), test)) => {
+                format!(
+                    "{description}, and {}",
+                    self.describe(other, Metric::Traffic, test)
+                )
+            }
+            None => description,
+        }
     }
 
     fn describe(&self, proxy: &ProxyId, metric: Metric, test: &Test) -> String {

@@ -12,7 +12,7 @@ use hafleet_model::NodeId;
 use hafleet_model::report::BackendTrouble;
 use hafleet_model::rollout::Verdict;
 
-use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess, describe_alarm};
+use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess};
 use crate::baseline::{Baseline, Window};
 use crate::counters::{Counts, Interval, ProxyId, Ratio, Sampler};
 use crate::metric::Metric;
@@ -217,7 +217,8 @@ impl Canary {
             let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
             suspects.extend(analysis.map_or_else(Vec::new, |one| one.suspects(count)));
-            let reason = format!("on {id}, {}", describe_alarm(&suspects)?);
+            let alarm = suspects.iter().find(|suspect| suspect.is_alarm)?;
+            let reason = format!("on {id}, {}", alarm.description);
             Some((
                 id.clone(),
                 reason,

@@ -53,7 +53,7 @@ impl Metric {
     pub(crate) fn slack(self) -> f64 {
         match self {
             Self::Errors => 0.005,
-            Self::Handshakes => 0.02,
+            Self::Handshakes => 0.01,
             _ => 0.05,
         }
     }

@@ -10,7 +10,7 @@ use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::StopAt;
 use hafleet_model::{NodeId, Revision};
 
-use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess, describe_alarm};
+use crate::analysis::{Analysis, Assessment, Rules, Suspect, assess};
 use crate::baseline::{Baseline, History};
 use crate::counters::{Interval, ProxyId, Ratio, Sample, Sampler};
 use crate::health::{Detector, Incident, Policy, Reachability, Step};
@@ -256,7 +256,7 @@ impl Change {
         }
         let suspects = self.analysis.suspects(1);
         let alarms = suspects.iter().filter(|one| one.is_alarm);
-        self.report.alarms = alarms.map(|alarm| self.alarm(alarm, &suspects)).collect();
+        self.report.alarms = alarms.map(|alarm| self.alarm(alarm)).collect();
         self.report
             .alarms
             .sort_by_key(|alarm| !alarm.is_attributable);
@@ -267,21 +267,20 @@ impl Change {
         }
     }
 
-    fn alarm(&self, alarm: &Suspect, suspects: &[Suspect]) -> TrafficAlarm {
+    fn alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
         let count = if alarm.metric == Metric::Traffic {
             4
         } else {
             1
         };
-        let with_context = Vec::from_iter(std::iter::once(alarm).chain(suspects).cloned());
         // Scripts add deny rules and shorten timeouts on purpose. If that cuts off a backend, its traffic raises an alarm.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         TrafficAlarm {
             names: names.take(count).map(str::to_owned).collect(),
-            description: describe_alarm(&with_context).unwrap_or_default(),
+            description: alarm.description.clone(),
             is_attributable: alarm.onset <= ONSET_SECONDS && !may_be_intended,
-            is_outage: alarm.ratio.fraction() >= 0.5,
+            is_outage: alarm.ratio.fraction() >= 0.9,
         }
     }
 }
@@ -307,7 +306,8 @@ pub fn combine(
                 .iter()
                 .filter(|one| one.1.alarms.iter().any(is_same));
             // One node among many may just have a misbehaving client.
-            let is_certain = alarm.is_outage || report.load * 2 > load || witnesses.count() >= 2;
+            let is_certain =
+                alarm.is_outage || report.load * 4 > load * 3 || witnesses.count() >= 2;
             let is_accepted = alarm.names.iter().any(|name| accepted.contains(name));
             let reason = format!("on {id}, {}", alarm.description);
             if alarm.is_attributable && is_certain && !is_accepted {

@@ -394,6 +394,32 @@ fn clients_that_leave_are_blamed_only_on_a_changed_bind() {
 }
 
 #[test]
+fn partial_failure_on_one_of_two_nodes_is_inconclusive() {
+    let half: Traffic = |haproxy| {
+        normal(haproxy);
+        haproxy.respond(Some("big"), "hrsp_5xx", 100);
+    };
+    let verdict = |traffic: [Traffic; 2]| {
+        let nodes = traffic.map(|traffic| {
+            let mut node = Node::after_a_minute_of(normal);
+            node.apply(frontend_change(), &[], traffic);
+            node.run(30, traffic);
+            node
+        });
+        let reports = nodes
+            .each_ref()
+            .map(|one| (&one.id, one.monitor.change_report()));
+        match combine(Revision::new(Term(1), 2), &reports, &BTreeSet::new()) {
+            Assessment::Done(conclusion) => conclusion.verdict,
+            pending => panic!("{pending:?}"),
+        }
+    };
+    assert_eq!(verdict([half, normal]), Verdict::Inconclusive);
+    assert_eq!(verdict([half, half]), Verdict::Failed);
+    assert_eq!(verdict([failing, normal]), Verdict::Failed);
+}
+
+#[test]
 fn failed_change_does_not_become_the_baseline_of_the_next() {
     let mut node = Node::after_a_minute_of(normal);
     for _ in 0..3 {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hafleet_api::Failure;
 use hafleet_api::call::Intent;
 use hafleet_cluster::{Expect, Written};
-use hafleet_model::rollout::{Conclusion, Promotion, Rollout, TakenBack};
+use hafleet_model::rollout::{Conclusion, Promotion, Rollout, TakenBack, Verdict};
 use hafleet_model::{Overrides, Texts};
 
 use crate::api::AdminApi;
@@ -63,7 +63,7 @@ impl AdminApi {
                         spec: rollout.given,
                         revision,
                         at_ms: now_ms(),
-                        conclusion: overall(rollout, last),
+                        conclusion: self.overall(rollout, last),
                     });
                     format!("the rollout of {revision} is complete")
                 }
@@ -132,14 +132,28 @@ impl AdminApi {
         let written = self.documents.overrides.rewrite(author, false, rewrite);
         written.await.map(drop)
     }
-}
 
-/// Returns the verdict of a whole rollout. Idle nodes in the last wave take nothing away from the canary's evidence.
-fn overall(rollout: &Rollout, last: &Conclusion) -> Conclusion {
-    let canary = rollout
-        .plan
-        .as_ref()
-        .and_then(|plan| plan.conclusion.as_ref());
-    let has_passed = last.verdict == hafleet_model::rollout::Verdict::Passed;
-    canary.filter(|_| !has_passed).unwrap_or(last).clone()
+    /// Returns the verdict of a whole rollout. Idle nodes in the last wave take nothing away from the canary's evidence, but alarms do.
+    fn overall(&self, rollout: &Rollout, last: &Conclusion) -> Conclusion {
+        let Some(plan) = rollout
+            .plan
+            .as_ref()
+            .filter(|_| last.verdict != Verdict::Passed)
+        else {
+            return last.clone();
+        };
+        let view = Arc::clone(&self.cluster.view().borrow());
+        let reports = view
+            .live()
+            .filter_map(|member| member.report.analysis.as_ref());
+        let reports = reports.filter(|report| Some(report.revision) == plan.promoted);
+        let mut alarms = reports.flat_map(|report| &report.alarms);
+        let has_alarm =
+            alarms.any(|alarm| !alarm.names.iter().any(|name| plan.accept.contains(name)));
+        plan.conclusion
+            .as_ref()
+            .filter(|_| !has_alarm)
+            .unwrap_or(last)
+            .clone()
+    }
 }

@@ -146,14 +146,18 @@ async fn follow(
             let analysis = response.analysis.unwrap_or_default();
             if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
                 line = summary(rollout, None);
-                last = Some((rollout.wave, true, false));
+                last = Some((rollout.wave, true, [false; 2]));
                 break;
             }
             let new_line = summary(rollout, response.comparison.as_ref());
             let is_suspended = response
                 .comparison
                 .is_some_and(|one| !one.suspicion.is_empty());
-            let state = Some((rollout.wave, rollout.paused, is_suspended));
+            let state = Some((
+                rollout.wave,
+                rollout.paused,
+                [is_suspended, rollout.waits.is_empty()],
+            ));
             if last.is_some_and(|(wave, ..)| wave != rollout.wave) {
                 progress.end(&line);
                 progress = Progress::begin(new_line.clone());

@@ -102,8 +102,8 @@ pub(super) const GOOD: [(&str, Edit); 11] = [
             + &blue.replace("name: s2\n", "name: green\n")
     }),
     ("a new backend with a route", |spec| {
-        spec.replace("routes:", "routes:\n      - {host: new.test, backend: new}")
-            + "  - name: new\n"
+        let new = backend(spec, 3).replace("name: s3\n", "name: new\n");
+        spec.replace("routes:", "routes:\n      - {host: new.test, backend: new}") + &new
     }),
     ("two servers removed", |spec| {
         keep_servers(spec, 2, SERVERS - 2)

@@ -64,6 +64,7 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
             false => shop.clients(&shop.fleet.numbers()),
         };
         pass(WARM_UP);
+        eprintln!("lost before the first change: {:?}", clients.take_losses());
         measure(&shop, clients, index)
     };
     std::thread::scope(|scope| {
@@ -184,7 +185,7 @@ fn bad_run(
     };
     let mut lines = applied.stderr.lines();
     let reason = lines
-        .find(|line| line.starts_with("hafleet:"))
+        .find(|line| line.contains("exit_status"))
         .unwrap_or(&applied.stderr);
     eprintln!(
         "{}: {:.1?}, {} lost, later {later:?}: {reason}",
