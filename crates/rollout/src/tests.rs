@@ -411,7 +411,7 @@ fn partial_failure_on_one_of_two_nodes_is_inconclusive() {
             .map(|one| (&one.id, one.monitor.change_report()));
         match combine(Revision::new(Term(1), 2), &reports, &BTreeSet::new()) {
             Assessment::Done(conclusion) => conclusion.verdict,
-            pending => panic!("{pending:?}"),
+            pending @ Assessment::Pending(_) => panic!("{pending:?}"),
         }
     };
     assert_eq!(verdict([half, normal]), Verdict::Inconclusive);

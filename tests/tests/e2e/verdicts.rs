@@ -245,7 +245,7 @@ fn displaced_apply_exits_with_status_1() {
     displace(&slow("maxconn: 501"), false, &|| urgent("maxconn: 701"));
     displace(&slow("maxconn: 502"), true, &|| urgent("maxconn: 702"));
     displace(&slow("maxconn: 503"), false, &|| {
-        run(&["rollback", "--yes", "--wait", "30s"])
+        run(&["rollback", "--yes", "--wait", "30s"]);
     });
     assert!(
         current().contains("702"),
@@ -253,7 +253,7 @@ fn displaced_apply_exits_with_status_1() {
     );
     let newest = client.status().unwrap().spec.unwrap().revision;
     displace(&slow("maxconn: 505"), false, &|| {
-        run(&["rollback", &newest, "--yes"])
+        run(&["rollback", &newest, "--yes"]);
     });
     displace(&slow("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
     assert!(current().contains("702"));

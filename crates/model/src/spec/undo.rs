@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn stale_file_undoes_an_item_that_changed_twice() {
-        let [first, second, third] = ["5s", "6s", "7s"].map(|timeout| items(&[], &[], timeout));
+        let [first, second, third] =
+            ["5s", "6s", "7s"].map(|timeout| items(&["a.test"], &[], timeout));
         assert_eq!(
             first.undoes((&first, &second), &third),
             ["backends[app].timeouts.server"]

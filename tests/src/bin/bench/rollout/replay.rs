@@ -118,7 +118,7 @@ impl Replay {
                     break;
                 }
                 Some(action) => {
-                    (outcome.was_retried, is_candidate) = (true, action == Action::Retry)
+                    (outcome.was_retried, is_candidate) = (true, action == Action::Retry);
                 }
                 None if matches!(canary.progress(*now).assessment, Assessment::Done(_)) => {
                     outcome.failure = has_peers
