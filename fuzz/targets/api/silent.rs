@@ -229,7 +229,7 @@ refused! {
         certify_person(CertifyPersonRequest) -> CertifyPersonResponse;
         revoke_person(RevokePersonRequest) -> PublishRevocationsResponse;
         list_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse;
-        fetch_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse;
+        fetch_admissions(FetchAdmissionsRequest) -> ListAdmissionsResponse;
         create_login(CreateLoginRequest) -> CreateLoginResponse;
     }
     by hand: {

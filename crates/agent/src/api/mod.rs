@@ -244,7 +244,7 @@ answered! {
     certify_person(CertifyPersonRequest) -> CertifyPersonResponse: people::certify;
     revoke_person(RevokePersonRequest) -> PublishRevocationsResponse: people::revoke;
     list_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse: people::list_admissions;
-    fetch_admissions(ListAdmissionsRequest) -> ListAdmissionsResponse: people::fetch_admissions;
+    fetch_admissions(FetchAdmissionsRequest) -> ListAdmissionsResponse: people::fetch_admissions;
     create_login(CreateLoginRequest) -> CreateLoginResponse: people::log_in;
 }
 

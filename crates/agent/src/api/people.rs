@@ -133,7 +133,7 @@ pub(super) async fn list_admissions(
 /// Returns this node's record of admissions to a peer.
 pub(super) async fn fetch_admissions(
     api: &AdminApi,
-    _: Request<v1::ListAdmissionsRequest>,
+    _: Request<v1::FetchAdmissionsRequest>,
 ) -> Answer<v1::ListAdmissionsResponse> {
     Ok(Response::new(v1::ListAdmissionsResponse {
         admissions: api.issuing.admissions.list(),

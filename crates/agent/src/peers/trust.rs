@@ -28,7 +28,7 @@ impl Peer {
     ) -> Result<Vec<v1::Admission>, String> {
         let mut peer = Self::named(cluster, node)?;
         // Not in the name of the user whose call this serves: only nodes may call this method.
-        let request = v1::ListAdmissionsRequest {};
+        let request = v1::FetchAdmissionsRequest {};
         match peer.admin.fetch_admissions(request).await {
             Err(status) if status.code() == Code::Unimplemented => Err(format!(
                 "{node}: agents before 0.4.0 do not record whom they certify"
