@@ -106,7 +106,10 @@ fn a_trial_costs_nobody_a_request_whatever_dies() {
         let bob = fleet.client_as("bob", &fleet.numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        assert!(applied.stderr.contains("ada (admin) tried"), "{applied}");
+        assert!(
+            applied.stderr.contains("the canary of ada (admin)"),
+            "{applied}"
+        );
         fleet.wait_served(&next);
         base = next;
         eprintln!("round {round} is over");
