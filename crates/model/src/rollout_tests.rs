@@ -236,15 +236,7 @@ fn a_candidate_that_has_become_the_spec_is_tried_by_nobody() {
         digest: digest(text),
     };
     assert!(!rollout.has_become(stamp(2, NEW)));
-    rollout.plan = Some(Plan {
-        rules: RolloutRules::default(),
-        accept: BTreeSet::new(),
-        known: BTreeSet::new(),
-        wave: 0,
-        paused: None,
-        promoted: None,
-        conclusion: None,
-    });
+    rollout.plan = Some(Plan::new(RolloutRules::default()));
     rollout.renew(0);
     // As long as a wave may be watched, and a minute.
     assert_eq!(rollout.provenance.until_ms, Some(660_000));

@@ -94,7 +94,7 @@ impl Monitor {
         self.history.baseline()
     }
 
-    /// Starts the analysis of `revision`, which HAProxy has just begun to run. Without a `scope`, the revision is not analysed: the node
+    /// Starts the analysis of `revision`, which HAProxy has just loaded. Without a `scope`, the revision is not analysed: the node
     /// has already run it as a canary, or before the agent started.
     pub fn begin(
         &mut self,

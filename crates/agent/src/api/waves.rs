@@ -45,13 +45,13 @@ impl ApplyOptions {
 
 /// How an applied spec reaches the load balancers.
 pub(super) enum Delivery {
-    /// The caller commits it for all of them.
+    /// The caller commits the spec for all load balancers at once.
     Direct,
-    /// The same, because there is no second load balancer. The leader then analyses it with this plan.
+    /// The fleet has only one load balancer. The caller commits the spec, and the leader then analyses it under this plan.
     Guarded(Box<Plan>),
-    /// It is the fleet's spec already, so the caller aborts this rollout of another one.
+    /// The spec is already the fleet's, so the caller aborts this rollout, which would replace it.
     Aborts(Arc<Rollout>),
-    /// A rollout has begun.
+    /// A rollout has started, or was already in progress for this spec.
     Staged(Box<v1::WriteSpecResponse>),
 }
 

@@ -1,7 +1,7 @@
 #[path = "judge_certificate_tests.rs"]
 mod certificates;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
@@ -355,13 +355,8 @@ fn a_rollout_that_waits_for_a_person_is_a_warning_after_an_hour() {
             changes: vec![change],
             nodes: [NodeId::new("lb3").unwrap()].into(),
             plan: Some(Plan {
-                rules: RolloutRules::default(),
-                accept: BTreeSet::new(),
-                known: BTreeSet::new(),
-                wave: 0,
                 paused: Some("bob paused it".into()),
-                promoted: None,
-                conclusion: None,
+                ..Plan::new(RolloutRules::default())
             }),
             provenance: Provenance {
                 author: "ada".into(),

@@ -87,7 +87,7 @@ struct Followed {
     is_kept: bool,
     /// A person wants the file as it is.
     is_approved: bool,
-    /// An operator wants the entries too that lock somebody out.
+    /// An operator has approved the lockout entries too, with `node reload --force-lists`.
     is_forced: bool,
     /// Why the newest is not taken.
     held: Option<String>,

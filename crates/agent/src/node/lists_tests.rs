@@ -1,7 +1,7 @@
 use super::*;
 use hafleet_model::spec;
 
-/// Writes it as somebody who has done so a while ago.
+/// Writes a list of `networks` addresses, with a modification time over a minute ago.
 fn write(path: &Path, networks: u8) {
     let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
@@ -11,7 +11,7 @@ fn write(path: &Path, networks: u8) {
 }
 
 #[test]
-fn a_list_stays_when_its_file_breaks_also_over_a_restart_until_somebody_says_so() {
+fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("feed.txt");
     let text = format!(
@@ -121,7 +121,7 @@ fn new_lockout_entry_is_skipped_until_forced() {
 }
 
 #[test]
-fn upgrade_does_not_change_whom_a_list_denies() {
+fn upgrade_keeps_the_denied_addresses() {
     let mut node = Node::new("deny_file");
     // What 0.3.0 kept of the file below.
     let before = "192.0.2.8\n0.0.0.0/0\n";

@@ -266,13 +266,13 @@ async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
     }
 }
 
-/// Waits until the nodes of `begun` run it. With `wait`, also waits for the verdict.
+/// Waits until the canaries run the new spec. With `wait`, also waits for the verdict.
 async fn follow(
     client: &mut Client,
-    begun: &v1::Rollout,
+    started: &v1::Rollout,
     wait: Option<Duration>,
 ) -> Result<(), Failure> {
-    let names = names(begun);
+    let names = names(started);
     let mut progress = Progress::begin(format!("waiting for {names} to run it"));
     let mut deadline = Instant::now() + wait.unwrap_or(WAIT);
     let (mut line, mut has_alarm) = (None, false);
@@ -281,15 +281,15 @@ async fn follow(
         // An error may mean that a leader is being elected.
         if let Ok(response) = current(client).await {
             let Some(rollout) =
-                (response.rollout.as_ref()).filter(|one| one.digest == begun.digest)
+                (response.rollout.as_ref()).filter(|one| one.digest == started.digest)
             else {
-                let since = begun.provenance.as_ref().and_then(|one| one.since);
+                let since = started.provenance.as_ref().and_then(|one| one.since);
                 let message =
                     "the canary has ended; `hafleet spec history` shows whether it was promoted";
-                let failure = rolled_back(&response, &begun.digest, since);
+                let failure = rolled_back(&response, &started.digest, since);
                 drop(progress);
                 if failure.is_some() {
-                    await_recovery(client, begun).await;
+                    await_recovery(client, started).await;
                 }
                 return Err(failure.unwrap_or_else(|| Failure::new(Exit::Failed, message)));
             };

@@ -57,7 +57,7 @@ pub(crate) struct Question<'a> {
     pub(crate) config: &'a Path,
     /// The directory with what belongs to it.
     pub(crate) beside: &'a Path,
-    /// All that HAProxy may read besides, unless an admin asks.
+    /// The other files and variables that HAProxy may read. `None` for admins, who are not restricted in this way.
     pub(crate) grant: Option<Grant>,
 }
 
@@ -152,7 +152,7 @@ impl Question<'_> {
             .stdin(Stdio::piped())
             .stdout(output)
             .stderr(Stdio::piped());
-        // A library that is loaded before all others, such as an allocator, may ask for what a check has not.
+        // A preloaded library, such as an allocator, may need files or system calls that the sandbox denies.
         let variables = environment().filter(|(name, _)| name != "LD_PRELOAD");
         if let Some(grant) = &self.grant {
             command.envs(

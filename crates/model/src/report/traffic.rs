@@ -56,7 +56,7 @@ pub struct TrafficAlarm {
     pub description: String,
     /// It began with the change, and is not the intended effect of a deny rule or a timeout.
     pub is_attributable: bool,
-    /// At least half of the proxy's requests fail.
+    /// At least 90% of the proxy's requests fail, so that one node's report is enough to fail the change.
     pub is_outage: bool,
 }
 

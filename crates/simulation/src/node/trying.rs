@@ -333,20 +333,12 @@ fn begun(
 /// Some nodes, half of them, and all.
 fn plan() -> Plan {
     let watched = TimeSpan::from_millis(u32::try_from(SETTLE).unwrap_or(u32::MAX));
-    Plan {
-        rules: RolloutRules {
-            waves: vec![Wave::Count(1), Wave::Share(50), Wave::ALL],
-            settle: watched,
-            patience: watched,
-            ..RolloutRules::default()
-        },
-        accept: BTreeSet::new(),
-        known: BTreeSet::new(),
-        wave: 0,
-        paused: None,
-        promoted: None,
-        conclusion: None,
-    }
+    Plan::new(RolloutRules {
+        waves: vec![Wave::Count(1), Wave::Share(50), Wave::ALL],
+        settle: watched,
+        patience: watched,
+        ..RolloutRules::default()
+    })
 }
 
 /// The nodes of a set of bits.

@@ -1,12 +1,14 @@
 //! How the last wave of a rollout ends. Its spec is already the fleet's, so a rollback writes the previous revision again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_api::call::Intent;
 use hafleet_cluster::{Expect, Written};
-use hafleet_model::rollout::{Conclusion, Promotion, Rollout, TakenBack, Verdict};
-use hafleet_model::{Overrides, Texts};
+use hafleet_model::overrides::Provenance;
+use hafleet_model::rollout::{Conclusion, Plan, Promotion, Rollout, TakenBack, Verdict};
+use hafleet_model::{Overrides, Stamp, Texts};
 
 use crate::api::AdminApi;
 use crate::leader::overrides::write::Rewrite;
@@ -95,7 +97,8 @@ impl AdminApi {
             .await
     }
 
-    /// Records that a write by `author` has ended the last wave of `rollout`. Unless it `replaces` the spec, it builds on it.
+    /// Records that a write by `author` has ended the last wave of `rollout`. If the write `replaces` the spec, the rollout
+    /// counts as replaced. An edit keeps the spec, so the rollout counts as complete.
     pub(in crate::api) async fn interrupt_last_wave(
         &self,
         rollout: &Rollout,
@@ -113,8 +116,28 @@ impl AdminApi {
         }
     }
 
-    /// Has the leader analyse `rollout`, whose spec has just been committed without a canary, as a last wave.
-    pub(in crate::api) async fn guard(&self, mut rollout: Rollout) -> Result<(), Failure> {
+    /// Records the revision `stamp`, which was committed without a canary, as a last wave. The leader then analyses it under `plan`.
+    pub(in crate::api) async fn guard(
+        &self,
+        plan: Plan,
+        stamp: Stamp,
+        intent: Intent,
+    ) -> Result<(), Failure> {
+        let mut rollout = Rollout {
+            changes: Vec::new(),
+            given: stamp.digest,
+            nodes: BTreeSet::new(),
+            plan: Some(Plan {
+                promoted: Some(stamp.revision),
+                ..plan
+            }),
+            provenance: Provenance {
+                author: intent.author,
+                comment: intent.comment,
+                since_ms: now_ms(),
+                until_ms: None,
+            },
+        };
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
         let rewrite = |stored: &Overrides| -> Result<Option<Rewrite>, Failure> {

@@ -15,9 +15,7 @@ use hafleet_cluster::{Expect, StoreError, WriteRequest};
 use hafleet_haproxy::dry_run;
 use hafleet_identity::Caller;
 use hafleet_kit::Stopwatch;
-use hafleet_model::overrides::Provenance;
 use hafleet_model::report::Change;
-use hafleet_model::rollout::{Plan, Rollout};
 use hafleet_model::spec::{Finding, Standing};
 use hafleet_model::{Document, DocumentKind, Revision, Spec, with_causes};
 use tonic::{Request, Response};
@@ -30,7 +28,6 @@ use super::{AdminApi, received, this_node};
 use crate::leader::discovery;
 use crate::leader::written::{Written, expect_leader, unwritten};
 use crate::node::candidate::{Candidate, Origin};
-use crate::node::overrides::now_ms;
 use crate::peers::Peer;
 use hafleet_kit::occupy;
 pub(super) use proof::no_haproxy;
@@ -191,27 +188,11 @@ pub(super) async fn apply(
     };
     let mut written = api.write(spec, expect, intent.clone()).await?;
     written.warnings.extend(warnings);
-    if let Some(plan) = plan {
-        let stamp = written.header.stamp;
-        let guarded = api.guard(Rollout {
-            changes: Vec::new(),
-            given: stamp.digest,
-            nodes: BTreeSet::new(),
-            plan: Some(Plan {
-                promoted: Some(stamp.revision),
-                ..plan
-            }),
-            provenance: Provenance {
-                author: intent.author,
-                comment: intent.comment,
-                since_ms: now_ms(),
-                until_ms: None,
-            },
-        });
-        if let Err(failure) = guarded.await {
-            let warning = format!("this change will not be rolled back automatically: {failure}");
-            written.warnings.push(Finding::new("", warning));
-        }
+    if let Some(plan) = plan
+        && let Err(failure) = api.guard(plan, written.header.stamp, intent).await
+    {
+        let warning = format!("this change will not be rolled back automatically: {failure}");
+        written.warnings.push(Finding::new("", warning));
     }
     Ok(written.answer(&note))
 }

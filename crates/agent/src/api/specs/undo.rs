@@ -29,6 +29,7 @@ impl AdminApi {
         let Some(mut revision) = self.documents.specs.document().filter(is_relevant) else {
             return Ok(Vec::new());
         };
+        // The spec cache is not used: it replaces the digests of files with their contents.
         let items = |text: &str| occupy(|| Some(Items::of(&spec::load(text).ok()?.spec)));
         let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {
             return Ok(Vec::new());

@@ -9,7 +9,7 @@ use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{PAUSE, WAIT, comparison, current, names, rolled_back};
+use super::{PAUSE, WAIT, comparison, current, is_last_wave, names, rolled_back};
 use crate::client::{Client, answer};
 use crate::commands::{explain, following, verdict};
 use crate::failure::{Exit, Failure};
@@ -88,7 +88,7 @@ pub(crate) async fn apply_in_turn(
     }
 }
 
-/// Prints the rollout that `written` has begun. Follows it to its end with `--wait`, and otherwise until the first canary runs it.
+/// Prints the rollout in `written`. With `--wait`, follows it to completion; otherwise, until the first canary runs the spec.
 pub(crate) async fn finish(
     client: &mut Client,
     written: &v1::WriteSpecResponse,
@@ -108,27 +108,27 @@ pub(crate) async fn finish(
 
 async fn follow(
     client: &mut Client,
-    begun: &v1::Rollout,
+    started: &v1::Rollout,
     write: &WriteArgs,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::begin(format!("waiting for {} to run it", names(begun)));
+    let mut progress = Progress::begin(format!("waiting for {} to run it", names(started)));
     let deadline = Instant::now() + write.wait.unwrap_or(WAIT);
-    let since = begun.provenance.as_ref().and_then(|one| one.since);
-    let mut line = "the rollout has begun".to_owned();
+    let since = started.provenance.as_ref().and_then(|one| one.since);
+    let mut line = "the rollout has started".to_owned();
     let mut last = None;
     while Instant::now() < deadline {
         // An error may mean that a leader is being elected.
         if let Ok(response) = current(client).await {
             let Some(rollout) =
-                (response.rollout.as_ref()).filter(|one| one.digest == begun.digest)
+                (response.rollout.as_ref()).filter(|one| one.digest == started.digest)
             else {
                 drop(progress);
-                let analysis = outcome(client, &begun.digest, since).await;
+                let analysis = outcome(client, &started.digest, since).await;
                 if analysis
                     .as_ref()
                     .is_err_and(|failure| failure.exit == Exit::Failed)
                 {
-                    super::await_recovery(client, begun).await;
+                    super::await_recovery(client, started).await;
                 }
                 let analysis = analysis?;
                 following::everywhere(client, deadline.saturating_duration_since(Instant::now()))
@@ -181,7 +181,7 @@ async fn follow(
     ))
 }
 
-/// Returns the verdict of the rollout with `digest`, which began at `since` and is over.
+/// Returns the verdict of the finished rollout with `digest`. Records from before its start time, `since`, are ignored.
 ///
 /// # Errors
 /// Unless there is evidence that its spec was promoted.
@@ -236,7 +236,7 @@ pub(crate) async fn wait_for_guard(
     deadline: Instant,
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
     let (digest, since) = (revision.digest.as_str(), revision.written_at);
-    let is_guard = |one: &v1::Rollout| one.digest == digest && one.nodes.is_empty() && one.wave > 0;
+    let is_guard = |one: &v1::Rollout| one.digest == digest && is_last_wave(one);
     let Ok(response) = current(client).await else {
         return Ok(None);
     };
@@ -260,7 +260,7 @@ pub(crate) async fn wait_for_guard(
 /// Returns the state of `rollout` in one line.
 pub(super) fn summary(rollout: &v1::Rollout, compared: Option<&v1::RolloutComparison>) -> String {
     let wave = format!("wave {} of {}", rollout.wave, rollout.waves.len());
-    if super::is_last_wave(rollout) {
+    if is_last_wave(rollout) {
         return format!("{wave}: all load balancers run it, and their traffic is being analysed");
     }
     let names = names(rollout);
