@@ -19,14 +19,15 @@ const DEADLINE: Duration = Duration::from_secs(10);
 pub enum BinaryError {
     /// There is none.
     #[error(
-        "HAProxy was not found: looked for {looked_for}. Install it (`apt install haproxy`), or name its program in the setting `haproxy.binary`"
+        "HAProxy was not found (searched {looked_for}); install it (`apt install haproxy`) or set \
+         `haproxy.binary` to its path"
     )]
     Missing {
         /// The paths that were tried, for people.
         looked_for: String,
     },
     /// It could not be run.
-    #[error("{} could not be run", path.display())]
+    #[error("failed to run {}", path.display())]
     Unusable {
         /// The program.
         path: PathBuf,
@@ -34,13 +35,13 @@ pub enum BinaryError {
         source: std::io::Error,
     },
     /// It ran for longer than any HAProxy does to tell its version.
-    #[error("{} -v did not end within {} s", path.display(), DEADLINE.as_secs())]
+    #[error("{} -v timed out after {} s", path.display(), DEADLINE.as_secs())]
     Hangs {
         /// The program.
         path: PathBuf,
     },
     /// It is another program.
-    #[error("{} is not HAProxy: `-v` answered {answer:?}", path.display())]
+    #[error("{} is not HAProxy: `-v` printed {answer:?}", path.display())]
     NotHaproxy {
         /// The program.
         path: PathBuf,
@@ -48,7 +49,7 @@ pub enum BinaryError {
         answer: String,
     },
     /// It lacks what hafleet needs.
-    #[error("{} is HAProxy {version}: {} or newer is needed", path.display(), Version::OLDEST)]
+    #[error("{} is HAProxy {version}, but {} or newer is required", path.display(), Version::OLDEST)]
     TooOld {
         /// The program.
         path: PathBuf,

@@ -35,7 +35,8 @@ pub enum FileError {
         source: io::Error,
     },
     /// Runtime sockets would have a path that is too long for the system. Permanent until the setting changes.
-    #[error("the directory {} is too long for runtime sockets by {excess} bytes: set runtime_dir to a shorter one, such as /run/hafleet", path.display())]
+    #[error("the path {} is {excess} bytes too long for runtime sockets; set runtime_dir to a shorter \
+         path, such as /run/hafleet", path.display())]
     SocketPathTooLong {
         /// The directory.
         path: PathBuf,
@@ -43,7 +44,7 @@ pub enum FileError {
         excess: usize,
     },
     /// Another agent has the directory.
-    #[error("{} is in use by another agent: each needs a data directory of its own", path.display())]
+    #[error("{} is in use by another agent; each agent needs its own data directory", path.display())]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -119,7 +120,7 @@ impl Files {
         let (dir, runtime_dir) = (absolute(dir)?, absolute(runtime_dir)?);
         check_runtime_dir(&runtime_dir)?;
         let path = dir.join("lock");
-        let lock = file::create(&path, file::PUBLIC).map_err(FileError::io("making", &path))?;
+        let lock = file::create(&path, file::PUBLIC).map_err(FileError::io("creating", &path))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| FileError::InUse { path: dir.clone() })?;
         let files = Self {
@@ -290,7 +291,7 @@ impl Files {
 
 /// Files that are in their places, and that the disk need not have yet.
 #[derive(Debug, Default)]
-#[must_use = "a crash of the machine can take them away"]
+#[must_use = "the files can be lost in a crash until they are synced"]
 pub(crate) struct Pending(Vec<(PathBuf, Unsynced)>);
 
 impl Pending {
@@ -369,7 +370,7 @@ fn keep(path: &Path, other: &Path) -> Result<(), FileError> {
 
 /// Makes the directory `path`, and those above it.
 pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
-    file::make_directory(path).map_err(FileError::io("making the directory", path))
+    file::make_directory(path).map_err(FileError::io("creating the directory", path))
 }
 
 /// Removes `path` if it is there.

@@ -206,7 +206,7 @@ mod tests {
             let read = read();
             assert!(read.changed().is_empty());
             write(&at(name), "2", 0);
-            assert!(read.changed().is_empty(), "{name} was written just now");
+            assert!(read.changed().is_empty(), "{name} was modified too recently");
             write(&at(name), "2", 30);
             let path = at(name).display().to_string();
             let expected = if of_others.contains(&name) { "" } else { &path };
@@ -214,6 +214,6 @@ mod tests {
         }
         let read = read();
         fs::remove_file(at("a.pem")).unwrap();
-        assert!(read.changed().is_empty(), "one that is gone is no other");
+        assert!(read.changed().is_empty(), "a deleted file is not a change");
     }
 }

@@ -54,7 +54,7 @@ fn a_server_that_changed_begins_afresh() {
     ));
     assert!(
         !carried(&ROW.replace(" 0 0 7", " 0 1 7"), SPEC, SPEC),
-        "maintenance by hand"
+        "manual maintenance mode"
     );
 }
 
@@ -142,8 +142,8 @@ fn a_new_server_begins_as_down_where_another_serves() {
     };
     let row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
     assert_eq!(rows(&up), (row.to_owned(), vec![Target::new("app", "b")]));
-    assert_eq!(rows(ROW), (String::new(), Vec::new()), "the other is down");
+    assert_eq!(rows(ROW), (String::new(), Vec::new()), "the existing server is down");
     let nothing = (String::new(), Vec::new());
     assert_eq!(newcomers("", "", &both), nothing);
-    assert_eq!(newcomers(EMPTY, EMPTY, &both), nothing, "all are new");
+    assert_eq!(newcomers(EMPTY, EMPTY, &both), nothing, "all servers are new");
 }

@@ -108,13 +108,13 @@ impl Means {
     /// Those of an HAProxy that root starts.
     pub(crate) fn of_root() -> Self {
         let Some(account) = find(Account::all()) else {
-            return Self::None(format!("there is no user {NAME} on this machine"));
+            return Self::None(format!("the user {NAME} does not exist on this machine"));
         };
         let is_mapped = |id, map| fs::read_to_string(map).map_or(true, |text| maps(&text, id));
         if !is_mapped(account.uid, "/proc/self/uid_map")
             || !is_mapped(account.gid, "/proc/self/gid_map")
         {
-            return Self::None(format!("the user {NAME} is unknown in this container"));
+            return Self::None(format!("the user {NAME} is not mapped in this container"));
         }
         Self::Account(account)
     }
@@ -143,10 +143,10 @@ impl Means {
         let uid = process.user()?;
         let why = || match self.becomes(text) {
             Becomes::Root(why) => why,
-            Becomes::AsItIs if names_user(text) => "its configuration says so".to_owned(),
-            Becomes::AsItIs => "who starts it says so".to_owned(),
+            Becomes::AsItIs if names_user(text) => "its configuration specifies root".to_owned(),
+            Becomes::AsItIs => "it was started as root".to_owned(),
             Becomes::Account { .. } => {
-                "it was started before it could give root up, which its next reload does".to_owned()
+                "it was started before it could drop privileges; the next reload drops them".to_owned()
             }
         };
         Some(ProcessUser {
@@ -174,15 +174,15 @@ fn needs_root(body: &str) -> Option<String> {
         let why = match words.as_slice() {
             ["lua-load" | "lua-load-per-thread", ..] => "Lua may read and write files",
             ["external-check" | "insecure-fork-wanted", ..] | ["option", "external-check", ..] => {
-                "it starts programs"
+                "it runs external programs"
             }
-            ["program", _] if !line.starts_with(char::is_whitespace) => "it starts programs",
+            ["program", _] if !line.starts_with(char::is_whitespace) => "it runs external programs",
             ["server" | "server-template", _, address, ..]
                 if ["/", "unix@", "abns@"]
                     .iter()
                     .any(|lead| address.starts_with(lead)) =>
             {
-                "a server is a UNIX socket, which may be root's"
+                "a server is a UNIX socket, which may be owned by root"
             }
             ["bind", address, ..] if address.contains("quic") => {
                 "QUIC opens a socket for each connection"
@@ -190,7 +190,7 @@ fn needs_root(body: &str) -> Option<String> {
             // Binds are opened while it is root.
             ["bind", ..] => return None,
             words if words.iter().any(|word| ROUTING.contains(word)) => {
-                "connections leave in a way that only root may choose"
+                "outgoing connections use an option that requires root"
             }
             _ => return None,
         };
