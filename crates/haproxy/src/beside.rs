@@ -1,8 +1,9 @@
-//! What stands beside the configuration and belongs to it: the maps of its routes, lists of certificates, files that came with the
-//! spec, and the state that servers begin with.
+//! The auxiliary files of a configuration: route maps, certificate lists, files attached to the spec, and the server
+//! state file.
 //!
-//! Maps are in a directory that is named after what is in them, and the configuration names the directory. So the one
-//! rename that replaces `haproxy.cfg` replaces the maps too, and going back to the one before goes back with its maps.
+//! Maps are stored in a content-addressed directory that the configuration refers to. The rename that replaces
+//! `haproxy.cfg` therefore switches the maps atomically too, and restoring the previous configuration restores its
+//! maps.
 
 use std::fs;
 use std::io::Write as _;
@@ -16,33 +17,33 @@ use crate::render::{BLOCKS, CertificateList, GIVEN_DIR, GivenFile, Rendered};
 use crate::state;
 
 impl Files {
-    /// Where the maps of all configurations are, each in a directory of its own.
+    /// Returns the parent of all per-configuration map directories.
     pub(crate) fn maps_root(&self) -> PathBuf {
         self.dir().join("maps")
     }
 
-    /// Where the maps of `rendered` are, and its lists of certificates.
+    /// Returns the directory for the maps and certificate lists of `rendered`.
     pub(crate) fn maps_dir(&self, rendered: &Rendered) -> PathBuf {
         let files = rendered.files_beside();
         if files.is_empty() && rendered.given().is_empty() {
             return self.maps_root();
         }
-        let all = files.iter().map(|(name, text)| {
+        let parts = files.iter().map(|(name, text)| {
             let name = name.strip_suffix(".map").unwrap_or(name);
             format!("{name}\0{text}\0")
         });
-        let given = rendered.given().iter();
-        let all = all.chain(given.map(|file| format!("{}\0{}\0", file.name(), file.digest())));
-        let digest = Digest::of(all.collect::<String>().as_bytes()).to_string();
+        let attached = rendered.given().iter();
+        let parts = parts.chain(attached.map(|file| format!("{}\0{}\0", file.name(), file.digest())));
+        let digest = Digest::of(parts.collect::<String>().as_bytes()).to_string();
         self.maps_root().join(&digest[..16])
     }
 
-    /// Writes the maps of `rendered`, those that are not there as they should be, and the files that came with its spec. Of these, some
-    /// may be in the `former` directory already.
+    /// Writes the missing or outdated maps of `rendered` and the files attached to its spec. Attached files that are
+    /// unchanged are hard-linked from the `previous` directory.
     pub(crate) fn write_maps(
         &self,
         rendered: &Rendered,
-        former: Option<&(PathBuf, Vec<GivenFile>)>,
+        previous: Option<&(PathBuf, Vec<GivenFile>)>,
     ) -> Result<Pending, FileError> {
         let dir = self.maps_dir(rendered);
         files::make_dir(&dir)?;
@@ -58,28 +59,28 @@ impl Files {
         files::make_dir(&dir)?;
         for file in rendered.given() {
             let path = dir.join(file.name());
-            // Its directory is named after what is in it, and it was written whole.
+            // The directory is content-addressed, and files are written atomically.
             if has_length(&path, file.text().len()) {
                 continue;
             }
-            let same = former.filter(|(_, given)| given.contains(file));
-            let same = same.map(|(dir, _)| dir.join(GIVEN_DIR).join(file.name()));
-            let same = same.filter(|same| has_length(same, file.text().len()));
-            if same.is_none_or(|same| file::link(&same, &path).is_err()) {
+            let existing = previous.filter(|(_, attached)| attached.contains(file));
+            let existing = existing.map(|(dir, _)| dir.join(GIVEN_DIR).join(file.name()));
+            let existing = existing.filter(|existing| has_length(existing, file.text().len()));
+            if existing.is_none_or(|existing| file::link(&existing, &path).is_err()) {
                 files::write(&path, file.text())?;
             }
         }
         Ok(pending)
     }
 
-    /// Where those are who are blocked, for the directories of all configurations.
+    /// Returns the path of the master copy of the blocklist map, which is copied into each map directory.
     fn blocks(&self) -> PathBuf {
         self.dir().join(BLOCKS)
     }
 
-    /// Puts the map of those who are blocked into `dir`, which a process may soon read.
+    /// Copies the blocklist map into `dir`, from which a process may soon read it.
     fn lay_out_blocks(&self, dir: &Path, pending: &mut Pending) -> Result<(), FileError> {
-        // Whoever is blocked meanwhile is written there too.
+        // Holding the lock ensures that a concurrent blocklist update reaches `dir` too.
         let blocks = self.blocks.lock();
         let text = match &*blocks {
             Some(text) => text.clone(),
@@ -88,7 +89,7 @@ impl Files {
         write_if_other(pending, dir.join(BLOCKS), &text)
     }
 
-    /// Has each process that starts from now on read `text` as the map of those who are blocked.
+    /// Writes `text` to every copy of the blocklist map, so that all future processes load it.
     pub(crate) fn write_blocks(&self, text: &str) -> Result<(), FileError> {
         let mut blocks = self.blocks.lock();
         if blocks.as_deref() == Some(text) {
@@ -108,17 +109,17 @@ impl Files {
         Ok(())
     }
 
-    /// The state that servers begin with.
+    /// Returns the path of the `server-state-file`.
     pub(crate) fn state(&self) -> PathBuf {
         self.dir().join("server-state")
     }
 
-    /// Has servers begin afresh, as they do unless a process is replaced.
+    /// Empties the server state file. It has content only during a reload.
     pub(crate) fn clear_state(&self) -> Result<(), FileError> {
         replace_if_other(&self.state(), state::EMPTY)
     }
 
-    /// Removes maps that neither the configuration, which is `rendered`, nor the one before it names.
+    /// Removes map directories that neither the current configuration (`rendered`) nor the previous one refers to.
     pub(crate) fn sweep_maps(&self, rendered: &Rendered) {
         let Ok(entries) = fs::read_dir(self.maps_root()) else {
             return;
@@ -127,15 +128,15 @@ impl Files {
         let entries: Vec<_> = entries
             .filter(|entry| entry.file_name() != BLOCKS)
             .collect();
-        // Its own are nearly always alone.
-        let own = self.maps_dir(rendered);
-        if entries.iter().all(|entry| entry.path() == own) {
+        // Fast path: the current directory is usually the only one.
+        let current_dir = self.maps_dir(rendered);
+        if entries.iter().all(|entry| entry.path() == current_dir) {
             return;
         }
-        let texts = [self.read_config(), self.read_previous()];
+        let configs = [self.read_config(), self.read_previous()];
         for entry in entries {
             let name = entry.file_name();
-            let is_named = texts.iter().any(|text| match text {
+            let is_referenced = configs.iter().any(|text| match text {
                 Ok(Some(text)) => text
                     .lines()
                     .take(crate::render::Prelude::LINES)
@@ -143,19 +144,19 @@ impl Files {
                 Ok(None) => false,
                 Err(_) => true,
             });
-            if !is_named {
+            if !is_referenced {
                 let _ = file::remove_all(&entry.path());
             }
         }
     }
 }
 
-/// Writes `text` to `path` for a short time: nothing is synced.
+/// Writes a short-lived file without syncing it.
 pub(crate) fn put(path: &Path, text: &str) -> std::io::Result<()> {
     file::create(path, file::PRIVATE)?.write_all(text.as_bytes())
 }
 
-/// Writes the maps of `rendered` and the files that came with its spec into the directory `dir`, likewise.
+/// Writes the maps and attached files of `rendered` into `dir` without syncing them.
 pub(crate) fn lay_out(dir: &Path, rendered: &Rendered) -> std::io::Result<()> {
     let mut files = rendered.files_beside().into_iter();
     files.try_for_each(|(name, text)| put(&dir.join(name), &text))?;
@@ -165,19 +166,20 @@ pub(crate) fn lay_out(dir: &Path, rendered: &Rendered) -> std::io::Result<()> {
     }
     let dir = dir.join(GIVEN_DIR);
     file::make_directory(&dir)?;
-    let mut given = rendered.given().iter();
-    given.try_for_each(|file| put(&dir.join(file.name()), file.text()))
+    let mut attached = rendered.given().iter();
+    attached.try_for_each(|file| put(&dir.join(file.name()), file.text()))
 }
 
 fn has_length(path: &Path, length: usize) -> bool {
-    fs::metadata(path).is_ok_and(|found| usize::try_from(found.len()) == Ok(length))
+    fs::metadata(path).is_ok_and(|metadata| usize::try_from(metadata.len()) == Ok(length))
 }
 
 fn holds(path: &Path, text: &str) -> Result<bool, FileError> {
     Ok(files::read(path)?.as_deref() == Some(text))
 }
 
-/// Writes `text` to `path` unless it is there, for a configuration that is yet to come.
+/// Writes `text` to `path` if the content differs. The sync is deferred, because no active configuration uses the file
+/// yet.
 fn write_if_other(pending: &mut Pending, path: PathBuf, text: &str) -> Result<(), FileError> {
     match holds(&path, text)? {
         true => Ok(()),
@@ -185,7 +187,7 @@ fn write_if_other(pending: &mut Pending, path: PathBuf, text: &str) -> Result<()
     }
 }
 
-/// The same of a file that a start may need at any moment.
+/// Durably replaces `path` if the content differs. This is for files that a starting HAProxy may read at any time.
 fn replace_if_other(path: &Path, text: &str) -> Result<(), FileError> {
     match holds(path, text)? {
         true => Ok(()),
@@ -193,14 +195,14 @@ fn replace_if_other(path: &Path, text: &str) -> Result<(), FileError> {
     }
 }
 
-/// Has the lists of certificates in the directory `dir` name the file `now` where they named `before`.
-pub(crate) fn rename_in_lists(dir: &Path, before: &str, now: &str) -> Result<(), FileError> {
+/// Replaces `old_path` with `new_path` in all certificate lists in `dir`.
+pub(crate) fn rename_in_lists(dir: &Path, old_path: &str, new_path: &str) -> Result<(), FileError> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let lists = entries.map(|entry| entry.path());
     for path in lists.filter(|path| CertificateList::is_one(path)) {
         let text = files::read(&path)?.unwrap_or_default();
-        let lines = text.lines().map(|line| match line == before {
-            true => format!("{now}\n"),
+        let lines = text.lines().map(|line| match line == old_path {
+            true => format!("{new_path}\n"),
             false => format!("{line}\n"),
         });
         let renamed: String = lines.collect();

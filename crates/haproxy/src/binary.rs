@@ -1,4 +1,4 @@
-//! Which HAProxy is installed: where its program is and which version it has.
+//! Locates the installed HAProxy binary and detects its version.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,75 +11,65 @@ use tokio::process::Command;
 
 use crate::files::Stamp;
 
-/// How long `haproxy -v` may take.
+/// The timeout for `haproxy -v` and for option probes.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Why no HAProxy can be used. Permanent: it stays until someone installs or configures one.
+/// No usable HAProxy binary is available. The error persists until an operator installs or configures one.
 #[derive(Debug, thiserror::Error)]
 pub enum BinaryError {
-    /// There is none.
     #[error(
         "HAProxy was not found (searched {looked_for}); install it (`apt install haproxy`) or set \
          `haproxy.binary` to its path"
     )]
     Missing {
-        /// The paths that were tried, for people.
+        /// The paths that were searched, formatted for display.
         looked_for: String,
     },
-    /// It could not be run.
     #[error("failed to run {}", path.display())]
     Unusable {
-        /// The program.
         path: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// It ran for longer than any HAProxy does to tell its version.
+    /// `haproxy -v` timed out.
     #[error("{} -v timed out after {} s", path.display(), DEADLINE.as_secs())]
     Hangs {
-        /// The program.
         path: PathBuf,
     },
-    /// It is another program.
+    /// The binary is some other program.
     #[error("{} is not HAProxy: `-v` printed {answer:?}", path.display())]
     NotHaproxy {
-        /// The program.
         path: PathBuf,
-        /// The beginning of what it wrote.
+        /// The beginning of the program's output.
         answer: String,
     },
-    /// It lacks what hafleet needs.
+    /// The version lacks features that hafleet requires.
     #[error("{} is HAProxy {version}, but {} or newer is required", path.display(), Version::OLDEST)]
     TooOld {
-        /// The program.
         path: PathBuf,
-        /// Its version.
         version: Version,
     },
 }
 
-/// An HAProxy that can be used.
+/// An HAProxy binary of a supported version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binary {
-    /// The program.
     pub path: PathBuf,
-    /// Its version.
     pub version: Version,
-    /// Whether it knows [`IDLE_CLOSE`].
+    /// Whether the binary supports [`IDLE_CLOSE`].
     pub has_idle_close: bool,
 }
 
 impl Binary {
-    /// Finds HAProxy: at `configured` if given, else as `haproxy` in `PATH` and in `/usr/sbin` and `/usr/local/sbin`,
-    /// which the `PATH` of services often lacks.
+    /// Locates HAProxy at `configured`, if set. Otherwise searches `PATH` and then the `sbin` directories, which a
+    /// service's `PATH` often lacks.
     ///
     /// # Errors
-    /// When there is none, when it is too old, or when it is another program.
+    /// Fails if the binary is missing, too old or not HAProxy.
     pub async fn find(configured: Option<&Path>) -> Result<Self, BinaryError> {
         let candidates =
             configured.map_or_else(|| in_path("haproxy"), |path| vec![path.to_owned()]);
-        let found = candidates.iter().find(|path| path.is_file());
-        let Some(path) = found else {
+        let existing = candidates.iter().find(|path| path.is_file());
+        let Some(path) = existing else {
             let names = candidates.iter().map(|path| path.display().to_string());
             return Err(BinaryError::Missing {
                 looked_for: names.collect::<Vec<_>>().join(", "),
@@ -100,10 +90,11 @@ impl Binary {
     }
 }
 
-/// The first version of which every release has all that hafleet writes.
+/// The first version from which every release supports all options that hafleet renders.
 const WITH_ALL_OPTIONS: Version = Version::new(2, 6, 0);
 
-/// Whether the HAProxy at `path` takes `option` in a `defaults` section. One that cannot be asked is taken to.
+/// Checks whether the binary at `path` accepts `option` in a `defaults` section. Returns `true` if the probe cannot be
+/// run.
 async fn knows(path: &Path, option: &str) -> bool {
     let Ok(mut file) = tempfile::NamedTempFile::new() else {
         return true;
@@ -120,32 +111,32 @@ async fn knows(path: &Path, option: &str) -> bool {
     }
 }
 
-/// Where a program called `name` may be.
+/// Returns the candidate paths of the program `name`, in search order.
 pub(crate) fn in_path(name: &str) -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let usual = ["/usr/sbin", "/usr/local/sbin", "/sbin"].map(PathBuf::from);
-    let mut all: Vec<PathBuf> = Vec::new();
-    for dir in std::env::split_paths(&path).chain(usual) {
+    let sbin_dirs = ["/usr/sbin", "/usr/local/sbin", "/sbin"].map(PathBuf::from);
+    let mut candidates: Vec<PathBuf> = Vec::new();
+    for dir in std::env::split_paths(&path).chain(sbin_dirs) {
         let candidate = dir.join(name);
-        if dir.is_absolute() && !all.contains(&candidate) {
-            all.push(candidate);
+        if dir.is_absolute() && !candidates.contains(&candidate) {
+            candidates.push(candidate);
         }
     }
-    all
+    candidates
 }
 
-/// The program that is installed, which may be another than the one that runs.
+/// A cache of the installed binary's version, which can differ from that of the running process.
 #[derive(Debug, Default)]
 pub(crate) struct Installed(Option<(Stamp, String)>);
 
 impl Installed {
-    /// The version of the program at `path` as its build has it, such as `2.6.12-1+deb12u4`; none where it does not say. It is asked
-    /// when its file is another than the last time.
+    /// Returns the full version of the binary at `path`, such as `2.6.12-1+deb12u4`, or `None` if it reports none. The
+    /// binary is run again only if its file has changed.
     pub(crate) async fn version(&mut self, path: &Path) -> Option<String> {
-        let stamp = Stamp::of(&path.metadata().ok()?);
-        if self.0.as_ref().is_none_or(|(known, _)| *known != stamp) {
-            let answer = answer_of(path).await.ok()?;
-            self.0 = Some((stamp, version_in(&answer)?.to_owned()));
+        let fingerprint = Stamp::of(&path.metadata().ok()?);
+        if self.0.as_ref().is_none_or(|(cached, _)| *cached != fingerprint) {
+            let output = answer_of(path).await.ok()?;
+            self.0 = Some((fingerprint, version_in(&output)?.to_owned()));
         }
         self.0.as_ref().map(|(_, version)| version.clone())
     }
@@ -160,7 +151,7 @@ async fn version_of(path: &Path) -> Result<Version, BinaryError> {
     })
 }
 
-/// What the program at `path` answers to `-v`.
+/// Runs the binary with `-v` and returns its standard output.
 async fn answer_of(path: &Path) -> Result<String, BinaryError> {
     let output = Command::new(path)
         .arg("-v")
@@ -179,7 +170,8 @@ async fn answer_of(path: &Path) -> Result<String, BinaryError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// `HAProxy version 2.6.12-1+deb12u4 2026/10/17 - https://haproxy.org/`; before 2.4, `HA-Proxy version …`.
+/// Extracts the version from `HAProxy version 2.6.12-1+deb12u4 2026/10/17 - https://haproxy.org/`. Versions before 2.4
+/// print `HA-Proxy` instead.
 fn version_in(text: &str) -> Option<&str> {
     let mut words = text.lines().next()?.split_whitespace();
     let is_haproxy = matches!(words.next(), Some("HAProxy" | "HA-Proxy"));
@@ -194,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_of_all_builds_are_read() {
+    fn parses_versions_of_all_builds() {
         let cases = [
             (
                 "HAProxy version 2.6.12-1+deb12u4 2026/10/17 - https://haproxy.org/",
@@ -204,52 +196,52 @@ mod tests {
             ("HAProxy version 3.1-dev5-abcdef 2024/08/01", "3.1.0"),
             ("HAProxy version 2.8.3~bpo11+1 2024/01/01", "2.8.3"),
         ];
-        for (answer, version) in cases {
-            let found: Version = version_in(answer).unwrap().parse().unwrap();
-            assert_eq!(found.to_string(), version);
+        for (output, version) in cases {
+            let parsed: Version = version_in(output).unwrap().parse().unwrap();
+            assert_eq!(parsed.to_string(), version);
         }
-        for answer in ["", "nginx version: 1.2", "HAProxy version"] {
-            assert_eq!(version_in(answer), None, "{answer}");
+        for output in ["", "nginx version: 1.2", "HAProxy version"] {
+            assert_eq!(version_in(output), None, "{output}");
         }
     }
 
     #[tokio::test]
-    async fn the_installed_one_is_found() {
+    async fn finds_installed_binary() {
         let binary = Binary::find(None).await.unwrap();
         assert!(binary.version >= Version::OLDEST);
     }
 
     #[tokio::test]
-    async fn a_missing_one_is_named_with_the_way_out() {
+    async fn missing_binary_error_names_path_and_setting() {
         let error = Binary::find(Some(Path::new("/nowhere/haproxy")))
             .await
             .unwrap_err();
-        let words = error.to_string();
+        let message = error.to_string();
         assert!(
-            words.contains("/nowhere/haproxy") && words.contains("haproxy.binary"),
-            "{words}"
+            message.contains("/nowhere/haproxy") && message.contains("haproxy.binary"),
+            "{message}"
         );
     }
 
     #[tokio::test]
-    async fn other_programs_and_old_versions_are_refused() {
+    async fn rejects_other_programs_and_old_versions() {
         let dir = tempfile::tempdir().unwrap();
-        let script = |name: &str, answer: &str| {
+        let script = |name: &str, output: &str| {
             use std::os::unix::fs::PermissionsExt as _;
             let path = dir.path().join(name);
-            std::fs::write(&path, format!("#!/bin/sh\necho '{answer}'\n")).unwrap();
+            std::fs::write(&path, format!("#!/bin/sh\necho '{output}'\n")).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
             path
         };
         let other = script("other", "busybox");
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
-        // `-v` and `-c` are answered alike: both words stand in the first line.
+        // The script prints the same for `-v` and `-c`: the version on stdout and the check result on stderr.
         let early = "HAProxy version 2.4.8 2021/11/03";
         let [without, with] = ["unknown option", "valid"]
             .map(|word| script(word, &format!("{early}'; echo '{word}' >&2; echo '")));
         for (path, has_idle_close) in [(without, false), (with, true)] {
-            let found = Binary::find(Some(&path)).await.unwrap();
-            assert_eq!(found.has_idle_close, has_idle_close);
+            let binary = Binary::find(Some(&path)).await.unwrap();
+            assert_eq!(binary.has_idle_close, has_idle_close);
         }
         assert!(matches!(
             Binary::find(Some(&other)).await,

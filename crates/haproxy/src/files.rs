@@ -1,4 +1,5 @@
-//! The files of one HAProxy: its configuration, the one before it, and what was applied; replaced whole or not at all.
+//! The on-disk files of an HAProxy instance: the current and previous configuration and the applied state. All are
+//! replaced atomically.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,43 +11,40 @@ use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
-/// The longest path of a runtime socket, in bytes. A UNIX address holds 107 and a NUL, and HAProxy binds to the path
-/// with `.PID.tmp` behind it before it renames. HAProxy itself allows 97, which is right for ids of 5 digits; they have up to 7.
+/// The maximum length of a runtime socket path, in bytes. A UNIX address holds 107 bytes and a NUL, and HAProxy binds
+/// to the path with a `.PID.tmp` suffix before renaming it. HAProxy's own limit of 97 assumes 5-digit PIDs, but PIDs
+/// have up to 7 digits.
 pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 
-/// Digits of a generation that a socket path must have room for.
+/// The number of digits reserved for the generation in a socket path.
 const GENERATION_DIGITS: usize = 8;
 
-/// What names of files and directories begin with that are there for a moment: candidates for a check, and files that are
-/// being written ([`write`]).
+/// The name prefixes of temporary files and directories: candidates for validation, and files that are being written
+/// ([`write`]).
 const UNFINISHED: [&str; 2] = ["candidate-", ".tmp"];
 
-/// A file that cannot be read or written, or a directory that cannot be used.
+/// A failure to access a file or to use a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The system refused. Transient, as far as disks that fill up and empty again are.
+    /// A file operation failed. This may be transient, for example if the disk is full.
     #[error("{action} {} failed", path.display())]
     Io {
-        /// Such as `writing`.
+        /// The operation, such as `writing`.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// Runtime sockets would have a path that is too long for the system. Permanent until the setting changes.
+    /// Runtime socket paths would exceed the system limit. The error persists until the setting is changed.
     #[error("the path {} is {excess} bytes too long for runtime sockets; set runtime_dir to a shorter \
          path, such as /run/hafleet", path.display())]
     SocketPathTooLong {
-        /// The directory.
         path: PathBuf,
-        /// How much shorter it has to be, in bytes.
+        /// The number of bytes over the limit.
         excess: usize,
     },
-    /// Another agent has the directory.
+    /// Another agent has locked the directory.
     #[error("{} is in use by another agent; each agent needs its own data directory", path.display())]
     InUse {
-        /// The directory.
         path: PathBuf,
     },
 }
@@ -62,20 +60,20 @@ impl FileError {
     }
 }
 
-/// Where the files of one HAProxy are. Held by one agent at a time.
+/// The file layout of an HAProxy instance. It holds an exclusive lock on the directory.
 #[derive(Debug)]
 pub(crate) struct Files {
     dir: PathBuf,
     runtime_dir: PathBuf,
     config: PathBuf,
-    /// Whether the configuration is a service's, whose file others may read too.
+    /// Whether the configuration file belongs to a service, so that other programs may read it.
     is_shared: bool,
-    /// Who is blocked, as the files have it; none before this agent has written them.
+    /// The blocklist map as last written, or `None` if this agent has not written it yet.
     pub(crate) blocks: Mutex<Option<String>>,
     _lock: File,
 }
 
-/// Refuses a directory in which runtime sockets would have too long a path.
+/// Rejects a directory in which runtime socket paths would be too long.
 pub(crate) fn check_runtime_dir(path: &Path) -> Result<(), FileError> {
     let longest = "/haproxy-.sock".len() + GENERATION_DIGITS;
     let length = path.as_os_str().len() + longest;
@@ -88,30 +86,31 @@ pub(crate) fn check_runtime_dir(path: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Whether an agent that runs has the directory `dir`.
+/// Returns whether a running agent has locked `dir`.
 pub fn is_in_use(dir: &Path) -> bool {
     let lock = File::open(dir.join("lock"));
     lock.is_ok_and(|lock| rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared).is_err())
 }
 
 impl Files {
-    /// Makes the directories and takes hold of them.
+    /// Creates and locks the directories, resolving symbolic links in their paths.
     pub(crate) fn open(dir: &Path, runtime_dir: &Path) -> Result<Self, FileError> {
         Self::hold(dir, runtime_dir, false)
     }
 
-    /// The same. Where links are kept, the directories are called as they were named: an HAProxy in a container has them under
-    /// these names, and not under those that links on this machine lead to.
+    /// Creates and locks the directories. With `keep_symlinks`, the paths are not canonicalized, because a
+    /// containerized HAProxy sees the directories under their configured names and not under the link targets on the
+    /// host.
     pub(crate) fn hold(
         dir: &Path,
         runtime_dir: &Path,
-        keeps_links: bool,
+        keep_symlinks: bool,
     ) -> Result<Self, FileError> {
         for path in [dir, runtime_dir] {
             make_dir(path)?;
         }
         let absolute = |path: &Path| {
-            let absolute = match keeps_links {
+            let absolute = match keep_symlinks {
                 true => std::path::absolute(path),
                 false => path.canonicalize(),
             };
@@ -136,7 +135,7 @@ impl Files {
         Ok(files)
     }
 
-    /// The same with the configuration where a service reads it, if `path` is given.
+    /// Uses `path`, if set, as the configuration file. This is where a service reads its configuration.
     #[must_use]
     pub(crate) fn with_config(self, path: Option<&Path>) -> Self {
         Self {
@@ -146,32 +145,31 @@ impl Files {
         }
     }
 
-    /// The directory itself.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The configuration that HAProxy runs, or is about to.
+    /// Returns the path of the configuration that HAProxy is running or about to load.
     pub(crate) fn config(&self) -> PathBuf {
         self.config.clone()
     }
 
-    /// What was applied.
+    /// Returns the path of the applied state.
     pub(crate) fn applied(&self) -> PathBuf {
         self.dir.join("applied.json")
     }
 
-    /// Tells that firewall rules may exist, and in which firewalls.
+    /// Returns the path of the marker file that lists the firewalls that may contain handover rules.
     pub(crate) fn firewall_mark(&self) -> PathBuf {
         self.dir.join("drop-syn")
     }
 
-    /// Where the process of `generation` writes its id.
+    /// Returns the PID file of the process of `generation`.
     pub(crate) fn pid_file(&self, generation: u64) -> PathBuf {
         self.dir.join(format!("haproxy-{generation}.pid"))
     }
 
-    /// The generation whose pid file is `path`, if it is one of ours.
+    /// Returns the generation whose PID file is `path`, or `None` if the file is not in this directory.
     pub(crate) fn generation_of(&self, path: &Path) -> Option<u64> {
         if path.parent()? != self.dir {
             return None;
@@ -183,7 +181,7 @@ impl Files {
             .ok()
     }
 
-    /// The runtime socket of the process of `generation`.
+    /// Returns the runtime socket of the process of `generation`.
     pub(crate) fn socket(&self, generation: u64) -> PathBuf {
         self.runtime_dir.join(format!("haproxy-{generation}.sock"))
     }
@@ -192,25 +190,28 @@ impl Files {
         self.dir.join("haproxy.cfg.previous")
     }
 
-    /// The configuration on disk, if there is one.
+    /// Reads the current configuration, if it exists.
     pub(crate) fn read_config(&self) -> Result<Option<String>, FileError> {
         read(&self.config())
     }
 
-    /// The configuration before the last one, if there was one.
+    /// Reads the previous configuration, if it exists.
     pub(crate) fn read_previous(&self) -> Result<Option<String>, FileError> {
         read(&self.previous())
     }
 
-    /// Puts `text` in the configuration's place and keeps what was there for [`Self::restore`].
+    /// Replaces the configuration with `text` and keeps a backup for [`Self::restore_config`].
     pub(crate) fn replace_config(&self, text: &str) -> Result<(), FileError> {
         keep(&self.config(), &self.previous())?;
         self.put_config(text)
     }
 
-    /// The same for a process that goes on, which is told meanwhile: the disk has `text` when it has all that is `pending`. Where the
-    /// machine crashes before, the agent finds a file that its notes do not speak of, and puts back what was there. What a service reads
-    /// without the agent is synced at once.
+    /// Like [`Self::replace_config`], but defers the sync to `pending`, so that Runtime API commands need not wait for
+    /// the disk.
+    ///
+    /// If the machine crashes before the sync, the agent finds a file that does not match the applied state and
+    /// restores the backup. A service's configuration is synced immediately, because the service reads it without the
+    /// agent.
     pub(crate) fn replace_config_soon(
         &self,
         text: &str,
@@ -225,23 +226,23 @@ impl Files {
         pending.write(path, text)
     }
 
-    /// Puts `text` in the configuration's place and keeps nothing, for what stands there a moment.
+    /// Overwrites the configuration without a backup. This is for content that is in place only briefly.
     pub(crate) fn put_config(&self, text: &str) -> Result<(), FileError> {
         self.put(text.as_bytes())
     }
 
     fn put(&self, content: &[u8]) -> Result<(), FileError> {
         let path = self.config();
-        let written = match fs::metadata(&path) {
-            Ok(before) if self.is_shared => file::write_like(&path, content, &before),
+        let result = match fs::metadata(&path) {
+            Ok(metadata) if self.is_shared => file::write_like(&path, content, &metadata),
             _ => file::write(&path, content, file::PRIVATE),
         };
-        written.map_err(FileError::io("writing", &path))
+        result.map_err(FileError::io("writing", &path))
     }
 
-    /// Puts back what [`Self::replace_config`] replaced.
+    /// Restores the backup made by [`Self::replace_config`].
     pub(crate) fn restore_config(&self) -> Result<(), FileError> {
-        // To the byte: it may be somebody else's, in whatever encoding.
+        // Copy the exact bytes: the file may not be hafleet's, and may use any encoding.
         let previous = self.previous();
         match fs::read(&previous) {
             Ok(content) => self.put(&content),
@@ -250,24 +251,24 @@ impl Files {
         }
     }
 
-    /// Removes what agents have left that were killed in the middle of a check or of writing a file. For the start, when
-    /// nobody is in the middle of anything: the directory has one agent.
+    /// Removes temporary files left by an agent that was killed during a validation or a write. This is safe only at
+    /// startup, when the lock guarantees that none of them is in use.
     fn sweep_unfinished(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else {
             return;
         };
         for entry in entries.flatten() {
             let name = entry.file_name();
-            let is_unfinished = name
+            let is_temporary = name
                 .to_str()
-                .is_some_and(|name| UNFINISHED.iter().any(|lead| name.starts_with(lead)));
-            if is_unfinished {
+                .is_some_and(|name| UNFINISHED.iter().any(|prefix| name.starts_with(prefix)));
+            if is_temporary {
                 let _ = file::remove_all(&entry.path());
             }
         }
     }
 
-    /// Removes sockets and pid files of all generations but `kept`.
+    /// Removes the sockets and PID files of all generations except `kept`.
     pub(crate) fn sweep(&self, kept: &[u64]) {
         for dir in [&self.dir, &self.runtime_dir] {
             let Ok(entries) = fs::read_dir(dir) else {
@@ -279,7 +280,7 @@ impl Files {
                     .to_str()
                     .and_then(|name| name.strip_prefix("haproxy-"))
                     .and_then(|name| name.split_once('.'))
-                    .filter(|(_, end)| ["sock", "pid"].contains(end))
+                    .filter(|(_, extension)| ["sock", "pid"].contains(extension))
                     .and_then(|(generation, _)| generation.parse::<u64>().ok());
                 if generation.is_some_and(|generation| !kept.contains(&generation)) {
                     let _ = file::remove(&entry.path());
@@ -289,21 +290,20 @@ impl Files {
     }
 }
 
-/// Files that are in their places, and that the disk need not have yet.
+/// Files that are in place but not yet synced to disk.
 #[derive(Debug, Default)]
 #[must_use = "the files can be lost in a crash until they are synced"]
 pub(crate) struct Pending(Vec<(PathBuf, Unsynced)>);
 
 impl Pending {
-    /// Replaces `path` with `text`.
     pub(crate) fn write(&mut self, path: PathBuf, text: &str) -> Result<(), FileError> {
-        let written = file::write_unsynced(&path, text.as_bytes(), file::PRIVATE);
-        let written = written.map_err(FileError::io("writing", &path))?;
-        self.0.push((path, written));
+        let unsynced = file::write_unsynced(&path, text.as_bytes(), file::PRIVATE);
+        let unsynced = unsynced.map_err(FileError::io("writing", &path))?;
+        self.0.push((path, unsynced));
         Ok(())
     }
 
-    /// Has the disk keep all, in the order in which they were written.
+    /// Syncs all files in the order in which they were written.
     pub(crate) fn sync(&mut self) -> Result<(), FileError> {
         let mut files = self.0.drain(..);
         files.try_for_each(|(path, file)| file.sync().map_err(FileError::io("writing", &path)))
@@ -311,16 +311,16 @@ impl Pending {
 }
 
 impl Drop for Pending {
-    /// The next attempt finds them as they should be, and does not write them again.
+    /// Syncs even after a failure, because a retry finds the files up to date and does not write them again.
     fn drop(&mut self) {
         let _ = self.sync();
     }
 }
 
-/// What tells one content of a file from the next.
+/// File metadata that changes whenever the file's content does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp {
-    /// Seconds and nanoseconds since 1970.
+    /// Seconds and nanoseconds since the Unix epoch.
     modified: (i64, i64),
     bytes: u64,
     inode: u64,
@@ -336,44 +336,45 @@ impl Stamp {
     }
 }
 
-/// The text of `path`; none when there is no such file. In the place of what is no UTF-8, as in comments of old, stands a sign for it.
+/// Reads `path`, or returns `None` if it does not exist. Invalid UTF-8, such as comments in a legacy encoding, is
+/// replaced with U+FFFD.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, FileError> {
     match fs::read(path) {
-        Ok(content) => Ok(Some(String::from_utf8(content).unwrap_or_else(|other| {
-            String::from_utf8_lossy(other.as_bytes()).into_owned()
+        Ok(content) => Ok(Some(String::from_utf8(content).unwrap_or_else(|error| {
+            String::from_utf8_lossy(error.as_bytes()).into_owned()
         }))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(FileError::io("reading", path)(error)),
     }
 }
 
-/// Replaces `path` with `text`, durably: after a crash at any point it holds the old text or the new.
+/// Replaces `path` with `text` atomically and durably: after a crash, the file has either the old or the new content.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), FileError> {
     file::write(path, text.as_bytes(), file::PRIVATE).map_err(FileError::io("writing", path))
 }
 
-/// Gives the file `path` the second name `other`, in the place of what has that name; if there is none, nothing has it then.
-/// What [`write`] puts in its place later leaves `other` alone.
-fn keep(path: &Path, other: &Path) -> Result<(), FileError> {
-    let beside = other.with_extension("new");
-    remove(&beside)?;
-    match file::link(path, &beside) {
-        Ok(()) => file::rename(&beside, other).map_err(FileError::io("writing", other)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => remove(other),
-        // A file system without second names.
+/// Replaces `backup` with a hard link to `path`, or removes `backup` if `path` does not exist. A later [`write`] to
+/// `path` does not affect the backup.
+fn keep(path: &Path, backup: &Path) -> Result<(), FileError> {
+    let temporary = backup.with_extension("new");
+    remove(&temporary)?;
+    match file::link(path, &temporary) {
+        Ok(()) => file::rename(&temporary, backup).map_err(FileError::io("writing", backup)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => remove(backup),
+        // The file system does not support hard links.
         Err(_) => match read(path)? {
-            Some(text) => write(other, &text),
-            None => remove(other),
+            Some(text) => write(backup, &text),
+            None => remove(backup),
         },
     }
 }
 
-/// Makes the directory `path`, and those above it.
+/// Creates the directory `path` and its parents.
 pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
     file::make_directory(path).map_err(FileError::io("creating the directory", path))
 }
 
-/// Removes `path` if it is there.
+/// Removes `path` if it exists.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     match file::remove(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -388,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_replaced_can_be_put_back() {
+    fn replaced_config_can_be_restored() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path(), dir.path()).unwrap();
         files.replace_config("one\n").unwrap();
@@ -401,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_services_file_stays_as_readable_as_it_was() {
+    fn service_config_keeps_its_permissions() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("theirs.cfg");
@@ -420,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_configuration_that_failed_leaves_none() {
+    fn restoring_without_backup_removes_config() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path(), dir.path()).unwrap();
         files.replace_config("one\n").unwrap();
@@ -429,25 +430,25 @@ mod tests {
     }
 
     #[test]
-    fn what_killed_agents_left_is_removed_and_nothing_else() {
+    fn open_removes_only_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::create_dir_all(at("candidate-aB3x")).unwrap();
-        fs::write(at("candidate-aB3x/hosts.map"), "x").unwrap();
+        let path_of = |name: &str| dir.path().join(name);
+        fs::create_dir_all(path_of("candidate-aB3x")).unwrap();
+        fs::write(path_of("candidate-aB3x/hosts.map"), "x").unwrap();
         for name in [
             "candidate-z.cfg",
             ".tmpQ1w2e3",
             "applied.json",
             "reloads.json",
         ] {
-            fs::write(at(name), "x").unwrap();
+            fs::write(path_of(name), "x").unwrap();
         }
-        let _files = Files::open(dir.path(), &at("run")).unwrap();
-        let left = fs::read_dir(dir.path()).unwrap().flatten();
-        let mut left: Vec<_> = left.map(|entry| entry.file_name()).collect();
-        left.sort();
+        let _files = Files::open(dir.path(), &path_of("run")).unwrap();
+        let remaining = fs::read_dir(dir.path()).unwrap().flatten();
+        let mut remaining: Vec<_> = remaining.map(|entry| entry.file_name()).collect();
+        remaining.sort();
         assert_eq!(
-            left,
+            remaining,
             [
                 "applied.json",
                 "lock",
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_one_agent() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let first = Files::open(dir.path(), dir.path()).unwrap();
         assert!(matches!(
@@ -471,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_runtime_directory_is_refused_by_its_setting() {
+    fn long_runtime_dir_error_names_the_setting() {
         let dir = tempfile::tempdir().unwrap();
         let long = dir.path().join("x".repeat(90));
         let error = Files::open(dir.path(), &long).unwrap_err().to_string();

@@ -1,9 +1,8 @@
-//! What unit tests of several modules begin with.
+//! Fixtures shared by the unit tests of several modules.
 
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
 
-/// A node to render for.
 pub(crate) fn node() -> NodeContext {
     NodeContext {
         fleet: "shop".into(),

@@ -1,14 +1,18 @@
-//! One HAProxy: what its configuration is, what it takes to get there, and the process that runs it.
+//! Manages a single HAProxy instance: its configuration, its files and its processes.
 //!
-//! Data flows one way: [`mod@render`] makes the configuration of a node out of the spec, [`check`] asks HAProxy whether it
-//! is valid, [`plan`] compares it with what runs, [`proxy`] carries the plan out with [`process`] and [`handover`], and
-//! reports. [`dry_run`] asks HAProxy which way requests would take. What reads the text of a spec does so in a [`sandbox`]. [`runtime`] is the client of the Runtime API, [`certificates`]
-//! holds the fleet's certificates in files. [`Proxy`] is the front door; whoever only wants to look takes an [`Inspector`].
+//! A change passes through these stages:
 //!
-//! What a configuration says is read and written in `hafleet-haproxy-config`, which knows neither files nor processes.
+//! 1. [`mod@render`] turns the spec into this node's configuration.
+//! 2. [`check`] validates the configuration with HAProxy, in a [`sandbox`].
+//! 3. [`plan`] compares it with the running process and chooses between Runtime API commands and a reload.
+//! 4. [`proxy`] executes the plan, using [`runtime`] (the Runtime API client), [`process`] and [`handover`].
 //!
-//! It leaves to others: which spec is wanted and when (the agent), where servers come from (`hafleet-discovery`), and
-//! who may ask (`hafleet-api`). HAProxy never dies with the agent.
+//! [`Proxy`] is the entry point for changes, and [`Inspector`] is its read-only counterpart. [`dry_run`] determines how
+//! HAProxy would route a request, and [`certificates`] stores the fleet's certificates on disk.
+//!
+//! The configuration syntax is handled by `hafleet-haproxy-config`, which uses neither files nor processes. The agent
+//! decides which spec to apply and when, `hafleet-discovery` finds servers, and `hafleet-api` authorizes callers.
+//! HAProxy keeps running when the agent exits.
 
 #![cfg_attr(
     test,

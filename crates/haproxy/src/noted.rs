@@ -1,4 +1,4 @@
-//! Whether the HAProxy serves that an agent notes in its directory. The agent need not run for that.
+//! A liveness probe for the HAProxy recorded in an agent's directory. It works even if the agent is not running.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -7,37 +7,35 @@ use serde::Deserialize;
 
 use crate::runtime::{RuntimeError, RuntimeSocket};
 
-/// An HAProxy that takes longer for an answer is busy, or stands still.
+/// An HAProxy that takes longer than this to respond is overloaded or stalled.
 const PATIENCE: Duration = Duration::from_millis(800);
 
-/// What an HAProxy says when it is asked.
+/// The result of a liveness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// It serves.
     Serves,
-    /// It is there, and says nothing.
+    /// The runtime socket accepts connections but gives no valid response.
     Nothing,
-    /// Nobody is there, or one that was told to finish.
+    /// No process is listening, or the process is stopping.
     Gone,
 }
 
-/// An HAProxy by an agent's notes on it.
+/// Probes the HAProxy whose runtime socket is recorded in `applied.json`.
 #[derive(Debug)]
 pub struct NotedHaproxy {
     notes: PathBuf,
-    /// When the notes were written that were read last.
+    /// The modification time of `applied.json` when it was last read.
     written: Option<SystemTime>,
     socket: Option<RuntimeSocket>,
 }
 
-/// What is read of the notes.
 #[derive(Deserialize)]
 struct Noted {
     socket: PathBuf,
 }
 
 impl NotedHaproxy {
-    /// The one whose files an agent keeps in `directory`.
+    /// Creates a probe for the HAProxy whose files the agent keeps in `directory`.
     pub fn of(directory: &Path) -> Self {
         Self {
             notes: directory.join("applied.json"),
@@ -46,16 +44,16 @@ impl NotedHaproxy {
         }
     }
 
-    /// Asks it on its runtime socket, which a service's next process has too.
+    /// Sends `show info` to the runtime socket. If a service restarts HAProxy, the new process uses the same socket.
     pub async fn ask(&mut self) -> Answer {
-        let written = std::fs::metadata(&self.notes).and_then(|notes| notes.modified());
-        let written = written.ok();
-        if written != self.written || written.is_none() {
-            let noted = std::fs::read(&self.notes).ok();
-            let noted = noted.and_then(|text| serde_json::from_slice::<Noted>(&text).ok());
+        let modified = std::fs::metadata(&self.notes).and_then(|metadata| metadata.modified());
+        let modified = modified.ok();
+        if modified != self.written || modified.is_none() {
+            let recorded = std::fs::read(&self.notes).ok();
+            let recorded = recorded.and_then(|text| serde_json::from_slice::<Noted>(&text).ok());
             self.socket =
-                noted.map(|noted| RuntimeSocket::new(noted.socket).with_deadline(PATIENCE));
-            self.written = written;
+                recorded.map(|recorded| RuntimeSocket::new(recorded.socket).with_deadline(PATIENCE));
+            self.written = modified;
         }
         let Some(socket) = &self.socket else {
             return Answer::Gone;

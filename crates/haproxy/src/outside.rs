@@ -1,5 +1,5 @@
-//! Files on this node that a configuration names and people change: certificates, maps, lists, error pages, Lua. HAProxy reads
-//! them only when it starts.
+//! Detects changes to local files that a configuration refers to and that users manage: certificates, maps, lists,
+//! error pages and Lua scripts. HAProxy reads these files only at startup.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,49 +12,51 @@ use crate::files::Stamp;
 use crate::render::Rendered;
 use crate::text::{FileKind, named_files};
 
-/// A file that was changed so recently may still be being written, or another that belongs to it.
+/// The minimum age of a change. A more recently modified file, or a related one, may still be being written.
 const SETTLED: Duration = Duration::from_secs(2);
 
-/// The files that a process has read, as they were then.
+/// The external files that a process has loaded, with their fingerprints at that time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct FilesRead(BTreeMap<PathBuf, Stamp>);
 
 impl FilesRead {
-    /// What a process reads that starts now with `rendered`, but for what is below `own`: hafleet's files are never changed.
-    pub(crate) fn now(rendered: &Rendered, own: &Path) -> Self {
-        let mut files = Finder::new(rendered.body());
+    /// Fingerprints the files that a process would load for `rendered`. Files below `managed_dir` are excluded, because
+    /// they belong to hafleet and never change.
+    pub(crate) fn now(rendered: &Rendered, managed_dir: &Path) -> Self {
+        let mut collector = Finder::new(rendered.body());
         for file in named_files(rendered.body()) {
-            files.add(file.kind, file.name);
+            collector.add(file.kind, file.name);
         }
         for (_, text) in rendered.files_beside() {
-            files.add_list(&text);
+            collector.add_list(&text);
         }
         let lists = rendered.given().iter();
         for list in lists.filter(|file| file.is_certificate_list()) {
-            files.add_list(list.text());
+            collector.add_list(list.text());
         }
-        files.found.retain(|path, _| !path.starts_with(own));
-        Self(files.found)
+        collector.found.retain(|path, _| !path.starts_with(managed_dir));
+        Self(collector.found)
     }
 
-    /// Those that are another by now: none while one of them was changed a moment ago. One that is gone is no other.
+    /// Returns the files that have changed, or none if any of them was modified too recently. A deleted file does not
+    /// count as changed.
     pub(crate) fn changed(&self) -> Self {
         let now = SystemTime::now();
         let mut changed = BTreeMap::new();
-        for (path, read) in &self.0 {
+        for (path, loaded) in &self.0 {
             let Ok(metadata) = fs::metadata(path) else {
                 continue;
             };
-            let stamp = Stamp::of(&metadata);
-            if stamp == *read {
+            let fingerprint = Stamp::of(&metadata);
+            if fingerprint == *loaded {
                 continue;
             }
-            let age = metadata.modified().map(|then| now.duration_since(then));
+            let age = metadata.modified().map(|modified| now.duration_since(modified));
             if matches!(age, Ok(Ok(age)) if age < SETTLED) {
                 return Self::default();
             }
-            changed.insert(path.clone(), stamp);
+            changed.insert(path.clone(), fingerprint);
         }
         Self(changed)
     }
@@ -63,15 +65,15 @@ impl FilesRead {
         self.0.is_empty()
     }
 
-    /// Where they are.
     pub(crate) fn paths(&self) -> impl Iterator<Item = String> {
         self.0.keys().map(|path| path.display().to_string())
     }
 
-    /// The same for a process that was told what the file `name` has now. One that was changed just now counts as it was.
+    /// Updates the fingerprint of `name` after its content was sent to the process. A file that was modified too
+    /// recently keeps its old fingerprint.
     pub(crate) fn read_again(&mut self, name: &str) {
         let path = Path::new(name);
-        let Some(stamp) = self.0.get_mut(path) else {
+        let Some(fingerprint) = self.0.get_mut(path) else {
             return;
         };
         let Ok(metadata) = fs::metadata(path) else {
@@ -79,13 +81,13 @@ impl FilesRead {
         };
         let age = metadata
             .modified()
-            .map(|then| SystemTime::now().duration_since(then));
+            .map(|modified| SystemTime::now().duration_since(modified));
         if !matches!(age, Ok(Ok(age)) if age < SETTLED) {
-            *stamp = Stamp::of(&metadata);
+            *fingerprint = Stamp::of(&metadata);
         }
     }
 
-    /// Their names, for people: some of them where there are many.
+    /// Formats the first few paths for display.
     pub(crate) fn names(&self) -> String {
         const SHOWN: usize = 3;
         let paths = self.0.keys().take(SHOWN);
@@ -97,9 +99,9 @@ impl FilesRead {
     }
 }
 
-/// Finds the files that a text names.
+/// Collects the files that a configuration refers to.
 struct Finder {
-    /// Where certificates without a directory are (`crt-base`), and those of authorities (`ca-base`).
+    /// The `crt-base` and `ca-base` directories, against which relative paths are resolved.
     bases: [Option<PathBuf>; 2],
     found: BTreeMap<PathBuf, Stamp>,
 }
@@ -118,7 +120,7 @@ impl Finder {
         }
     }
 
-    /// Adds the file `name`, with those that it lists or that are in it.
+    /// Adds the file `name`. For a directory or a `crt-list`, also adds its entries.
     fn add(&mut self, kind: FileKind, name: &str) {
         let [certificates, authorities] = &self.bases;
         let base = match kind {
@@ -126,7 +128,7 @@ impl Finder {
             FileKind::Authority => authorities.as_ref(),
             _ => None,
         };
-        // An absolute path stays as it is.
+        // `join` leaves an absolute path unchanged.
         let path = base.map_or_else(|| PathBuf::from(name), |base| base.join(name));
         let metadata = path.is_absolute().then(|| fs::metadata(&path).ok());
         let Some(metadata) = metadata.flatten() else {
@@ -143,9 +145,9 @@ impl Finder {
         } else if !metadata.is_file() {
             return;
         }
-        let before = self.found.insert(path.clone(), Stamp::of(&metadata));
+        let previous = self.found.insert(path.clone(), Stamp::of(&metadata));
         if kind == FileKind::CertificateList
-            && before.is_none()
+            && previous.is_none()
             && let Ok(text) = fs::read_to_string(&path)
         {
             self.add_list(&text);
@@ -170,17 +172,17 @@ mod tests {
 
     fn write(path: &Path, text: &str, seconds_ago: u64) {
         fs::write(path, text).unwrap();
-        let then = SystemTime::now() - Duration::from_secs(seconds_ago);
+        let modified = SystemTime::now() - Duration::from_secs(seconds_ago);
         let file = fs::File::options().write(true).open(path).unwrap();
-        file.set_modified(then).unwrap();
+        file.set_modified(modified).unwrap();
     }
 
     #[test]
-    fn a_file_that_is_named_in_any_way_is_seen_to_change() {
+    fn detects_changes_to_all_referenced_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (own, at) = (dir.path().join("own"), |name: &str| dir.path().join(name));
-        fs::create_dir(&own).unwrap();
-        fs::create_dir(at("certs")).unwrap();
+        let (managed_dir, path_of) = (dir.path().join("own"), |name: &str| dir.path().join(name));
+        fs::create_dir(&managed_dir).unwrap();
+        fs::create_dir(path_of("certs")).unwrap();
         let names = [
             "a.pem",
             "b.pem",
@@ -191,29 +193,29 @@ mod tests {
             "certs/c.pem",
         ];
         for name in names.into_iter().chain(["own/held", "unnamed"]) {
-            write(&at(name), "1", 60);
+            write(&path_of(name), "1", 60);
         }
-        write(&at("list"), "b.pem [alpn h2] example.com\n", 60);
+        write(&path_of("list"), "b.pem [alpn h2] example.com\n", 60);
         let dir = dir.path().display();
         let text = format!(
             "global\n crt-base {dir}\n ca-base {dir}\n pidfile {dir}/pid\nlisten l\n bind :1 ssl crt a.pem crt {dir}/certs \
              crt-list list ca-file ca.pem\n bind :2 ssl crt {dir}/own/held\n errorfile 503 \"{dir}/e.http\"\n \
              # errorfile 500 {dir}/unnamed\n use_backend %[path,map({dir}/x.map,none)]\n"
         );
-        let read = || FilesRead::now(&Rendered::from_text(&text, ""), &own);
-        let of_others = ["pid", "own/held", "unnamed"];
+        let scan = || FilesRead::now(&Rendered::from_text(&text, ""), &managed_dir);
+        let ignored = ["pid", "own/held", "unnamed"];
         for name in names.into_iter().chain(["list", "own/held", "unnamed"]) {
-            let read = read();
-            assert!(read.changed().is_empty());
-            write(&at(name), "2", 0);
-            assert!(read.changed().is_empty(), "{name} was modified too recently");
-            write(&at(name), "2", 30);
-            let path = at(name).display().to_string();
-            let expected = if of_others.contains(&name) { "" } else { &path };
-            assert_eq!(read.changed().names(), expected);
+            let loaded = scan();
+            assert!(loaded.changed().is_empty());
+            write(&path_of(name), "2", 0);
+            assert!(loaded.changed().is_empty(), "{name} was modified too recently");
+            write(&path_of(name), "2", 30);
+            let path = path_of(name).display().to_string();
+            let expected = if ignored.contains(&name) { "" } else { &path };
+            assert_eq!(loaded.changed().names(), expected);
         }
-        let read = read();
-        fs::remove_file(at("a.pem")).unwrap();
-        assert!(read.changed().is_empty(), "a deleted file is not a change");
+        let loaded = scan();
+        fs::remove_file(path_of("a.pem")).unwrap();
+        assert!(loaded.changed().is_empty(), "a deleted file is not a change");
     }
 }

@@ -1,8 +1,8 @@
-//! The state of servers, carried from a process to the one that takes its place: health, weight, slow start, and what an
-//! operator asked of them.
+//! Builds the server state file, which preserves health, weight, slow start and admin state across a reload.
 //!
-//! HAProxy writes it (`show servers state`) and reads it at its start (`server-state-file`, Configuration Manual, section
-//! 3.1). It knows servers by their names alone; so those that are not what they were are left out, and begin afresh.
+//! HAProxy dumps the state with `show servers state` and loads it at startup (`server-state-file`, Configuration
+//! Manual, section 3.1). It matches servers by name only, so servers whose settings have changed are omitted and start
+//! with a fresh state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,45 +13,48 @@ use crate::render::{Rendered, RenderedServer};
 use crate::runtime::{AdminState, admin_state};
 use crate::warming::Warming;
 
-/// A state file in which no server has a state: all begin afresh.
+/// A state file without any servers.
 pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
     bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr \
     srv_agent_addr srv_agent_port\n";
 
-/// `srv_op_state` of a server that is down.
+/// The `srv_op_state` of a server that is down.
 const STOPPED: &str = "0";
-/// `srv_check_status` of a server that was not asked yet.
+/// The `srv_check_status` of a server that has not been checked yet.
 const INITIAL_CHECK: &str = "1";
-/// `srv_check_state` of a server that is checked.
+/// The `srv_check_state` of a server whose health check is enabled.
 const CHECK_IS_ON: &str = "6";
-/// `srv_op_state` of a server in its slow start, and of one that has its whole share.
+/// The `srv_op_state` of a server in slow start.
 const STARTING: &str = "1";
+/// The `srv_op_state` of a server that is fully up.
 const RUNNING: &str = "2";
 
-/// The part of `reply`, the answer to `show servers state` of a process that was brought to `known`, that holds for
-/// `wanted`, and the servers that are to go on warming, of which those `warming` did so before. Rows that are not understood
-/// are left out.
+/// Filters `reply`, the `show servers state` output of a process that runs `applied`, down to the rows that remain
+/// valid for `desired`. Rows that cannot be parsed are omitted.
+///
+/// Returns the state file and the slow starts that continue in the new process. `slow_starts` are those that the agent
+/// was already driving.
 pub(crate) fn carry(
     reply: &str,
-    known: &Known,
-    wanted: &Rendered,
-    warming: &Warming,
+    applied: &Known,
+    desired: &Rendered,
+    slow_starts: &Warming,
     now: Instant,
 ) -> (String, Warming) {
-    let mut goes_on = Warming::default();
+    let mut continuing = Warming::default();
     let mut lines = reply.lines();
     let (version, header) = (lines.next(), lines.next());
     let (Some("1"), Some(names)) = (version, header.and_then(|line| line.strip_prefix("# ")))
     else {
-        return (EMPTY.to_owned(), goes_on);
+        return (EMPTY.to_owned(), continuing);
     };
     let columns = Columns::of(names);
-    let servers: BTreeMap<_, _> = wanted
+    let servers: BTreeMap<_, _> = desired
         .servers()
         .map(|server| ((&*server.backend, &*server.name), server))
         .collect();
-    let asked = asked_of_written(known, wanted);
+    let requested = asked_of_written(applied, desired);
     let mut carried = format!("1\n# {names}\n");
     let mut forms: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for line in lines {
@@ -62,15 +65,15 @@ pub(crate) fn carry(
             continue;
         };
         let Some(server) = servers.get(&(backend, name)) else {
-            // One of a raw section.
-            if wanted
+            // The server is defined in a raw section.
+            if desired
                 .reload_signature()
-                .has_same_sections(&known.reload_signature, backend)
-                && known.has_same_line(wanted, backend, name)
-                && wanted.backends().iter().all(|known| known.name != backend)
-                && asked
+                .has_same_sections(&applied.reload_signature, backend)
+                && applied.has_same_line(desired, backend, name)
+                && desired.backends().iter().all(|rendered| rendered.name != backend)
+                && requested
                     .get(&(backend, name))
-                    .is_none_or(|asked| columns.admin(&row) == Some(*asked))
+                    .is_none_or(|requested| columns.admin(&row) == Some(*requested))
             {
                 carried.push_str(line);
                 carried.push('\n');
@@ -79,85 +82,88 @@ pub(crate) fn carry(
         };
         let forms = forms
             .entry(&server.backend)
-            .or_insert_with(|| known.servers.forms(&server.backend));
-        let is_same_check = known.checks.get(backend) == wanted.checks().get(backend);
+            .or_insert_with(|| applied.servers.forms(&server.backend));
+        let is_same_check = applied.checks.get(backend) == desired.checks().get(backend);
         let is_same_form = forms.get(name) == Some(&&*server.form);
         if !is_same_check || !is_same_form || !columns.is_unmoved(&row, server) {
             continue;
         }
-        let elapsed = warming.elapsed(server, now);
+        let elapsed = slow_starts.elapsed(server, now);
         let elapsed = elapsed.or_else(|| columns.warmed(&row));
         let elapsed = elapsed.filter(|_| server.is_weight_ours);
-        let share = elapsed.and_then(|elapsed| goes_on.begin(server, elapsed, now));
+        let ramp_weight = elapsed.and_then(|elapsed| continuing.begin(server, elapsed, now));
         let weight = server.weight.to_string();
-        let share_word = share.map(|share| share.to_string());
+        let ramp_weight_text = ramp_weight.map(|ramp_weight| ramp_weight.to_string());
         if server.is_weight_ours {
-            // Or a weight that was set at run time would outlive the one that is wanted now.
-            let now = share_word.as_deref().unwrap_or(&weight);
-            columns.set(&mut row, "srv_uweight", now);
+            // Otherwise a weight set at runtime would override the desired weight.
+            let current_weight = ramp_weight_text.as_deref().unwrap_or(&weight);
+            columns.set(&mut row, "srv_uweight", current_weight);
             columns.set(&mut row, "srv_iweight", &weight);
         }
         if let Some(name) = server.host_name() {
-            // One that has come at run time is known by its address alone.
+            // HAProxy knows only the address of a server that was added at runtime.
             columns.set(&mut row, "srv_fqdn", name);
         }
-        if share.is_some() && columns.get(&row, "srv_op_state") == Some(STARTING) {
+        if ramp_weight.is_some() && columns.get(&row, "srv_op_state") == Some(STARTING) {
             columns.set(&mut row, "srv_op_state", RUNNING);
         }
         carried.push_str(&row.join(" "));
         carried.push('\n');
     }
-    (carried, goes_on)
+    (carried, continuing)
 }
 
-/// Rows for those servers of `wanted` that are new to the process whose state `reply` is, and have a health check: they begin as
-/// down, and not yet asked. There are none for a backend of which no other server takes requests in the state `carried`.
-pub(crate) fn newcomers(reply: &str, carried: &str, wanted: &Rendered) -> (String, Vec<Target>) {
-    let (mut text, mut all) = (String::new(), Vec::new());
+/// Returns state rows that start the new, health-checked servers of `desired` as down and unchecked, and the list of
+/// these servers.
+///
+/// A server is new if `reply` does not list it. A backend is skipped if, according to `carried`, none of its other
+/// servers can take requests.
+pub(crate) fn newcomers(reply: &str, carried: &str, desired: &Rendered) -> (String, Vec<Target>) {
+    let (mut text, mut pending) = (String::new(), Vec::new());
     let Some(names) = reply
         .lines()
         .nth(1)
         .and_then(|line| line.strip_prefix("# "))
     else {
-        return (text, all);
+        return (text, pending);
     };
     let columns = Columns::of(names);
     let rows = |state| columns.rows(state);
-    let (known, kept) = (rows(reply), rows(carried));
-    for backend in wanted.backends() {
-        let Some(known) = known.get(backend.name.as_str()) else {
+    let (existing, kept) = (rows(reply), rows(carried));
+    for backend in desired.backends() {
+        let Some(existing) = existing.get(backend.name.as_str()) else {
             continue;
         };
         let kept = kept.get(backend.name.as_str());
-        let waits = |server: &RenderedServer| {
-            let is_new = !known.contains_key(&*server.name);
+        let is_pending = |server: &RenderedServer| {
+            let is_new = !existing.contains_key(&*server.name);
             is_new && server.is_checked && server.admin == AdminState::Ready
         };
-        let serves = |server: &RenderedServer| {
+        let is_serving = |server: &RenderedServer| {
             let row = kept.and_then(|kept| kept.get(&*server.name));
             let state = row.and_then(|row| columns.get(row, "srv_op_state"));
             let is_up = state != Some(STOPPED) && server.weight > 0;
-            is_up && server.admin == AdminState::Ready && !waits(server)
+            is_up && server.admin == AdminState::Ready && !is_pending(server)
         };
-        if !backend.servers.iter().any(|server| serves(server)) {
+        if !backend.servers.iter().any(|server| is_serving(server)) {
             continue;
         }
-        let id = known.values().find_map(|row| columns.get(row, "be_id"));
-        for server in backend.servers.iter().filter(|server| waits(server)) {
+        let id = existing.values().find_map(|row| columns.get(row, "be_id"));
+        for server in backend.servers.iter().filter(|server| is_pending(server)) {
             let cells = names.split_whitespace();
             let cells = cells.map(|column| cell_of_newcomer(column, id, server));
             text.push_str(&cells.collect::<Vec<_>>().join(" "));
             text.push('\n');
-            all.push(Target::of(server));
+            pending.push(Target::of(server));
         }
     }
-    (text, all)
+    (text, pending)
 }
 
-/// What stands in `column` of a server that has not been asked yet, in the backend under the number `backend`.
-fn cell_of_newcomer(column: &str, backend: Option<&str>, server: &RenderedServer) -> String {
+/// Returns the value of `column` for an unchecked server in the backend with the ID `backend_id`.
+fn cell_of_newcomer(column: &str, backend_id: Option<&str>, server: &RenderedServer) -> String {
     match column {
-        "be_id" => backend.unwrap_or("0").to_owned(),
+        "be_id" => backend_id.unwrap_or("0").to_owned(),
         "be_name" => server.backend.to_string(),
         "srv_name" => server.name.to_string(),
         "srv_addr" => server
@@ -174,16 +180,17 @@ fn cell_of_newcomer(column: &str, backend: Option<&str>, server: &RenderedServer
     }
 }
 
-/// The host names of servers in `state`, a file as [`carry`] makes it, with the addresses that HAProxy has for them. Those that
-/// HAProxy asks name servers for itself (`resolvers`, SRV records) are not among them.
+/// Returns the host names of the servers in `state`, a file produced by [`carry_over`]. Names that HAProxy resolves
+/// itself (`resolvers`, SRV records) are excluded.
 pub(crate) fn named(state: &str) -> BTreeSet<String> {
     let rows = Rows::of(state).into_iter().flat_map(|rows| rows.all);
     rows.filter_map(|(_, name)| name).collect()
 }
 
-/// `state` with an address that its host name has today for each server whose name has others by now than HAProxy knows.
-pub(crate) fn with_addresses(state: &str, today: &BTreeMap<String, Vec<IpAddr>>) -> String {
-    if today.is_empty() {
+/// Returns `state` with a freshly `resolved` address for each server whose host name no longer resolves to the stored
+/// address.
+pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr>>) -> String {
+    if resolved.is_empty() {
         return state.to_owned();
     }
     let Some(rows) = Rows::of(state) else {
@@ -191,11 +198,11 @@ pub(crate) fn with_addresses(state: &str, today: &BTreeMap<String, Vec<IpAddr>>)
     };
     let mut text = rows.head;
     for (mut row, name) in rows.all {
-        let found = name.and_then(|name| today.get(&name));
-        let known: Option<IpAddr> = row.get(rows.address).and_then(|word| word.parse().ok());
-        let first = found.and_then(|found| found.first().copied());
-        let is_known = found.is_some_and(|found| known.is_some_and(|known| found.contains(&known)));
-        if let (Some(first), Some(cell), false) = (first, row.get_mut(rows.address), is_known) {
+        let addresses = name.and_then(|name| resolved.get(&name));
+        let stored: Option<IpAddr> = row.get(rows.address).and_then(|word| word.parse().ok());
+        let first = addresses.and_then(|addresses| addresses.first().copied());
+        let is_current = addresses.is_some_and(|addresses| stored.is_some_and(|stored| addresses.contains(&stored)));
+        if let (Some(first), Some(cell), false) = (first, row.get_mut(rows.address), is_current) {
             *cell = first.to_string();
         }
         text.push_str(&row.join(" "));
@@ -204,11 +211,11 @@ pub(crate) fn with_addresses(state: &str, today: &BTreeMap<String, Vec<IpAddr>>)
     text
 }
 
-/// The rows of a state file, each with the host name that its address comes from.
+/// The rows of a state file, each with the host name from which its address was resolved.
 struct Rows {
     head: String,
     all: Vec<(Vec<String>, Option<String>)>,
-    /// The column of addresses.
+    /// The index of the `srv_addr` column.
     address: usize,
 }
 
@@ -217,36 +224,36 @@ impl Rows {
         let mut lines = state.lines();
         let (version, header) = (lines.next()?, lines.next()?);
         let columns = Columns::of(header.strip_prefix("# ")?);
-        let all = lines.map(|line| {
+        let rows = lines.map(|line| {
             let row: Vec<_> = line.split_whitespace().collect();
-            let of = |column| columns.get(&row, column).filter(|word| *word != "-");
-            let name = of("srv_fqdn").filter(|_| of("srvrecord").is_none());
+            let cell = |column| columns.get(&row, column).filter(|word| *word != "-");
+            let name = cell("srv_fqdn").filter(|_| cell("srvrecord").is_none());
             let name = name.map(str::to_owned);
             (row.into_iter().map(str::to_owned).collect(), name)
         });
         Some(Self {
             head: format!("{version}\n{header}\n"),
-            all: all.collect(),
+            all: rows.collect(),
             address: *columns.0.get("srv_addr")?,
         })
     }
 }
 
-/// What is asked of the servers that stand in text, of which anything is or was. A row with another state is not carried: what
-/// was asked of the process before would go on in the one that takes its place.
+/// Returns the admin state that each raw server should have, for servers with a current or previous override. A row
+/// with a different state is not carried over, because the new process would inherit an outdated override.
 fn asked_of_written<'a>(
-    known: &Known,
-    wanted: &'a Rendered,
+    applied: &Known,
+    desired: &'a Rendered,
 ) -> BTreeMap<(&'a str, &'a str), AdminState> {
-    let asked = wanted.written().iter().filter_map(|server| {
-        let before = known.asked_of_written(server);
-        let asked = server.asked.or(before.map(|_| server.own))?;
-        Some(((server.backend.as_str(), server.name.as_str()), asked))
+    let requested = desired.written().iter().filter_map(|server| {
+        let previous = applied.asked_of_written(server);
+        let requested = server.asked.or(previous.map(|_| server.own))?;
+        Some(((server.backend.as_str(), server.name.as_str()), requested))
     });
-    asked.collect()
+    requested.collect()
 }
 
-/// Where each column is.
+/// The index of each column, by name.
 struct Columns<'a>(BTreeMap<&'a str, usize>);
 
 impl<'a> Columns<'a> {
@@ -255,7 +262,7 @@ impl<'a> Columns<'a> {
         Self(names.map(|(index, name)| (name, index)).collect())
     }
 
-    /// The rows of `state`, by backend and server.
+    /// Indexes the rows of `state` by backend and server.
     fn rows<'r>(&self, state: &'r str) -> BTreeMap<&'r str, BTreeMap<&'r str, Vec<&'r str>>> {
         let mut rows: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for line in state.lines().skip(2) {
@@ -278,7 +285,7 @@ impl<'a> Columns<'a> {
         }
     }
 
-    /// How long ago the slow start began in which the row's server is.
+    /// Returns how long the server has been in slow start, if it is in slow start.
     fn warmed(&self, row: &[&str]) -> Option<Duration> {
         self.get(row, "srv_op_state")
             .filter(|state| *state == STARTING)?;
@@ -286,19 +293,18 @@ impl<'a> Columns<'a> {
         Some(Duration::from_secs(secs))
     }
 
-    /// Whether the row is of a server at the same place, in the state that is asked of it.
+    /// Returns whether the row has the address, port and admin state of `server`.
     fn is_unmoved(&self, row: &[&str], server: &RenderedServer) -> bool {
         let address = self.get(row, "srv_addr");
-        let is_here = match server.address {
-            Some(wanted) => address.and_then(|text| text.parse().ok()) == Some(wanted),
-            // A host name is part of the form.
+        let is_same_address = match server.address {
+            Some(desired) => address.and_then(|text| text.parse().ok()) == Some(desired),
+            // The caller compares host names as part of the server's form.
             None => true,
         };
         let port = self.get(row, "srv_port").and_then(|text| text.parse().ok());
-        is_here && port == Some(server.port) && self.admin(row) == Some(server.admin)
+        is_same_address && port == Some(server.port) && self.admin(row) == Some(server.admin)
     }
 
-    /// What an operator asked of the row's server.
     fn admin(&self, row: &[&str]) -> Option<AdminState> {
         let bits = self.get(row, "srv_admin_state")?.parse().ok()?;
         Some(admin_state(bits))

@@ -1,3 +1,4 @@
+//! Tests for carrying server state across reloads.
 use hafleet_model::spec::load;
 
 use super::*;
@@ -14,9 +15,9 @@ const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers:
 const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
 
 fn text(reply: &str, before: &str, after: &str) -> String {
-    let (known, wanted) = (Known::of(&rendered(before)), rendered(after));
-    let (text, warming) = carry(reply, &known, &wanted, &Warming::default(), Instant::now());
-    assert!(warming.is_empty());
+    let (applied, desired) = (Known::of(&rendered(before)), rendered(after));
+    let (text, slow_starts) = carry(reply, &applied, &desired, &Warming::default(), Instant::now());
+    assert!(slow_starts.is_empty());
     text
 }
 
@@ -28,14 +29,14 @@ fn carried(row: &str, before: &str, after: &str) -> bool {
 }
 
 #[test]
-fn a_server_that_is_what_it_was_keeps_its_state_and_gets_its_weight() {
+fn unchanged_server_keeps_state_with_desired_weight() {
     let text = text(&format!("{EMPTY}{ROW}\n"), SPEC, SPEC);
     let row = text.lines().nth(2).unwrap();
     assert_eq!(row, ROW.replace(" 7 7 ", " 100 100 "));
 }
 
 #[test]
-fn a_server_that_changed_begins_afresh() {
+fn changed_server_loses_its_state() {
     let changes = [
         ("192.0.2.1", "192.0.2.2"),
         ("port: 80", "port: 81"),
@@ -59,7 +60,7 @@ fn a_server_that_changed_begins_afresh() {
 }
 
 #[test]
-fn what_is_not_understood_carries_nothing() {
+fn malformed_reply_carries_no_state() {
     for reply in ["", "2\n", "1\n", "1\n# be_name\napp\n", "garbage"] {
         let text = text(reply, SPEC, SPEC);
         assert!(
@@ -70,29 +71,29 @@ fn what_is_not_understood_carries_nothing() {
 }
 
 #[test]
-fn a_slow_start_goes_on_as_a_weight_that_grows() {
+fn slow_start_continues_as_weight_ramp() {
     let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
-    let (known, wanted) = (Known::of(&rendered(&spec)), rendered(&spec));
+    let (applied, desired) = (Known::of(&rendered(&spec)), rendered(&spec));
     let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
-    let (text, warming) = carry(&reply, &known, &wanted, &Warming::default(), now);
+    let (text, slow_starts) = carry(&reply, &applied, &desired, &Warming::default(), now);
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
-    // And on over another reload.
+    // The ramp also survives a second reload.
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 8 ", " 1 8 ");
-    let (text, mut warming) = carry(&reply, &known, &wanted, &warming, later);
+    let (text, mut slow_starts) = carry(&reply, &applied, &desired, &slow_starts, later);
     assert!(text.contains(" 192.0.2.1 2 0 50 100 1 "), "{text}");
-    let due = warming.advance(later + Duration::from_secs(100));
+    let due = slow_starts.advance(later + Duration::from_secs(100));
     assert_eq!(due, [(Target::new("app", "a"), 100)]);
-    assert!(warming.is_empty());
+    assert!(slow_starts.is_empty());
 }
 
 proptest::proptest! {
-    /// Whatever a process says of its servers, what is carried over are rows of servers that there are, in the columns that
-    /// it has named.
+    /// For any reply, the result has a header and contains only rows of configured servers or unmodified rows of the
+    /// reply.
     #[test]
-    fn no_reply_is_carried_that_is_none(
+    fn arbitrary_reply_yields_valid_state_file(
         head in "1?\n?(# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight)?",
         rows in "(\n[0-9a-z .:-]{0,40}|\n3 app 1 a 192.0.2.1 [0-9 -]{0,60}){0,5}",
         time in proptest::num::u64::ANY,
@@ -113,26 +114,26 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_host_name_gets_the_address_that_it_has_today() {
+fn host_name_gets_its_current_address() {
     let named_row = ROW.replace(" - 80 -", " db.internal 80 -");
-    let asked_of_name_servers = ROW.replace(" - 80 -", " db.internal 80 _db._tcp.internal");
-    let state = format!("{EMPTY}{ROW}\n{named_row}\n{asked_of_name_servers}\n");
+    let srv_row = ROW.replace(" - 80 -", " db.internal 80 _db._tcp.internal");
+    let state = format!("{EMPTY}{ROW}\n{named_row}\n{srv_row}\n");
     assert_eq!(named(&state), ["db.internal".to_owned()].into());
-    let today = |last: u8| {
+    let resolved = |last: u8| {
         let addresses = vec![IpAddr::from([192, 0, 2, last]), [192, 0, 2, 99].into()];
         BTreeMap::from([("db.internal".to_owned(), addresses)])
     };
-    assert_eq!(with_addresses(&state, &today(1)), state);
+    assert_eq!(with_addresses(&state, &resolved(1)), state);
     let moved = named_row.replace("192.0.2.1", "192.0.2.7");
     assert_eq!(
-        with_addresses(&state, &today(7)),
+        with_addresses(&state, &resolved(7)),
         state.replace(&named_row, &moved)
     );
     assert_eq!(with_addresses(&state, &BTreeMap::new()), state);
 }
 
 #[test]
-fn a_new_server_begins_as_down_where_another_serves() {
+fn new_server_starts_down_if_another_is_up() {
     let new = ", {name: b, address: 192.0.2.2, port: 81}]";
     let both = rendered(&SPEC.replacen(']', new, 1));
     let up = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");

@@ -1,7 +1,8 @@
-//! Whose rights HAProxy keeps when it has opened its sockets and read its files.
+//! Decides which user HAProxy runs as after it has bound its sockets and read its files.
 //!
-//! One that is started by root gives root up for the user `haproxy`, where that exists, unless its configuration names a user
-//! or has something that an ordinary user could not do later. Binds, certificates and the state of servers are read before.
+//! When started by root, HAProxy drops privileges to the user `haproxy` if that user exists. It does not if the
+//! configuration specifies a user or uses a feature that needs root at runtime. Binds, certificates and the server
+//! state are loaded before privileges are dropped.
 
 use std::fs;
 use std::path::Path;
@@ -12,11 +13,11 @@ use crate::files::Files;
 use crate::process::{ProcessId, ProcessMode, find_by_config};
 use crate::text::{plain_words, sections};
 
-/// The user that HAProxy becomes (its packages make it).
+/// The unprivileged user that HAProxy's packages create.
 const NAME: &str = "haproxy";
 
-/// Capabilities that an agent needs to start a process that becomes another user, and to look after it: `CAP_KILL`,
-/// `CAP_SETGID`, `CAP_SETUID`, `CAP_SYS_PTRACE` (capabilities(7)).
+/// The capabilities, with their bit numbers, that the agent needs to start and manage a process that switches users
+/// (capabilities(7)).
 const NEEDED: [(u32, &str); 4] = [
     (5, "CAP_KILL"),
     (6, "CAP_SETGID"),
@@ -24,8 +25,8 @@ const NEEDED: [(u32, &str); 4] = [
     (19, "CAP_SYS_PTRACE"),
 ];
 
-/// Words that say by which address, interface, network namespace or mark connections leave (Configuration Manual, sections 4.2
-/// and 5.2).
+/// Keywords that select the source address, interface, network namespace or mark of outgoing connections (Configuration
+/// Manual, sections 4.2 and 5.2).
 const ROUTING: [&str; 6] = [
     "usesrc",
     "interface",
@@ -35,49 +36,48 @@ const ROUTING: [&str; 6] = [
     "set-bc-mark",
 ];
 
-/// Which user HAProxy can become on this machine.
+/// Whether HAProxy can drop privileges on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Means {
-    /// It is not started by root, and keeps its user.
+    /// HAProxy is not started by root and keeps its user.
     NotRoot,
-    /// This one.
+    /// HAProxy can switch to this account.
     Account(Account),
-    /// It is started by root and cannot become another; why.
+    /// HAProxy is started by root and cannot switch users, for the given reason.
     None(String),
 }
 
-/// What a configuration makes of it.
+/// The user that HAProxy runs as with a particular configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Becomes<'a> {
-    /// The user that is added to the configuration, with its group unless the configuration names one.
+    /// This account is added to the configuration, with its group unless the configuration specifies one.
     Account {
         account: &'a Account,
         has_group: bool,
     },
-    /// Whatever the configuration says, or who starts it.
+    /// The user that the configuration specifies, or else the user that starts HAProxy.
     AsItIs,
-    /// It stays root; why.
+    /// HAProxy remains root, for the given reason.
     Root(String),
 }
 
-/// As whom the HAProxy that serves runs.
+/// The user of the active HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessUser {
-    /// Its user id.
     pub uid: u32,
-    /// Why it is root, if it is.
+    /// The reason why the process runs as root, if it does.
     pub root_because: Option<String>,
 }
 
 impl Means {
-    /// Those of an HAProxy that `mode` starts, whose files are `files`. A service's is started by root where it runs as root,
-    /// or has named a user before.
+    /// Determines whether an HAProxy started in `mode` can drop privileges. A service is assumed to be started by root
+    /// if HAProxy runs as root or its current configuration specifies a user.
     pub(crate) fn of(mode: &ProcessMode, files: &Files) -> Self {
         if !mode.is_service() {
             return Self::of_this_process();
         }
         if mode.may_be_inside() {
-            // This machine's users are not a container's.
+            // A container does not have the host's users.
             return Self::NotRoot;
         }
         let config = files.read_config().ok().flatten();
@@ -92,7 +92,7 @@ impl Means {
         }
     }
 
-    /// Those of an HAProxy that this process starts.
+    /// Determines whether a child of this process can drop privileges.
     pub(crate) fn of_this_process() -> Self {
         if !rustix::process::geteuid().is_root() {
             return Self::NotRoot;
@@ -105,7 +105,7 @@ impl Means {
         Self::of_root()
     }
 
-    /// Those of an HAProxy that root starts.
+    /// Determines whether an HAProxy started by root can drop privileges.
     pub(crate) fn of_root() -> Self {
         let Some(account) = find(Account::all()) else {
             return Self::None(format!("the user {NAME} does not exist on this machine"));
@@ -119,7 +119,7 @@ impl Means {
         Self::Account(account)
     }
 
-    /// What an HAProxy with the configuration `body` becomes.
+    /// Returns the user that HAProxy runs as with the configuration `body`.
     pub(crate) fn becomes(&self, body: &str) -> Becomes<'_> {
         let global: Vec<_> = global_words(body).collect();
         if global.iter().any(|word| USER.contains(word)) {
@@ -127,9 +127,9 @@ impl Means {
         }
         match self {
             Self::NotRoot => Becomes::AsItIs,
-            Self::None(why) => Becomes::Root(why.clone()),
+            Self::None(reason) => Becomes::Root(reason.clone()),
             Self::Account(account) => match needs_root(body) {
-                Some(why) => Becomes::Root(why),
+                Some(reason) => Becomes::Root(reason),
                 None => Becomes::Account {
                     account,
                     has_group: global.iter().any(|word| ["group", "gid"].contains(word)),
@@ -138,11 +138,11 @@ impl Means {
         }
     }
 
-    /// As whom `process` runs, whose configuration is `text`; none when it has ended.
+    /// Returns the user of `process`, whose configuration is `text`, or `None` if the process has exited.
     pub(crate) fn user_of(&self, process: ProcessId, text: &str) -> Option<ProcessUser> {
         let uid = process.user()?;
-        let why = || match self.becomes(text) {
-            Becomes::Root(why) => why,
+        let root_reason = || match self.becomes(text) {
+            Becomes::Root(reason) => reason,
             Becomes::AsItIs if names_user(text) => "its configuration specifies root".to_owned(),
             Becomes::AsItIs => "it was started as root".to_owned(),
             Becomes::Account { .. } => {
@@ -151,27 +151,27 @@ impl Means {
         };
         Some(ProcessUser {
             uid,
-            root_because: (uid == 0).then(why),
+            root_because: (uid == 0).then(root_reason),
         })
     }
 }
 
-/// The words of `global` that name a user.
+/// The `global` keywords that specify a user.
 const USER: [&str; 2] = ["user", "uid"];
 
-/// Whether the `global` section of `body` names a user.
+/// Returns whether the `global` section of `body` specifies a user.
 pub(crate) fn names_user(body: &str) -> bool {
     global_words(body).any(|word| USER.contains(&word))
 }
 
-/// What in `body` needs more later than an ordinary user may, if anything does.
+/// Returns the reason why `body` needs root privileges at runtime, if it does.
 fn needs_root(body: &str) -> Option<String> {
     let mut words = Vec::new();
     body.lines().find_map(|line| {
         let line = line.split('#').next().unwrap_or("");
         words.clear();
         words.extend(line.split_whitespace());
-        let why = match words.as_slice() {
+        let reason = match words.as_slice() {
             ["lua-load" | "lua-load-per-thread", ..] => "Lua may read and write files",
             ["external-check" | "insecure-fork-wanted", ..] | ["option", "external-check", ..] => {
                 "it runs external programs"
@@ -180,25 +180,25 @@ fn needs_root(body: &str) -> Option<String> {
             ["server" | "server-template", _, address, ..]
                 if ["/", "unix@", "abns@"]
                     .iter()
-                    .any(|lead| address.starts_with(lead)) =>
+                    .any(|prefix| address.starts_with(prefix)) =>
             {
                 "a server is a UNIX socket, which may be owned by root"
             }
             ["bind", address, ..] if address.contains("quic") => {
                 "QUIC opens a socket for each connection"
             }
-            // Binds are opened while it is root.
+            // Sockets are bound before privileges are dropped.
             ["bind", ..] => return None,
             words if words.iter().any(|word| ROUTING.contains(word)) => {
                 "outgoing connections use an option that requires root"
             }
             _ => return None,
         };
-        Some(format!("{why} (`{}`)", line.trim()))
+        Some(format!("{reason} (`{}`)", line.trim()))
     })
 }
 
-/// The first words of the lines in `global` sections.
+/// Returns the keyword of each line in the `global` sections.
 fn global_words(body: &str) -> impl Iterator<Item = &str> {
     let global = sections(body).into_iter();
     let global = global.filter(|section| section.kind() == "global");
@@ -206,13 +206,12 @@ fn global_words(body: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|(_, line)| plain_words(line).first().copied())
 }
 
-/// The user that HAProxy becomes, if it is among `accounts`.
 fn find(accounts: Vec<Account>) -> Option<Account> {
     let mut accounts = accounts.into_iter();
     accounts.find(|account| account.name == NAME && account.uid != 0)
 }
 
-/// Whether `id` is known in a user namespace whose map is `text` (user_namespaces(7)).
+/// Returns whether the ID map `text` of a user namespace covers `id` (user_namespaces(7)).
 fn maps(text: &str, id: u32) -> bool {
     text.lines().any(|line| {
         let mut fields = line.split_whitespace().map(str::parse::<u64>);
@@ -223,7 +222,7 @@ fn maps(text: &str, id: u32) -> bool {
     })
 }
 
-/// Those of [`NEEDED`] that a process with this `/proc/PID/status` does not have.
+/// Returns the [`REQUIRED_CAPABILITIES`] that are absent from `status`, the content of `/proc/PID/status`.
 fn missing_capabilities(status: &str) -> Vec<&'static str> {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let mask = line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
@@ -243,18 +242,18 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_configuration_gives_root_up() {
+    fn ordinary_config_drops_privileges() {
         let body = "global\n    chroot /var/lib/haproxy\nfrontend web\n    bind :443 ssl crt /x.pem user root\n\
                     backend app\n    server a 192.0.2.1:80\n";
-        let means = means();
-        let Becomes::Account { account, has_group } = means.becomes(body) else {
-            panic!("{:?}", means.becomes(body));
+        let privilege_drop = means();
+        let Becomes::Account { account, has_group } = privilege_drop.becomes(body) else {
+            panic!("{:?}", privilege_drop.becomes(body));
         };
         assert_eq!((account.name.as_str(), account.gid), ("haproxy", 105));
         assert!(!has_group);
         let grouped = format!("{body}global\n    group www-data\n");
         assert!(matches!(
-            means.becomes(&grouped),
+            privilege_drop.becomes(&grouped),
             Becomes::Account {
                 has_group: true,
                 ..
@@ -263,18 +262,18 @@ mod tests {
     }
 
     #[test]
-    fn who_names_a_user_has_the_last_word() {
+    fn configured_user_takes_precedence() {
         for line in ["user root", "uid 0", "user www-data"] {
             let body = format!("global\n    {line}\n");
             assert_eq!(means().becomes(&body), Becomes::AsItIs);
         }
         assert_eq!(Means::NotRoot.becomes("global\n"), Becomes::AsItIs);
-        let people = "global\nuserlist staff\n    user ada password x\n    group all\n";
-        assert!(!names_user(people));
+        let userlist = "global\nuserlist staff\n    user ada password x\n    group all\n";
+        assert!(!names_user(userlist));
     }
 
     #[test]
-    fn what_needs_root_later_keeps_it_and_says_why() {
+    fn privileged_features_keep_root_with_reason() {
         for line in [
             "    lua-load /etc/haproxy/x.lua",
             "    option external-check",
@@ -287,10 +286,10 @@ mod tests {
             "    http-request set-mark 7",
         ] {
             let body = format!("backend app\n{line}\n");
-            let Becomes::Root(why) = means().becomes(&body) else {
+            let Becomes::Root(reason) = means().becomes(&body) else {
                 panic!("{line}");
             };
-            assert!(why.contains(line.trim()), "{why}");
+            assert!(reason.contains(line.trim()), "{reason}");
         }
         for line in ["# lua-load x", "bind :80 interface eth0 # namespace"] {
             assert_eq!(needs_root(&format!("listen app\n    {line}\n")), None);
@@ -298,14 +297,14 @@ mod tests {
     }
 
     #[test]
-    fn a_user_that_a_container_does_not_have_is_none() {
+    fn detects_unmapped_user_ids() {
         assert!(maps("         0          0 4294967295\n", 102));
         assert!(!maps("         0       1000          1\n", 102));
         assert!(maps("0 1000 1\n1 100000 65536\n", 102));
     }
 
     #[test]
-    fn missing_capabilities_are_named() {
+    fn lists_missing_capabilities() {
         assert_eq!(
             missing_capabilities("CapEff:\t000001ffffffffff\n"),
             Vec::<&str>::new()

@@ -1,8 +1,8 @@
-//! Servers in the midst of a slow start whose process was replaced.
+//! Continues the slow start of servers across a reload.
 //!
-//! HAProxy begins the slow start of such a server anew (2.6 to 3.x: reading a state counts as a change of it), so that one
-//! could stay at a small share for as long as reloads go on. Instead they begin with the share that they had, as a weight,
-//! and their weights grow on to the whole. Should the agent die meanwhile, the next one gives them the whole.
+//! HAProxy (2.6 to 3.x) treats loading a server's state as a state change and restarts its slow start, so frequent
+//! reloads could keep a server at a low weight indefinitely. Instead, the server starts with the effective weight that
+//! it had, and the agent ramps that weight up. If the agent dies meanwhile, the next agent sets the full weight.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::plan::Target;
 use crate::render::{Rendered, RenderedServer};
 
-/// The servers of a process that are on their way to their whole share.
+/// The servers whose weight the agent is ramping up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Warming(BTreeMap<Target, Warm>);
 
@@ -22,76 +22,75 @@ struct Warm {
 }
 
 impl Warm {
-    /// The weight that is due at `now`.
+    /// Returns the interpolated weight at `now`.
     fn due(self, now: Instant) -> u16 {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= self.lasts {
             return self.weight;
         }
-        let share = u128::from(self.weight) * elapsed.as_millis() / self.lasts.as_millis().max(1);
-        u16::try_from(share)
+        let scaled = u128::from(self.weight) * elapsed.as_millis() / self.lasts.as_millis().max(1);
+        u16::try_from(scaled)
             .unwrap_or(self.weight)
             .max(self.weight.min(1))
     }
 }
 
 impl Warming {
-    /// Has `server`, which came up `elapsed` before `now`, go on warming; the weight that is due to it. None where it is
-    /// done, or never began.
+    /// Resumes the slow start of `server`, which came up `elapsed` before `now`, and returns its current weight.
+    /// Returns `None` if the slow start is complete or not configured.
     pub(crate) fn begin(
         &mut self,
         server: &RenderedServer,
         elapsed: Duration,
         now: Instant,
     ) -> Option<u16> {
-        let lasts = server.slow_start.filter(|lasts| elapsed < *lasts)?;
-        let warm = Warm {
+        let duration = server.slow_start.filter(|duration| elapsed < *duration)?;
+        let ramp = Warm {
             since: now.checked_sub(elapsed)?,
-            lasts,
+            lasts: duration,
             weight: server.weight,
         };
-        self.0.insert(Target::of(server), warm);
-        Some(warm.due(now))
+        self.0.insert(Target::of(server), ramp);
+        Some(ramp.due(now))
     }
 
-    /// How long `server` has been warming by our doing.
+    /// Returns how long `server` has been in slow start, if the agent is ramping it up.
     pub(crate) fn elapsed(&self, server: &RenderedServer, now: Instant) -> Option<Duration> {
-        let warm = self.0.get(&Target::of(server))?;
-        Some(now.saturating_duration_since(warm.since))
+        let ramp = self.0.get(&Target::of(server))?;
+        Some(now.saturating_duration_since(ramp.since))
     }
 
-    /// The same servers with the weights that `rendered` gives them, without those that it does not have, or elsewhere.
+    /// Returns these slow starts with the target weights of `rendered`. Servers that `rendered` lacks, or that no
+    /// longer use slow start, are dropped.
     pub(crate) fn towards(&self, rendered: &Rendered) -> Self {
-        let mut warming = Self::default();
+        let mut slow_starts = Self::default();
         if self.is_empty() {
-            return warming;
+            return slow_starts;
         }
         for server in rendered.servers() {
             let target = Target::of(server);
-            if let Some(warm) = self.0.get(&target).filter(|_| server.slow_start.is_some()) {
+            if let Some(ramp) = self.0.get(&target).filter(|_| server.slow_start.is_some()) {
                 let weight = server.weight;
-                warming.0.insert(target, Warm { weight, ..*warm });
+                slow_starts.0.insert(target, Warm { weight, ..*ramp });
             }
         }
-        warming
+        slow_starts
     }
 
-    /// The weights that are due at `now`. Those that are whole are given for the last time.
+    /// Returns the weight of each server at `now` and forgets the servers that have reached their full weight.
     pub(crate) fn advance(&mut self, now: Instant) -> Vec<(Target, u16)> {
-        let due = self.0.iter();
-        let due = due.map(|(target, warm)| (target.clone(), warm.due(now)));
-        let due = due.collect();
+        let weights = self.0.iter();
+        let weights = weights.map(|(target, ramp)| (target.clone(), ramp.due(now)));
+        let weights = weights.collect();
         self.0
-            .retain(|_, warm| now.saturating_duration_since(warm.since) < warm.lasts);
-        due
+            .retain(|_, ramp| now.saturating_duration_since(ramp.since) < ramp.lasts);
+        weights
     }
 
-    /// Whether the weight of `server` grows by itself.
     pub(crate) fn has(&self, server: &RenderedServer) -> bool {
         !self.is_empty() && self.0.contains_key(&Target::of(server))
     }
 
-    /// Whether there are none.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -102,18 +101,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_grows_to_the_whole() {
+    fn weight_ramps_up_to_target() {
         let now = Instant::now();
-        let warm = Warm {
+        let ramp = Warm {
             since: now,
             lasts: Duration::from_secs(10),
             weight: 200,
         };
-        let at = |secs| warm.due(now + Duration::from_secs(secs));
+        let weight_after = |secs| ramp.due(now + Duration::from_secs(secs));
         assert_eq!(
-            [at(0), at(1), at(5), at(10), at(99)],
+            [weight_after(0), weight_after(1), weight_after(5), weight_after(10), weight_after(99)],
             [1, 20, 100, 200, 200]
         );
-        assert_eq!(Warm { weight: 0, ..warm }.due(now), 0);
+        assert_eq!(Warm { weight: 0, ..ramp }.due(now), 0);
     }
 }
