@@ -7,7 +7,7 @@ use hafleet_statistics::Figures;
 /// A word that would end the command or begin another.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} cannot be a word of a runtime command: printable ASCII without spaces, ';' and '\\' is"
+    "invalid Runtime API argument {0:?}: expected printable ASCII without spaces, ';' or '\\'"
 )]
 pub struct CommandError(String);
 

@@ -53,7 +53,7 @@ impl RuntimeSocket {
 /// `0x…: key=::ffff:192.0.2.7 use=0 exp=119000 http_req_rate(60000)=12`, one a line.
 fn parse(reply: &str) -> Result<Clients, String> {
     if !reply.starts_with("# table: ") {
-        return Err("it does not begin with the table's name".to_owned());
+        return Err("missing table header".to_owned());
     }
     let lines = reply.lines().skip(1).filter(|line| !line.is_empty());
     let clients = lines.map(|line| {
@@ -63,7 +63,7 @@ fn parse(reply: &str) -> Result<Clients, String> {
         let read = client.zip(count).and_then(|((_, client), (_, count))| {
             Some((client.parse().ok()?, count.parse().ok()?))
         });
-        read.ok_or_else(|| format!("{line:?} is no client with its rate"))
+        read.ok_or_else(|| format!("expected a client and its request rate, found {line:?}"))
     });
     clients.collect()
 }

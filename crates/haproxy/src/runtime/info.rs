@@ -43,11 +43,11 @@ impl Info {
             .filter_map(|line| line.split_once(':'))
             .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
             .collect();
-        let text = |name: &str| fields.get(name).ok_or(format!("it has no field {name:?}"));
+        let text = |name: &str| fields.get(name).ok_or(format!("missing field {name:?}"));
         let number = |name: &str| {
             let text = text(name)?;
             text.parse::<u64>()
-                .map_err(|_| format!("{name} is {text:?} and not a number"))
+                .map_err(|_| format!("{name} is not a number: {text:?}"))
         };
         let pid = number("Pid")?;
         Ok(Self {

@@ -48,16 +48,16 @@ fn command(words: &[&str]) -> Result<Command, RuntimeError> {
 /// `0 (/path) pattern loaded from file '/path' used by map at …`, one a line.
 pub(super) fn parse_list(reply: &str) -> Result<Vec<LoadedMap>, String> {
     if !reply.starts_with("# id (file) ") {
-        return Err("it does not begin with the names of its columns".to_owned());
+        return Err("missing column header".to_owned());
     }
     let mut maps = Vec::new();
     for line in reply.lines().skip(1).filter(|line| !line.is_empty()) {
-        let (id, rest) = line.split_once(" (").ok_or("a line has no file")?;
-        let id: i64 = id.parse().map_err(|_| format!("{id:?} is not an id"))?;
+        let (id, rest) = line.split_once(" (").ok_or("a line has no file name")?;
+        let id: i64 = id.parse().map_err(|_| format!("invalid ID {id:?}"))?;
         let end = rest
             .find(") pattern loaded from file ")
             .or_else(|| rest.find(')'))
-            .ok_or("a line's file does not end")?;
+            .ok_or("unterminated file name")?;
         // Maps that no file stands behind have an id of -1.
         if let Ok(id) = u32::try_from(id) {
             maps.push(LoadedMap {
@@ -80,7 +80,7 @@ pub(super) fn parse_entries(reply: &str) -> Result<Vec<MapEntry>, String> {
                 Ok((key.to_owned(), value.to_owned()))
             }
             _ => Err(format!(
-                "{:?} is not an entry of a map",
+                "invalid map entry {:?}",
                 line.chars().take(80).collect::<String>()
             )),
         }

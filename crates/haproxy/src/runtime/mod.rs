@@ -41,7 +41,7 @@ pub(crate) use ways::{Ways, answering, is_own};
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     /// Nobody listens on the socket, or it is not there. Transient: so it is while HAProxy is down.
-    #[error("the runtime socket {} cannot be reached", socket.display())]
+    #[error("cannot connect to the runtime socket {}", socket.display())]
     Unreachable {
         /// The socket.
         socket: PathBuf,
@@ -49,7 +49,7 @@ pub enum RuntimeError {
         source: io::Error,
     },
     /// The answer did not end in time. Transient.
-    #[error("the runtime socket {} did not answer {command:?} within {} ms", socket.display(), deadline.as_millis())]
+    #[error("the runtime socket {} did not respond to {command:?} within {} ms", socket.display(), deadline.as_millis())]
     TimedOut {
         /// The socket.
         socket: PathBuf,
@@ -59,7 +59,7 @@ pub enum RuntimeError {
         deadline: Duration,
     },
     /// The connection broke. Transient.
-    #[error("the runtime socket {} broke off {command:?}", socket.display())]
+    #[error("the connection to the runtime socket {} failed during {command:?}", socket.display())]
     Broken {
         /// The socket.
         socket: PathBuf,
@@ -69,7 +69,7 @@ pub enum RuntimeError {
         source: io::Error,
     },
     /// The connection ended without the empty line that ends each reply. Transient.
-    #[error("the runtime socket {} closed before the answer to {command:?} was complete", socket.display())]
+    #[error("the runtime socket {} closed before the response to {command:?} was complete", socket.display())]
     ClosedEarly {
         /// The socket.
         socket: PathBuf,
@@ -77,7 +77,7 @@ pub enum RuntimeError {
         command: String,
     },
     /// The answer is longer than any that is expected.
-    #[error("the answer to {command:?} is longer than {limit} bytes")]
+    #[error("the response to {command:?} exceeds {limit} bytes")]
     TooLong {
         /// The command.
         command: String,
@@ -85,7 +85,7 @@ pub enum RuntimeError {
         limit: usize,
     },
     /// HAProxy refused the command. Permanent for this process.
-    #[error("HAProxy refused {command:?}: {words}")]
+    #[error("HAProxy rejected {command:?}: {words}")]
     Refused {
         /// The command.
         command: String,
@@ -93,7 +93,7 @@ pub enum RuntimeError {
         words: String,
     },
     /// The answer is not what the manual says of it.
-    #[error("the answer to {command:?} was not understood: {what}")]
+    #[error("malformed response to {command:?}: {what}")]
     Garbled {
         /// The command.
         command: String,

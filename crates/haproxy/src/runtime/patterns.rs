@@ -91,7 +91,7 @@ impl RuntimeSocket {
             .trim()
             .strip_prefix("New version created: ")
             .and_then(|version| version.parse::<u32>().ok())
-            .ok_or_else(|| garbled(&prepare)("it names no version".to_owned()))?;
+            .ok_or_else(|| garbled(&prepare)("missing version number".to_owned()))?;
         let version = format!("@{version}");
         let added = match patterns.additions(Some(&version), entries) {
             Ok(additions) => self.tell_all(additions).await,
@@ -194,7 +194,7 @@ pub(super) fn command(made: Result<Command, CommandError>) -> Result<Command, Ru
 
 fn refused(words: String) -> RuntimeError {
     RuntimeError::Refused {
-        command: "a change of entries".to_owned(),
+        command: "map or ACL update".to_owned(),
         words,
     }
 }

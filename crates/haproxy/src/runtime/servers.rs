@@ -114,12 +114,12 @@ impl ServersState {
         let version = lines.next().unwrap_or_default().trim();
         if version != "1" {
             let version: String = version.chars().take(40).collect();
-            return Err(format!("format version {version:?} is not known: 1 is"));
+            return Err(format!("unsupported format version {version:?}, expected 1"));
         }
         let header = lines
             .next()
             .and_then(|line| line.strip_prefix("# "))
-            .ok_or("it has no line with the names of its columns")?;
+            .ok_or("missing column header")?;
         let header: Vec<_> = header.split_whitespace().collect();
         let places = COLUMNS.map(|name| header.iter().position(|column| *column == name));
         let mut backends: BTreeMap<String, Vec<ServerState>> = BTreeMap::new();
@@ -186,12 +186,12 @@ fn row(cells: &[&str], places: &[Option<usize>; COLUMNS.len()]) -> Result<Server
     let known = |column: Column| places[column as usize].and_then(|place| cells.get(place));
     let cell = |column: Column| {
         let cell = known(column).copied();
-        cell.ok_or_else(|| format!("a line has no {}", COLUMNS[column as usize]))
+        cell.ok_or_else(|| format!("missing column {}", COLUMNS[column as usize]))
     };
     let number = |column: Column| {
         let text = cell(column)?;
         text.parse::<u32>()
-            .map_err(|_| format!("{} is {text:?} and not a number", COLUMNS[column as usize]))
+            .map_err(|_| format!("{} is not a number: {text:?}", COLUMNS[column as usize]))
     };
     let small = |column: Column| {
         let name = COLUMNS[column as usize];

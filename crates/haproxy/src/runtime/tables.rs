@@ -37,7 +37,7 @@ impl RuntimeSocket {
 /// `0x55aa: key=192.0.2.7 use=0 exp=3587 shard=0 conn_cnt=3`, one a line, after a line that begins with `# table: `.
 fn parse(reply: &str) -> Result<Vec<(String, u64)>, String> {
     if !reply.starts_with("# table: ") {
-        return Err("it does not begin with the table's name".to_owned());
+        return Err("missing table header".to_owned());
     }
     let lines = reply.lines().skip(1).filter(|line| !line.is_empty());
     let entries = lines.map(|line| {
@@ -47,7 +47,7 @@ fn parse(reply: &str) -> Result<Vec<(String, u64)>, String> {
         };
         let count = value("conn_cnt").and_then(|count| count.parse().ok());
         let entry = value("key").map(str::to_owned).zip(count);
-        entry.ok_or_else(|| "a line has no key, or no count".to_owned())
+        entry.ok_or_else(|| "an entry has no key or no count".to_owned())
     });
     entries.collect()
 }

@@ -70,7 +70,7 @@ pub(crate) async fn answering(sockets: Vec<RuntimeSocket>) -> Option<RuntimeSock
         match socket.info().await {
             Ok(_) => return Some(socket),
             Err(error) => {
-                tracing::debug!(path = %socket.path().display(), error = %with_causes(&error), "not asked");
+                tracing::debug!(path = %socket.path().display(), error = %with_causes(&error), "skipping an unresponsive runtime socket");
             }
         }
     }
