@@ -1,4 +1,4 @@
-//! Backends of a running process that come and go (Management Guide, section 9.3).
+//! Runtime API commands for dynamic backends (Management Guide, section 9.3).
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use super::patterns::command;
 use super::{Command, RuntimeError, RuntimeSocket};
 
 impl RuntimeSocket {
-    /// The names of all backends (`show backend`).
+    /// Returns the names of all backends (`show backend`).
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if the query fails.
     pub async fn backends(&self) -> Result<BTreeSet<String>, RuntimeError> {
         let reply = self.ask(&Command::fixed("show backend")).await?;
         let names = reply.lines().filter(|line| !line.starts_with('#'));
@@ -17,10 +17,7 @@ impl RuntimeSocket {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// Deletes those of `backends` that nothing holds, such as servers and requests, and returns the others.
-    ///
-    /// # Errors
-    /// When there is no answer.
+    /// Deletes the `backends` that have no servers or requests left, and returns those that still exist.
     pub(crate) async fn delete_backends(
         &self,
         backends: BTreeSet<String>,
@@ -29,11 +26,11 @@ impl RuntimeSocket {
             return Ok(backends);
         }
         for name in &backends {
-            // HAProxy answers with what it has said of others, too, so the answer tells nothing.
+            // The reply can include messages about other backends, so it does not show whether this deletion succeeded.
             let delete = command(Command::new(&["del", "backend", name]))?;
             self.ask(&delete).await?;
         }
-        let there = self.backends().await?;
-        Ok(&backends & &there)
+        let existing = self.backends().await?;
+        Ok(&backends & &existing)
     }
 }

@@ -1,49 +1,50 @@
-//! Commands of the Runtime API, which cannot be made to hold a second one.
+//! Runtime API commands, validated to prevent command injection.
 
 use std::fmt;
 
 use hafleet_statistics::Figures;
 
-/// A word that would end the command or begin another.
+/// An argument that could terminate the command or start another one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid Runtime API argument {0:?}: expected printable ASCII without spaces, ';' or '\\'"
 )]
 pub struct CommandError(String);
 
-/// One command, as words.
+/// A validated Runtime API command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command(String);
 
 impl Command {
-    /// The command of these words.
+    /// Joins `args` into a command.
     ///
     /// # Errors
-    /// When a word has what would end the command or begin another (Management Guide, section 9.3: `;` and line ends;
-    /// `\` escapes, and spaces part words; `<<` begins a payload).
-    pub fn new(words: &[&str]) -> Result<Self, CommandError> {
-        for word in words {
-            let is_word = !word.is_empty()
-                && !word.starts_with("<<")
-                && word
+    /// Fails if an argument is empty or contains syntax of the Runtime API (Management Guide, section 9.3): `;` and
+    /// newlines end a command, `\` escapes, spaces separate arguments, and `<<` starts a payload.
+    pub fn new(args: &[&str]) -> Result<Self, CommandError> {
+        for arg in args {
+            let is_valid = !arg.is_empty()
+                && !arg.starts_with("<<")
+                && arg
                     .chars()
                     .all(|c| c.is_ascii_graphic() && c != ';' && c != '\\');
-            if !is_word {
-                return Err(CommandError(word.chars().take(80).collect()));
+            if !is_valid {
+                return Err(CommandError(arg.chars().take(80).collect()));
             }
         }
-        Ok(Self(words.join(" ")))
+        Ok(Self(args.join(" ")))
     }
 
-    /// The same with `values` behind, which may be anything that a line can hold: what means something is escaped.
+    /// Like [`Self::new`], but appends `values` with their special characters escaped.
     ///
     /// # Errors
-    /// When one of them is nothing, has a control character, or begins as what HAProxy takes for the address of an entry does (`#0x`).
-    pub(crate) fn with_values(words: &[&str], values: &[&str]) -> Result<Self, CommandError> {
-        let mut command = Self::new(words)?;
+    /// Fails if a value is empty, contains a control character other than a tab, or starts with `#0x`, which HAProxy
+    /// interprets as a reference to an entry.
+    pub(crate) fn with_values(args: &[&str], values: &[&str]) -> Result<Self, CommandError> {
+        let mut command = Self::new(args)?;
         for value in values {
-            let is_unspeakable = |c: char| c.is_control() && c != '\t';
-            if value.is_empty() || value.starts_with("#0x") || value.contains(is_unspeakable) {
+            let is_forbidden = |c: char| c.is_control() && c != '\t';
+            if value.is_empty() || value.starts_with("#0x") || value.contains(is_forbidden) {
                 return Err(CommandError(value.chars().take(80).collect()));
             }
             command.0.push(' ');
@@ -57,28 +58,28 @@ impl Command {
         Ok(command)
     }
 
-    /// `commands` as one, which HAProxy carries out in turn.
+    /// Joins `commands` into one line, which HAProxy executes in order.
     pub(crate) fn in_turn(commands: &[Self]) -> Self {
         let commands: Vec<_> = commands.iter().map(|command| command.0.as_str()).collect();
         Self(commands.join(";"))
     }
 
-    /// Its length, in bytes.
+    /// Returns the length in bytes.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// A command without values.
+    /// Creates a command from trusted static text.
     pub(crate) fn fixed(text: &'static str) -> Self {
         Self(text.to_owned())
     }
 
-    /// `show stat` of some kinds of rows of all proxies.
+    /// Appends a row type mask to a `show stat` command and selects all servers.
     pub(crate) fn masked(text: &'static str, mask: u8) -> Self {
         Self(format!("{text} {mask} -1"))
     }
 
-    /// `show stat` of what [`Figures`] are read from.
+    /// Creates the `show stat` command for the rows from which [`Figures`] are computed.
     pub(crate) fn figures() -> Self {
         let mask = Figures::KINDS.iter().map(|kind| kind.mask()).sum();
         Self::masked("show stat -1", mask)
@@ -86,7 +87,7 @@ impl Command {
 }
 
 impl Command {
-    /// `show stat` of the servers of the backend that HAProxy has under the number `id` (`iid`).
+    /// Creates the `show stat` command for the servers of the backend whose `iid` is `id`.
     pub(crate) fn servers_of(id: u64) -> Self {
         Self(format!("show stat {id} 4 -1"))
     }
@@ -103,18 +104,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_cannot_begin_another_command() {
+    fn arguments_cannot_inject_commands() {
         assert_eq!(
             Command::new(&["show", "info"]).unwrap().to_string(),
             "show info"
         );
-        for word in ["", "a b", "a;b", "a\nb", "a\\b", "ü", "<<", "\0"] {
-            assert!(Command::new(&["set", word]).is_err(), "{word:?}");
+        for arg in ["", "a b", "a;b", "a\nb", "a\\b", "ü", "<<", "\0"] {
+            assert!(Command::new(&["set", arg]).is_err(), "{arg:?}");
         }
     }
 
     #[test]
-    fn a_value_is_one_word_whatever_it_has() {
+    fn values_are_escaped_as_one_argument() {
         let command = Command::with_values(&["add", "acl", "#1"], &[r"a b;c\ü<<"]).unwrap();
         assert_eq!(command.to_string(), r"add acl #1 a\ b\;c\\ü\<\<");
         for value in ["", "a\nb", "#0x1", "\0"] {

@@ -1,4 +1,5 @@
-//! Stick tables that count clients (`show table`, `set table`; Management Guide, section 9.3).
+//! Reads and writes the stick tables used for per-client rate limits (`show table` and `set table`; Management Guide,
+//! section 9.3).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,13 +8,13 @@ use std::net::Ipv6Addr;
 use super::patterns::{command, in_turn};
 use super::{Command, RuntimeError, RuntimeSocket, garbled};
 
-/// Requests by the client's address. One of IPv4 is as HAProxy has it: `::ffff:192.0.2.7`.
+/// Request counts by client address. As in HAProxy, IPv4 addresses are IPv4-mapped: `::ffff:192.0.2.7`.
 pub type Clients = BTreeMap<Ipv6Addr, u32>;
 
-/// The most clients of one table that are read and written: 1,000 take HAProxy 43 ms, in which it serves nobody.
+/// The maximum number of clients read from or written to one table. Processing 1,000 blocks HAProxy for 43 ms.
 const MOST_CLIENTS: usize = 1_000;
 
-/// Leaves those of `clients` that have asked most.
+/// Truncates `clients` to those with the most requests.
 pub fn keep_most(clients: Clients) -> Clients {
     if clients.len() <= MOST_CLIENTS {
         return clients;
@@ -25,22 +26,22 @@ pub fn keep_most(clients: Clients) -> Clients {
 }
 
 impl RuntimeSocket {
-    /// The clients that have asked more than `over` times in the period of `table`.
+    /// Returns the clients that made more than `threshold` requests in the period of `table`.
     ///
     /// # Errors
-    /// When there is no answer, or it is no table that counts requests.
-    pub async fn clients(&self, table: &str, over: u32) -> Result<Clients, RuntimeError> {
-        let over = over.to_string();
-        let words = ["show", "table", table, "data.http_req_rate", "gt", &over];
-        let command = command(Command::new(&words))?;
+    /// Fails if the query fails or the table does not store request rates.
+    pub async fn clients(&self, table: &str, threshold: u32) -> Result<Clients, RuntimeError> {
+        let threshold = threshold.to_string();
+        let args = ["show", "table", table, "data.http_req_rate", "gt", &threshold];
+        let command = command(Command::new(&args))?;
         let reply = self.ask(&command).await?;
         parse(&reply).map(keep_most).map_err(garbled(&command))
     }
 
-    /// Has `table` know `clients`, each by its number (`gpc0`).
+    /// Stores the count of each client in the `gpc0` counter of `table`.
     ///
     /// # Errors
-    /// When HAProxy refuses, or does not answer. A part may have been done.
+    /// Fails if HAProxy rejects a command or does not respond. Some clients may have been stored.
     pub async fn set_clients(&self, table: &str, clients: &Clients) -> Result<(), RuntimeError> {
         let commands = clients.iter().map(|(client, count)| {
             let (client, count) = (client.to_string(), count.to_string());
@@ -50,20 +51,20 @@ impl RuntimeSocket {
     }
 }
 
-/// `0x…: key=::ffff:192.0.2.7 use=0 exp=119000 http_req_rate(60000)=12`, one a line.
+/// Parses lines such as `0x…: key=::ffff:192.0.2.7 use=0 exp=119000 http_req_rate(60000)=12`.
 fn parse(reply: &str) -> Result<Clients, String> {
     if !reply.starts_with("# table: ") {
         return Err("missing table header".to_owned());
     }
     let lines = reply.lines().skip(1).filter(|line| !line.is_empty());
     let clients = lines.map(|line| {
-        let mut words = line.split(' ').filter_map(|word| word.split_once('='));
-        let client = words.find(|(name, _)| *name == "key");
-        let count = words.find(|(name, _)| name.starts_with("http_req_rate("));
-        let read = client.zip(count).and_then(|((_, client), (_, count))| {
+        let mut fields = line.split(' ').filter_map(|word| word.split_once('='));
+        let client = fields.find(|(name, _)| *name == "key");
+        let count = fields.find(|(name, _)| name.starts_with("http_req_rate("));
+        let entry = client.zip(count).and_then(|((_, client), (_, count))| {
             Some((client.parse().ok()?, count.parse().ok()?))
         });
-        read.ok_or_else(|| format!("expected a client and its request rate, found {line:?}"))
+        entry.ok_or_else(|| format!("expected a client and its request rate, found {line:?}"))
     });
     clients.collect()
 }
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_read_and_those_who_ask_most_count() {
+    fn parses_clients_and_keeps_busiest() {
         let reply = "# table: web:limit:0, type: ipv6, size:102400, used:2\n\
             0x55: key=::ffff:192.0.2.7 use=0 exp=119000 shard=0 http_req_rate(60000)=12\n\
             0x56: key=2001:db8:1:2:: use=1 exp=1 http_req_rate(60000)=7\n";

@@ -1,40 +1,38 @@
-//! The answer to `show info`.
+//! Parses the output of `show info`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What a process says of itself.
+/// The process information reported by `show info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Info {
-    /// Its process id, in its own process namespace.
+    /// The PID in the process's own PID namespace.
     pub pid: u32,
-    /// Its version as the build has it, such as `2.6.12-1+deb12u4`.
+    /// The full version, such as `2.6.12-1+deb12u4`.
     pub version: String,
-    /// How long it runs, in whole seconds.
+    /// The uptime, in whole seconds.
     pub uptime: Duration,
-    /// Whether it was told to finish.
+    /// Whether the process is in a soft stop.
     pub is_stopping: bool,
-    /// Client connections that are open.
+    /// The number of open client connections.
     pub connections: u64,
-    /// Client connections since its start.
     pub connections_total: u64,
-    /// Requests since its start.
     pub requests_total: u64,
-    /// Most client connections at once.
+    /// The current global `maxconn`.
     pub max_connections: u64,
     fields: BTreeMap<String, String>,
 }
 
 impl Info {
-    /// Any field by HAProxy's name for it, such as `Nbthread`; which there are depends on the version.
+    /// Returns a field by its HAProxy name, such as `Nbthread`. The available fields depend on the version.
     pub fn field(&self, name: &str) -> Option<&str> {
         self.fields.get(name).map(String::as_str)
     }
 
-    /// The most client connections at once, where somebody lowered it below what the process was started for.
+    /// Returns the global `maxconn` if it was lowered at runtime below its startup value.
     pub(crate) fn lowered_limit(&self) -> Option<u64> {
         let hard: u64 = self.field("Hard_maxconn")?.parse().ok()?;
-        Some(self.max_connections).filter(|now| *now < hard)
+        Some(self.max_connections).filter(|current| *current < hard)
     }
 
     pub(super) fn parse(reply: &str) -> Result<Self, String> {

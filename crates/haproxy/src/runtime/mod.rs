@@ -1,8 +1,7 @@
-//! The Runtime API of a running HAProxy: commands over its socket, and what it answers.
+//! A client for HAProxy's Runtime API (Management Guide, section 9.3, "Unix Socket commands").
 //!
-//! A command and its reply take one connection, so that a reply can never be taken for another's. The reply's end is the
-//! connection's end; one that was cut short is an error and never a short answer. (Management Guide, section 9.3,
-//! "Unix Socket commands".)
+//! Each command uses its own connection, so replies cannot be mixed up. A reply ends when HAProxy closes the
+//! connection, and a truncated reply is always an error. [`Session`] sends many commands over one connection.
 
 mod backends;
 mod certificate;
@@ -37,82 +36,67 @@ pub use servers::{AdminState, ServerState, ServersState};
 pub use session::Session;
 pub(crate) use ways::{Ways, answering, is_own};
 
-/// Why a command has no answer, or not the wanted one.
+/// A failure to run a Runtime API command.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// Nobody listens on the socket, or it is not there. Transient: so it is while HAProxy is down.
+    /// The socket does not exist or has no listener. This is transient, and expected while HAProxy is down.
     #[error("cannot connect to the runtime socket {}", socket.display())]
     Unreachable {
-        /// The socket.
         socket: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// The answer did not end in time. Transient.
+    /// The reply was not complete within the timeout. This is transient.
     #[error("the runtime socket {} did not respond to {command:?} within {} ms", socket.display(), deadline.as_millis())]
     TimedOut {
-        /// The socket.
         socket: PathBuf,
-        /// The command.
         command: String,
-        /// How long it had.
         deadline: Duration,
     },
-    /// The connection broke. Transient.
+    /// An I/O error occurred on the connection. This is transient.
     #[error("the connection to the runtime socket {} failed during {command:?}", socket.display())]
     Broken {
-        /// The socket.
         socket: PathBuf,
-        /// The command.
         command: String,
-        /// What the system said.
         source: io::Error,
     },
-    /// The connection ended without the empty line that ends each reply. Transient.
+    /// The connection closed before the empty line that terminates a reply. This is transient.
     #[error("the runtime socket {} closed before the response to {command:?} was complete", socket.display())]
     ClosedEarly {
-        /// The socket.
         socket: PathBuf,
-        /// The command.
         command: String,
     },
-    /// The answer is longer than any that is expected.
+    /// The reply exceeds the size limit.
     #[error("the response to {command:?} exceeds {limit} bytes")]
     TooLong {
-        /// The command.
         command: String,
-        /// The most bytes that are read.
         limit: usize,
     },
-    /// HAProxy refused the command. Permanent for this process.
+    /// HAProxy rejected the command. Retrying it on the same process does not help.
     #[error("HAProxy rejected {command:?}: {words}")]
     Refused {
-        /// The command.
         command: String,
-        /// Its words.
+        /// HAProxy's error message.
         words: String,
     },
-    /// The answer is not what the manual says of it.
+    /// The reply does not have the documented format.
     #[error("malformed response to {command:?}: {what}")]
     Garbled {
-        /// The command.
         command: String,
-        /// What is wrong with it.
         what: String,
     },
 }
 
-/// Most replies are shorter, in bytes, and are read at once.
+/// The initial capacity of the reply buffer in bytes, which is enough for most replies.
 const ORDINARY_REPLY: usize = 2 * 1024;
 
-/// Who listens on a runtime socket.
+/// The kind of listener behind a runtime socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Listens {
-    /// The process itself, on a file.
+    /// A worker process on a UNIX socket.
     Process,
-    /// The process itself, on TCP.
+    /// A worker process on a TCP socket.
     OnTcp(SocketAddr),
-    /// Its master (`-S`), which hands commands on (Management Guide, section 9.4, "Master CLI").
+    /// The master CLI (`-S`), which forwards commands to a worker (Management Guide, section 9.4).
     Master,
 }
 
@@ -125,7 +109,7 @@ fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
     Box::new(stream)
 }
 
-/// A client of one runtime socket. Cheap to clone; each command opens a connection of its own.
+/// A client for one runtime socket. It is cheap to clone, and each command opens its own connection.
 #[derive(Debug, Clone)]
 pub struct RuntimeSocket {
     listens: Listens,
@@ -135,10 +119,10 @@ pub struct RuntimeSocket {
 }
 
 impl RuntimeSocket {
-    /// The most bytes of a reply that are read: `show stat` has about 500 bytes a server, so this is for 100,000.
+    /// The default reply limit in bytes. `show stat` uses about 500 bytes per server, so this allows 100,000 servers.
     pub const MAX_REPLY: usize = 64 * 1024 * 1024;
 
-    /// The client of the socket at `path`, with 5 s for each command.
+    /// Creates a client for the UNIX socket at `path`, with a timeout of 5 s per command.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             listens: Listens::Process,
@@ -148,7 +132,6 @@ impl RuntimeSocket {
         }
     }
 
-    /// The same of a socket on TCP.
     fn on_tcp(address: SocketAddr) -> Self {
         Self {
             listens: Listens::OnTcp(address),
@@ -156,7 +139,7 @@ impl RuntimeSocket {
         }
     }
 
-    /// The same of the process that serves below the master whose socket is at `path`. It takes no session.
+    /// Creates a client that reaches the active worker through the master CLI at `path`. It does not support sessions.
     fn of_master(path: impl Into<PathBuf>) -> Self {
         Self {
             listens: Listens::Master,
@@ -164,33 +147,34 @@ impl RuntimeSocket {
         }
     }
 
-    /// The same with another deadline for each command.
+    /// Sets the timeout per command.
     #[must_use]
-    pub fn with_deadline(self, deadline: Duration) -> Self {
-        Self { deadline, ..self }
+    pub fn with_deadline(self, timeout: Duration) -> Self {
+        Self { deadline: timeout, ..self }
     }
 
-    /// The same with another limit to replies, in bytes.
+    /// Sets the maximum reply size in bytes.
     #[must_use]
     pub fn with_max_reply(self, max_reply: usize) -> Self {
         Self { max_reply, ..self }
     }
 
-    /// Where the socket is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Runs `command` and returns HAProxy's reply without the empty lines at its end. Cancel-safe as far as this side
-    /// goes; HAProxy may have carried it out.
+    /// Runs `command` and returns the reply without trailing empty lines.
+    ///
+    /// The client remains usable if the future is cancelled, but HAProxy may have executed the command.
     ///
     /// # Errors
-    /// When there is no complete answer, or the answer says that the command is unknown or not permitted.
+    /// Fails if the reply is incomplete, or if the command is unknown or not permitted.
     pub async fn ask(&self, command: &Command) -> Result<String, RuntimeError> {
         self.answered(command, None).await
     }
 
-    /// [`Self::ask`] with a payload, which must have no empty line, nor a line end behind it (Management Guide, section 9.3, `<<`).
+    /// Like [`Self::query`], with an optional payload (`<<`, Management Guide, section 9.3). The payload must not
+    /// contain an empty line or end with a newline.
     async fn answered(
         &self,
         command: &Command,
@@ -203,78 +187,74 @@ impl RuntimeSocket {
                 command: command.to_string(),
                 deadline: self.deadline,
             })??;
-        if let Some(words) = refusal(&reply) {
+        if let Some(message) = refusal(&reply) {
             return Err(RuntimeError::Refused {
                 command: command.to_string(),
-                words,
+                words: message,
             });
         }
         reply.truncate(reply.trim_end_matches('\n').len());
         Ok(reply)
     }
 
-    /// Runs a command that changes something. HAProxy answers those with nothing, or with words that begin in a known
-    /// way; any other words are a refusal.
+    /// Runs a command that modifies state. Any reply other than an empty one or a known confirmation is a rejection.
     ///
     /// # Errors
-    /// As [`Self::ask`], and when HAProxy refused in words of the command's own.
+    /// Fails like [`Self::query`], and also if HAProxy rejects the command.
     pub async fn tell(&self, command: &Command) -> Result<(), RuntimeError> {
         let reply = self.ask(command).await?;
         accept(command, &reply)
     }
 
-    /// `show info` (Management Guide, section 9.3).
+    /// Runs `show info`.
     ///
     /// # Errors
-    /// When there is no answer, or it lacks the fields that all versions have.
+    /// Fails if the query fails or the reply lacks a field that all versions report.
     pub async fn info(&self) -> Result<Info, RuntimeError> {
         let command = Command::fixed("show info");
         let reply = self.ask(&command).await?;
         Info::parse(&reply).map_err(garbled(&command))
     }
 
-    /// `show servers state`.
+    /// Runs `show servers state` and parses the reply.
     ///
     /// # Errors
-    /// When there is no answer, or it is not in a known version of the format.
+    /// Fails if the query fails or the format version is unsupported.
     pub async fn servers_state(&self) -> Result<ServersState, RuntimeError> {
         let command = Command::fixed("show servers state");
         let reply = self.ask(&command).await?;
         ServersState::parse(&reply).map_err(garbled(&command))
     }
 
-    /// `show servers state` as HAProxy gives it, and reads it at its start.
+    /// Returns the unparsed output of `show servers state`, which is also the format of a `server-state-file`.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if the query fails.
     pub async fn servers_state_file(&self) -> Result<String, RuntimeError> {
         self.ask(&Command::fixed("show servers state")).await
     }
 
-    /// `show stat`.
+    /// Runs `show stat`.
     ///
     /// # Errors
-    /// When there is no answer, or it is not the table that the manual describes (section 9.1).
+    /// Fails if the query fails or the reply is not in the CSV format of the Management Guide, section 9.1.
     pub async fn stat(&self) -> Result<Statistics, RuntimeError> {
         let command = Command::fixed("show stat");
         let reply = self.ask(&command).await?;
         Statistics::parse(&reply).map_err(|error| garbled(&command)(error.to_string()))
     }
 
-    /// `show stat` of frontends alone, which is short however many servers there are.
+    /// Runs `show stat` for frontends only, which is cheap regardless of the number of servers.
     ///
     /// # Errors
-    /// As [`Self::stat`].
+    /// See [`Self::stat`].
     pub async fn frontends(&self) -> Result<Statistics, RuntimeError> {
         let command = Command::fixed("show stat -1 1 -1");
         let reply = self.ask(&command).await?;
         Statistics::parse(&reply).map_err(|error| garbled(&command)(error.to_string()))
     }
 
-    /// What clients have of the process.
-    ///
-    /// # Errors
-    /// As [`Self::stat`].
+    /// Returns the traffic counters of the process.
     pub(crate) async fn figures(&self) -> Result<Figures, RuntimeError> {
         let command = Command::figures();
         let reply = self.ask(&command).await?;
@@ -283,22 +263,22 @@ impl RuntimeSocket {
         Ok(Figures::of(&page))
     }
 
-    /// `show stat` of servers alone.
+    /// Runs `show stat` for servers only.
     ///
     /// # Errors
-    /// As [`Self::stat`].
+    /// See [`Self::stat`].
     pub async fn servers_stat(&self) -> Result<Statistics, RuntimeError> {
         let command = Command::fixed("show stat -1 4 -1");
         let reply = self.ask(&command).await?;
         Statistics::parse(&reply).map_err(|error| garbled(&command)(error.to_string()))
     }
 
-    /// `show stat` of the kinds of rows in `mask`, as HAProxy writes it.
+    /// Returns the unparsed output of `show stat` for the row types in `mask`.
     pub(crate) async fn rows(&self, mask: u8) -> Result<String, RuntimeError> {
         self.ask(&Command::masked("show stat -1", mask)).await
     }
 
-    /// `show stat` of the servers of one backend, by its number (`iid`).
+    /// Returns the unparsed output of `show stat` for the servers of the backend whose `iid` is `id`.
     pub(crate) async fn servers_of(&self, id: u64) -> Result<String, RuntimeError> {
         self.ask(&Command::servers_of(id)).await
     }
@@ -320,7 +300,7 @@ impl RuntimeSocket {
         payload: Option<&str>,
     ) -> Result<String, RuntimeError> {
         let mut stream = self.connect().await?;
-        let broken = |source| RuntimeError::Broken {
+        let io_error = |source| RuntimeError::Broken {
             socket: self.path.clone(),
             command: command.to_string(),
             source,
@@ -329,22 +309,22 @@ impl RuntimeSocket {
             Some(payload) => format!("{command} <<\n{payload}\n\n"),
             None => format!("{command}\n"),
         };
-        // The first worker is the one that serves.
-        let is_masters = self.listens == Listens::Master;
-        let line = if is_masters {
+        // `@1` selects the active worker.
+        let is_master = self.listens == Listens::Master;
+        let line = if is_master {
             format!("@1 {line}")
         } else {
             line
         };
-        stream.write_all(line.as_bytes()).await.map_err(broken)?;
-        if is_masters {
-            // Unlike a process, it answers until it hears that nothing more is asked.
-            stream.shutdown().await.map_err(broken)?;
+        stream.write_all(line.as_bytes()).await.map_err(io_error)?;
+        if is_master {
+            // Unlike a worker, the master keeps the connection open until the client shuts down its write side.
+            stream.shutdown().await.map_err(io_error)?;
         }
         let mut reply = Vec::with_capacity(ORDINARY_REPLY);
         let limit = u64::try_from(self.max_reply).unwrap_or(u64::MAX);
         let mut bounded = stream.take(limit.saturating_add(1));
-        bounded.read_to_end(&mut reply).await.map_err(broken)?;
+        bounded.read_to_end(&mut reply).await.map_err(io_error)?;
         if reply.len() > self.max_reply {
             return Err(RuntimeError::TooLong {
                 command: command.to_string(),
@@ -364,13 +344,13 @@ impl RuntimeSocket {
 
 fn text(reply: Vec<u8>) -> String {
     String::from_utf8(reply)
-        .unwrap_or_else(|garbled| String::from_utf8_lossy(garbled.as_bytes()).into_owned())
+        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
-/// Takes HAProxy's words after a command that changes something for consent or for a refusal.
+/// Interprets the reply to a modifying command as either success or rejection.
 fn accept(command: &Command, reply: &str) -> Result<(), RuntimeError> {
-    let words = reply.trim();
-    let is_done = words.is_empty()
+    let message = reply.trim();
+    let is_success = message.is_empty()
         || [
             "IP changed from",
             "port changed from",
@@ -385,36 +365,36 @@ fn accept(command: &Command, reply: &str) -> Result<(), RuntimeError> {
             "New version created",
         ]
         .iter()
-        .any(|known| words.starts_with(known));
-    if is_done {
+        .any(|prefix| message.starts_with(prefix));
+    if is_success {
         return Ok(());
     }
     Err(RuntimeError::Refused {
         command: command.to_string(),
-        words: one_line(words),
+        words: one_line(message),
     })
 }
 
 fn garbled(command: &Command) -> impl Fn(String) -> RuntimeError {
     let command = command.to_string();
-    move |what| RuntimeError::Garbled {
+    move |reason| RuntimeError::Garbled {
         command: command.clone(),
-        what,
+        what: reason,
     }
 }
 
-/// What HAProxy says when it knows no such command, or does not permit it.
+/// Returns HAProxy's message if `reply` reports an unknown or forbidden command.
 fn refusal(reply: &str) -> Option<String> {
-    let words = reply.trim_start();
-    let is_refused = ["Unknown command", "Permission denied"]
+    let message = reply.trim_start();
+    let is_rejected = ["Unknown command", "Permission denied"]
         .iter()
-        .any(|beginning| words.starts_with(beginning));
-    is_refused.then(|| words.lines().next().unwrap_or_default().to_owned())
+        .any(|prefix| message.starts_with(prefix));
+    is_rejected.then(|| message.lines().next().unwrap_or_default().to_owned())
 }
 
-fn one_line(words: &str) -> String {
-    let words = words.split_whitespace().collect::<Vec<_>>().join(" ");
-    words.chars().take(500).collect()
+fn one_line(message: &str) -> String {
+    let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+    message.chars().take(500).collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Many entries of a map or of an ACL's list, changed over few connections: 100,000 in a third of a second, in which HAProxy serves as
-//! before.
+//! Bulk updates of maps and ACL lists. Batching updates 100,000 entries in a third of a second without interrupting
+//! traffic.
 
 use std::path::Path;
 
@@ -7,20 +7,19 @@ use super::maps::parse_list;
 use super::{Command, CommandError, RuntimeError, RuntimeSocket, accept, garbled};
 use crate::patterns::{Edit, Entry, entries};
 
-/// So much is sent at a time, in bytes: HAProxy takes a command that its buffers hold (`tune.bufsize`, 16 KiB unless told otherwise).
+/// The maximum batch size in bytes. A command must fit into HAProxy's buffer (`tune.bufsize`, 16 KiB by default).
 const MOST: usize = 8 * 1024;
 
-/// The patterns of a file that a process has loaded.
+/// A reference to a map or ACL list that a process has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Patterns {
     /// `map` or `acl`.
     kind: &'static str,
-    /// `#` and how commands name them, for as long as the process lives.
+    /// The ID used in commands, including the `#`. It is stable for the lifetime of the process.
     id: String,
 }
 
 impl Patterns {
-    /// Those of the map `id`.
     pub(crate) fn of_map(id: u32) -> Self {
         Self {
             kind: "map",
@@ -29,15 +28,11 @@ impl Patterns {
     }
 }
 
-/// Commands that are sent over one connection, and what is sent behind them.
+/// A command line and its optional payload, sent over one connection.
 pub(super) type Message = (Command, Option<String>);
 
 impl RuntimeSocket {
-    /// The patterns that the process has loaded from the file that is called `name` somewhere below `root`, or is at `name`; none where
-    /// it has not.
-    ///
-    /// # Errors
-    /// When there is no answer, or it is not the list that the manual describes.
+    /// Finds the map or ACL list loaded from `name`, which is either its full path or the end of a path below `root`.
     pub(crate) async fn patterns(
         &self,
         root: &Path,
@@ -48,21 +43,21 @@ impl RuntimeSocket {
             let reply = self.ask(&command).await?;
             let loaded = parse_list(&reply).map_err(garbled(&command))?;
             let mut loaded = loaded.into_iter();
-            let found = loaded.find(|one| {
-                one.path == name || (one.path.starts_with(root) && one.path.ends_with(name))
+            let matching = loaded.find(|map| {
+                map.path == name || (map.path.starts_with(root) && map.path.ends_with(name))
             });
-            if let Some(found) = found {
-                let id = format!("#{}", found.id);
+            if let Some(matching) = matching {
+                let id = format!("#{}", matching.id);
                 return Ok(Some(Patterns { kind, id }));
             }
         }
         Ok(None)
     }
 
-    /// Changes `patterns` by `edit`. What comes is there before what goes is gone.
+    /// Applies `edit` to `patterns`. Additions precede removals.
     ///
     /// # Errors
-    /// When HAProxy refuses, or does not answer. A part may have been done, unless all was to be replaced.
+    /// Fails if HAProxy rejects a command or does not respond. An incremental edit may be partially applied.
     pub(crate) async fn edit(&self, patterns: &Patterns, edit: &Edit) -> Result<(), RuntimeError> {
         match edit {
             Edit::Some { more, set, less } => {
@@ -75,10 +70,11 @@ impl RuntimeSocket {
         }
     }
 
-    /// Has `patterns` be `entries` in this order, from one look-up to the next (`prepare map`, `commit map`).
+    /// Atomically replaces the content of `patterns` with `entries`, preserving their order (`prepare map`, `commit
+    /// map`).
     ///
     /// # Errors
-    /// When HAProxy refuses, or does not answer. They are then as they were.
+    /// Fails if HAProxy rejects a command or does not respond. The patterns are then unchanged.
     pub(crate) async fn replace(
         &self,
         patterns: &Patterns,
@@ -97,18 +93,18 @@ impl RuntimeSocket {
             Ok(additions) => self.tell_all(additions).await,
             Err(error) => Err(error),
         };
-        let end = if added.is_ok() { "commit" } else { "clear" };
-        let end = command(Command::new(&[end, kind, &version, id]))?;
-        let ended = self.tell(&end).await;
-        added.and(ended)
+        let verb = if added.is_ok() { "commit" } else { "clear" };
+        let finish = command(Command::new(&[verb, kind, &version, id]))?;
+        let finished = self.tell(&finish).await;
+        added.and(finished)
     }
 
-    /// Sends `messages` one after the other. HAProxy answers each with nothing, unless it refuses.
-    pub(super) async fn tell_all(&self, messages: Vec<Message>) -> Result<(), RuntimeError> {
-        for (command, payload) in messages {
+    /// Sends `batches` in order. HAProxy's reply is empty unless it rejects a command.
+    pub(super) async fn tell_all(&self, batches: Vec<Message>) -> Result<(), RuntimeError> {
+        for (command, payload) in batches {
             let reply = self.answered(&command, payload.as_deref()).await?;
             accept(&command, &reply).map_err(|error| match error {
-                RuntimeError::Refused { words, .. } => refused(words),
+                RuntimeError::Refused { words: message, .. } => refused(message),
                 error => error,
             })?;
         }
@@ -123,78 +119,78 @@ impl Patterns {
 
     fn changes(
         &self,
-        more: &[(String, String)],
-        set: &[(String, String)],
-        less: &[String],
+        added: &[(String, String)],
+        updated: &[(String, String)],
+        removed: &[String],
     ) -> Result<Vec<Message>, RuntimeError> {
-        let pairs = more.iter();
+        let pairs = added.iter();
         let pairs = pairs.map(|(key, value)| (key.as_str(), value.as_str()));
-        let mut messages = self.additions(None, pairs.collect())?;
-        let words = |verb| [verb, self.kind, &self.id];
-        let set = set.iter();
-        let set = set.map(|(key, value)| Command::with_values(&words("set"), &[key, value]));
-        let less = less.iter();
-        let less = less.map(|key| Command::with_values(&words("del"), &[key]));
-        messages.extend(in_turn(set.chain(less))?);
-        Ok(messages)
+        let mut batches = self.additions(None, pairs.collect())?;
+        let args = |verb| [verb, self.kind, &self.id];
+        let updated = updated.iter();
+        let updated = updated.map(|(key, value)| Command::with_values(&args("set"), &[key, value]));
+        let removed = removed.iter();
+        let removed = removed.map(|key| Command::with_values(&args("del"), &[key]));
+        batches.extend(in_turn(updated.chain(removed))?);
+        Ok(batches)
     }
 
-    /// What adds `entries`, to `version` if one is given.
+    /// Builds the batches that add `entries`, to `version` if one is given.
     fn additions(
         &self,
         version: Option<&str>,
         entries: Vec<Entry<'_>>,
     ) -> Result<Vec<Message>, RuntimeError> {
-        let words = ["add", self.kind].into_iter().chain(version);
-        let words: Vec<_> = words.chain([self.id.as_str()]).collect();
+        let args = ["add", self.kind].into_iter().chain(version);
+        let args: Vec<_> = args.chain([self.id.as_str()]).collect();
         if !self.has_values() {
             let patterns = entries.iter();
-            let all = patterns.map(|(pattern, _)| Command::with_values(&words, &[pattern]));
-            return in_turn(all);
+            let commands = patterns.map(|(pattern, _)| Command::with_values(&args, &[pattern]));
+            return in_turn(commands);
         }
-        let add = command(Command::new(&words))?;
-        let mut messages: Vec<Message> = Vec::new();
+        let add = command(Command::new(&args))?;
+        let mut batches: Vec<Message> = Vec::new();
         for (key, value) in entries {
             let line = format!("{key} {value}");
-            match messages.last_mut() {
+            match batches.last_mut() {
                 Some((_, Some(lines))) if lines.len() + line.len() < MOST => {
                     lines.push('\n');
                     lines.push_str(&line);
                 }
-                _ => messages.push((add.clone(), Some(line))),
+                _ => batches.push((add.clone(), Some(line))),
             }
         }
-        Ok(messages)
+        Ok(batches)
     }
 }
 
-/// `commands` in as few messages as HAProxy takes them.
+/// Packs `commands` into as few batches as the size limit allows.
 pub(super) fn in_turn(
     commands: impl Iterator<Item = Result<Command, CommandError>>,
 ) -> Result<Vec<Message>, RuntimeError> {
-    let (mut messages, mut some, mut length) = (Vec::new(), Vec::new(), 0);
+    let (mut batches, mut batch, mut length) = (Vec::new(), Vec::new(), 0);
     for next in commands {
         let next = command(next)?;
-        if length + next.len() > MOST && !some.is_empty() {
-            messages.push((Command::in_turn(&some), None));
-            (some, length) = (Vec::new(), 0);
+        if length + next.len() > MOST && !batch.is_empty() {
+            batches.push((Command::in_turn(&batch), None));
+            (batch, length) = (Vec::new(), 0);
         }
         length += next.len() + 1;
-        some.push(next);
+        batch.push(next);
     }
-    if !some.is_empty() {
-        messages.push((Command::in_turn(&some), None));
+    if !batch.is_empty() {
+        batches.push((Command::in_turn(&batch), None));
     }
-    Ok(messages)
+    Ok(batches)
 }
 
-pub(super) fn command(made: Result<Command, CommandError>) -> Result<Command, RuntimeError> {
-    made.map_err(|error| refused(error.to_string()))
+pub(super) fn command(result: Result<Command, CommandError>) -> Result<Command, RuntimeError> {
+    result.map_err(|error| refused(error.to_string()))
 }
 
-fn refused(words: String) -> RuntimeError {
+fn refused(message: String) -> RuntimeError {
     RuntimeError::Refused {
         command: "map or ACL update".to_owned(),
-        words,
+        words: message,
     }
 }

@@ -1,10 +1,11 @@
+//! Tests the Runtime API client against mock sockets.
 use proptest::prelude::*;
 use tokio::net::UnixListener;
 
 use super::*;
 
-/// A socket that reads one command and answers with `reply`; it keeps the connection open if told so.
-async fn answering(reply: &'static [u8], keeps_open: bool) -> (tempfile::TempDir, RuntimeSocket) {
+/// Starts a mock socket that reads one command and sends `reply`. With `keep_open`, it never closes the connection.
+async fn answering(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDir, RuntimeSocket) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     let listener = UnixListener::bind(&path).unwrap();
@@ -13,7 +14,7 @@ async fn answering(reply: &'static [u8], keeps_open: bool) -> (tempfile::TempDir
         let mut command = [0; 64];
         let _ = stream.read(&mut command).await;
         stream.write_all(reply).await.unwrap();
-        if keeps_open {
+        if keep_open {
             std::future::pending::<()>().await;
         }
     });
@@ -21,7 +22,7 @@ async fn answering(reply: &'static [u8], keeps_open: bool) -> (tempfile::TempDir
 }
 
 #[tokio::test]
-async fn a_reply_cut_short_is_no_reply() {
+async fn truncated_reply_is_an_error() {
     for reply in [&b""[..], b"Name: HAProxy\nVers", b"Name: HAProxy\n"] {
         let (_dir, socket) = answering(reply, false).await;
         let error = socket.info().await.unwrap_err();
@@ -30,7 +31,7 @@ async fn a_reply_cut_short_is_no_reply() {
 }
 
 #[tokio::test]
-async fn silence_ends_at_the_deadline() {
+async fn unfinished_reply_times_out() {
     let (_dir, socket) = answering(b"Name: HAProxy\n\n", true).await;
     let socket = socket.with_deadline(Duration::from_millis(30));
     let error = socket.info().await.unwrap_err();
@@ -38,7 +39,7 @@ async fn silence_ends_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn an_endless_reply_is_refused() {
+async fn oversized_reply_is_rejected() {
     let (_dir, socket) = answering(&[b'x'; 4096], false).await;
     let error = socket.with_max_reply(1000).stat().await.unwrap_err();
     assert!(
@@ -48,13 +49,13 @@ async fn an_endless_reply_is_refused() {
 }
 
 #[tokio::test]
-async fn a_missing_socket_is_unreachable() {
+async fn missing_socket_is_unreachable() {
     let error = RuntimeSocket::new("/nowhere/s").info().await.unwrap_err();
     assert!(matches!(error, RuntimeError::Unreachable { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn refusals_keep_their_words() {
+async fn rejection_includes_haproxy_message() {
     let set = Command::new(&["set", "server", "a/b", "weight", "1"]).unwrap();
     let (_dir, socket) = answering(b"No such server.\n\n", false).await;
     let error = socket.tell(&set).await.unwrap_err();
@@ -70,7 +71,7 @@ async fn refusals_keep_their_words() {
 }
 
 #[test]
-fn garbage_is_an_error_and_says_what_is_wrong() {
+fn parse_errors_name_the_invalid_field() {
     assert!(Info::parse("Pid: x\n").unwrap_err().contains("Pid"));
     assert!(ServersState::parse("2\n").unwrap_err().contains("version"));
     assert!(
@@ -82,7 +83,7 @@ fn garbage_is_an_error_and_says_what_is_wrong() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn parsers_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let text = String::from_utf8_lossy(&bytes);
         let _ = Info::parse(&text);
         let _ = ServersState::parse(&text);
@@ -90,10 +91,11 @@ proptest! {
     }
 }
 
-/// A socket that answers each line of a session with the next of `replies`, then closes.
+/// Starts a mock socket that answers each command of a session with the next of `replies`. It then closes the
+/// connection unless `keep_open` is set.
 async fn conversing(
     replies: &'static [&'static [u8]],
-    keeps_open: bool,
+    keep_open: bool,
 ) -> (tempfile::TempDir, RuntimeSocket) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
@@ -105,7 +107,7 @@ async fn conversing(
             let _ = stream.read(&mut command).await;
             let _ = stream.write_all(reply).await;
         }
-        if keeps_open {
+        if keep_open {
             std::future::pending::<()>().await;
         }
     });
@@ -113,7 +115,7 @@ async fn conversing(
 }
 
 #[tokio::test]
-async fn a_session_tells_replies_apart_and_keeps_refusals() {
+async fn session_separates_replies_and_reports_rejections() {
     let replies: &[&[u8]] = &[
         b"\n> ",
         b"New server registered.\n\n> ",
@@ -139,33 +141,33 @@ async fn a_session_tells_replies_apart_and_keeps_refusals() {
 }
 
 #[tokio::test]
-async fn a_session_ends_with_a_typed_error() {
+async fn session_failures_have_distinct_errors() {
     let command = Command::fixed("show map");
     let (_dir, socket) = conversing(&[b"\n> ", b"half"], true).await;
     let socket = socket.with_deadline(Duration::from_millis(30));
     let mut session = socket.session().await.unwrap();
-    let late = session.ask(&command).await.unwrap_err();
-    assert!(matches!(late, RuntimeError::TimedOut { .. }), "{late}");
+    let timed_out = session.ask(&command).await.unwrap_err();
+    assert!(matches!(timed_out, RuntimeError::TimedOut { .. }), "{timed_out}");
 
     let (_dir, socket) = conversing(&[b"\n> ", b"half"], false).await;
-    let half = socket.session().await.unwrap().ask(&command).await;
-    assert!(matches!(half, Err(RuntimeError::ClosedEarly { .. })));
+    let truncated = socket.session().await.unwrap().ask(&command).await;
+    assert!(matches!(truncated, Err(RuntimeError::ClosedEarly { .. })));
 
     let (_dir, socket) = conversing(&[b"\n> ", &[b'x'; 4096]], false).await;
     let mut session = socket.with_max_reply(1000).session().await.unwrap();
-    let long = session.ask(&command).await.unwrap_err();
-    assert!(matches!(long, RuntimeError::TooLong { .. }), "{long}");
+    let too_long = session.ask(&command).await.unwrap_err();
+    assert!(matches!(too_long, RuntimeError::TooLong { .. }), "{too_long}");
 
     let (_dir, socket) = conversing(&[b"Permission denied\n\n> "], false).await;
-    let refused = socket.session().await.unwrap_err();
-    assert!(matches!(refused, RuntimeError::Refused { .. }), "{refused}");
+    let rejected = socket.session().await.unwrap_err();
+    assert!(matches!(rejected, RuntimeError::Refused { .. }), "{rejected}");
 }
 
 const MAPS: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \
                     'h.cfg' line 15. curr_ver=0 next_ver=0 entry_cnt=1\n-1 (virt) no file\n";
 
 #[tokio::test]
-async fn maps_are_read_and_what_is_none_is_an_error() {
+async fn parses_maps_and_rejects_malformed_replies() {
     let maps = super::maps::parse_list(MAPS).unwrap();
     assert_eq!(maps.len(), 1);
     assert_eq!(
@@ -192,7 +194,7 @@ async fn maps_are_read_and_what_is_none_is_an_error() {
 
 proptest! {
     #[test]
-    fn any_maps_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0..MAPS.len()) {
+    fn map_parsers_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0..MAPS.len()) {
         let text = String::from_utf8_lossy(&bytes);
         let _ = super::maps::parse_list(&format!("# id (file) \n{text}"));
         let _ = super::maps::parse_list(&MAPS[..cut]);

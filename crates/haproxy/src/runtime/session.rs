@@ -1,14 +1,15 @@
-//! Many commands over one connection: HAProxy's interactive mode (`prompt`, Management Guide, section 9.3), in which each
-//! reply ends with a prompt. A command takes some 15 µs this way, a quarter of what one on a connection of its own does.
+//! Sends many commands over one connection in HAProxy's interactive mode (`prompt`; Management Guide, section 9.3), in
+//! which each reply ends with a prompt. A command takes about 15 µs, a quarter of the time needed with a new
+//! connection.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{Command, ORDINARY_REPLY, RuntimeError, RuntimeSocket, Stream, accept, refusal, text};
 
-/// What ends a reply in interactive mode.
+/// The terminator of a reply in interactive mode.
 const PROMPT: &[u8] = b"\n> ";
 
-/// A connection on which HAProxy takes one command after the other. After an error it is of no more use.
+/// An interactive Runtime API connection. It must not be reused after an error.
 #[derive(Debug)]
 pub struct Session {
     socket: RuntimeSocket,
@@ -16,10 +17,10 @@ pub struct Session {
 }
 
 impl RuntimeSocket {
-    /// Opens a connection for many commands.
+    /// Opens an interactive session.
     ///
     /// # Errors
-    /// When nobody answers.
+    /// Fails if HAProxy is unreachable or does not respond.
     pub async fn session(&self) -> Result<Session, RuntimeError> {
         let stream = self.connect().await?;
         let mut session = Session {
@@ -32,39 +33,39 @@ impl RuntimeSocket {
 }
 
 impl Session {
-    /// As [`RuntimeSocket::ask`], on this connection.
+    /// Runs `command` in this session and returns the reply.
     ///
     /// # Errors
-    /// As there.
+    /// See [`RuntimeSocket::query`].
     pub async fn ask(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let deadline = self.socket.deadline;
-        let reply = tokio::time::timeout(deadline, self.exchange(command))
+        let timeout = self.socket.deadline;
+        let reply = tokio::time::timeout(timeout, self.exchange(command))
             .await
             .map_err(|_| RuntimeError::TimedOut {
                 socket: self.socket.path.clone(),
                 command: command.to_string(),
-                deadline,
+                deadline: timeout,
             })??;
         match refusal(&reply) {
-            Some(words) => Err(RuntimeError::Refused {
+            Some(message) => Err(RuntimeError::Refused {
                 command: command.to_string(),
-                words,
+                words: message,
             }),
             None => Ok(reply),
         }
     }
 
-    /// As [`RuntimeSocket::tell`], on this connection.
+    /// Runs a command that modifies state in this session.
     ///
     /// # Errors
-    /// As there.
+    /// See [`RuntimeSocket::execute`].
     pub async fn tell(&mut self, command: &Command) -> Result<(), RuntimeError> {
         let reply = self.ask(command).await?;
         accept(command, &reply)
     }
 
     async fn exchange(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let broken = |source| RuntimeError::Broken {
+        let io_error = |source| RuntimeError::Broken {
             socket: self.socket.path.clone(),
             command: command.to_string(),
             source,
@@ -73,10 +74,10 @@ impl Session {
         self.stream
             .write_all(line.as_bytes())
             .await
-            .map_err(broken)?;
+            .map_err(io_error)?;
         let mut reply = Vec::with_capacity(ORDINARY_REPLY);
         while !reply.ends_with(PROMPT) {
-            let read = self.stream.read_buf(&mut reply).await.map_err(broken)?;
+            let read = self.stream.read_buf(&mut reply).await.map_err(io_error)?;
             if read == 0 {
                 return Err(RuntimeError::ClosedEarly {
                     socket: self.socket.path.clone(),

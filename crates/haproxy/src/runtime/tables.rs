@@ -1,14 +1,11 @@
-//! What a stick table has counted (`show table`, Management Guide, section 9.3).
+//! Reads connection counters from stick tables (`show table`; Management Guide, section 9.3).
 
 use std::collections::BTreeSet;
 
 use super::{Command, RuntimeError, RuntimeSocket, garbled};
 
 impl RuntimeSocket {
-    /// The names of the stick tables that have entries.
-    ///
-    /// # Errors
-    /// When there is no answer.
+    /// Returns the names of the stick tables that have entries.
     pub(crate) async fn used_tables(&self) -> Result<BTreeSet<String>, RuntimeError> {
         let reply = self.ask(&Command::fixed("show table")).await?;
         let lines = reply.lines().filter(|line| !line.ends_with(", used:0"));
@@ -16,10 +13,7 @@ impl RuntimeSocket {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// The keys of a stick table that has the connections counted of each (`conn_cnt`), and how many they are.
-    ///
-    /// # Errors
-    /// When there is no answer, or it is not a table's content.
+    /// Returns each key of `table` with its connection count (`conn_cnt`).
     pub(crate) async fn connections_counted(
         &self,
         table: &str,
@@ -34,7 +28,7 @@ impl RuntimeSocket {
     }
 }
 
-/// `0x55aa: key=192.0.2.7 use=0 exp=3587 shard=0 conn_cnt=3`, one a line, after a line that begins with `# table: `.
+/// Parses a `# table: ` header followed by lines such as `0x55aa: key=192.0.2.7 use=0 exp=3587 shard=0 conn_cnt=3`.
 fn parse(reply: &str) -> Result<Vec<(String, u64)>, String> {
     if !reply.starts_with("# table: ") {
         return Err("missing table header".to_owned());
@@ -42,8 +36,8 @@ fn parse(reply: &str) -> Result<Vec<(String, u64)>, String> {
     let lines = reply.lines().skip(1).filter(|line| !line.is_empty());
     let entries = lines.map(|line| {
         let value = |name: &str| {
-            let mut words = line.split(' ');
-            words.find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+            let mut fields = line.split(' ');
+            fields.find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
         };
         let count = value("conn_cnt").and_then(|count| count.parse().ok());
         let entry = value("key").map(str::to_owned).zip(count);
@@ -57,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_read() {
+    fn parses_connection_counts() {
         let reply = "# table: web, type: string, size:10240, used:2\n\
             0x5581: key=192.0.2.7 use=0 exp=2073599990 shard=0 conn_cnt=3\n\
             0x5582: key=2001:db8::/64 use=1 exp=0 conn_cnt=12\n";

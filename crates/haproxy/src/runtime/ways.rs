@@ -1,4 +1,4 @@
-//! The ways to ask an HAProxy that others have set up, as far as its configuration has any.
+//! Finds the runtime sockets of an HAProxy that hafleet did not configure.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -8,20 +8,20 @@ use hafleet_model::with_causes;
 use super::RuntimeSocket;
 use crate::text::{place, split};
 
-/// What has to be known of the process besides its configuration.
+/// The information needed, besides the configuration, to locate a process's runtime sockets.
 pub(crate) struct Ways<'a, F> {
-    /// The socket of its master (`-S`), if it has one.
+    /// The master CLI socket (`-S`), if there is one.
     pub(crate) master: Option<&'a Path>,
-    /// Whether it listens in the network that this process is in.
+    /// Whether HAProxy is in the same network namespace as this process.
     pub(crate) is_near: bool,
-    /// Where this process finds a file that it has.
+    /// Translates a path in HAProxy's file system to one that this process can open.
     pub(crate) seen: F,
 }
 
 impl<F: Fn(&Path) -> PathBuf> Ways<'_, F> {
-    /// The runtime sockets that the configuration `text` has HAProxy make (`stats socket`), in its order, and then its master's.
+    /// Returns the `stats socket`s of the configuration `text` in order, followed by the master CLI.
     pub(crate) fn of(&self, text: &str) -> Vec<RuntimeSocket> {
-        let own = text
+        let configured = text
             .lines()
             .filter_map(|line| match split(line).as_slice() {
                 [first, second, address, ..] if first == "stats" && second == "socket" => {
@@ -32,7 +32,7 @@ impl<F: Fn(&Path) -> PathBuf> Ways<'_, F> {
         let master = self
             .master
             .map(|path| RuntimeSocket::of_master((self.seen)(path)));
-        own.chain(master).collect()
+        configured.chain(master).collect()
     }
 
     fn at(&self, address: &str) -> Option<RuntimeSocket> {
@@ -49,13 +49,15 @@ impl<F: Fn(&Path) -> PathBuf> Ways<'_, F> {
     }
 }
 
-/// Whether `address` is this machine's now: HAProxy may listen on one that another load balancer has, which would answer for itself.
+/// Returns whether `address` is currently assigned to this machine. HAProxy may bind a VIP that another node holds, in
+/// which case that node would respond.
 pub(crate) fn is_own(address: IpAddr) -> bool {
     let any = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // Nothing is sent: the kernel chooses from where it would be, which to itself is the same address.
+    // Connecting a UDP socket sends nothing but selects a source address, which equals the destination only if the
+    // destination is local.
     let source = || {
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
         socket.connect((address, 9)).ok()?;
@@ -64,7 +66,7 @@ pub(crate) fn is_own(address: IpAddr) -> bool {
     address.is_loopback() || address == any || source() == Some(address)
 }
 
-/// The first of `sockets` on which HAProxy answers.
+/// Returns the first of `sockets` that responds.
 pub(crate) async fn answering(sockets: Vec<RuntimeSocket>) -> Option<RuntimeSocket> {
     for socket in sockets {
         match socket.info().await {
@@ -82,17 +84,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_are_found_in_all_their_forms() {
+    fn finds_sockets_in_all_address_formats() {
         let text = "global\n stats socket /run/a.sock mode 660\n stats socket ipv4@127.0.0.1:9\n stats timeout 30s\n \
                     stats socket \"unix@/run/b.sock\"\n stats socket :10 level admin\n# stats socket /run/c.sock\n \
                     stats socket fd@3\n";
-        let ways = |is_near| Ways {
+        let locator = |shares_network| Ways {
             master: Some(Path::new("/run/master.sock")),
-            is_near,
+            is_near: shares_network,
             seen: |path: &Path| Path::new("/there").join(path.strip_prefix("/").unwrap()),
         };
-        let shown = |is_near| -> Vec<_> {
-            let sockets = ways(is_near).of(text).into_iter();
+        let paths = |shares_network| -> Vec<_> {
+            let sockets = locator(shares_network).of(text).into_iter();
             sockets
                 .map(|socket| socket.path().display().to_string())
                 .collect()
@@ -102,15 +104,15 @@ mod tests {
             "/there/run/b.sock",
             "/there/run/master.sock",
         ];
-        assert_eq!(shown(false), files);
+        assert_eq!(paths(false), files);
         let all = [files[0], "127.0.0.1:9", files[1], "127.0.0.1:10", files[2]];
-        assert_eq!(shown(true), all);
+        assert_eq!(paths(true), all);
     }
 
     #[test]
-    fn an_address_of_another_machine_is_not_asked() {
+    fn remote_address_is_not_local() {
         assert!(is_own("127.0.0.2".parse().unwrap()));
-        // Of a network for examples (RFC 5737).
+        // An address reserved for documentation (RFC 5737).
         assert!(!is_own("192.0.2.77".parse().unwrap()));
     }
 }
