@@ -1,5 +1,7 @@
 //! The command line: every command and option, as clap reads them and as the manual page and completions show them.
 
+mod aliases;
+
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,8 +12,9 @@ use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::EXAMPLES;
 use hafleet_model::{NodeId, Revision};
 
+use self::aliases::Alias;
 use crate::commands::adopt::args::AdoptArgs;
-use crate::commands::blocks::{BlockArgs, UnblockArgs};
+use crate::commands::blocks::BlocklistArgs;
 use crate::commands::dashboard::DashboardArgs;
 use crate::commands::dns_args::DnsArgs;
 use crate::commands::elb::ElbCommand;
@@ -20,15 +23,15 @@ use crate::commands::init::InitArgs;
 use crate::commands::members_args::{ConflictsArgs, ForgetArgs, LeaveArgs};
 use crate::commands::pki::args::{NodeTokenArgs, PkiCommand};
 use crate::commands::problems::ExplainArgs;
-use crate::commands::questions::args::{CheckArgs, QueryArgs, WaitArgs};
-use crate::commands::roll::args::RollArgs;
+use crate::commands::questions::args::{CheckArgs, QueryArgs};
 use crate::commands::rollout::{RolloutArgs, TrialArgs, WavesArgs};
 use crate::commands::route::RouteArgs;
 use crate::commands::server_args::{BackendCommand, LastingArgs, ServerCommand};
 use crate::commands::top::args::TopArgs;
 use crate::commands::update::UpdateArgs;
 use crate::options::{
-    AGENT_FILE, Format, Output, OutputParser, SmallWriteArgs, Target, WriteArgs, duration,
+    AGENT_FILE, Expiry, Format, Output, OutputParser, SmallWriteArgs, Target, WriteArgs, duration,
+    expiry,
 };
 use crate::question::Consent;
 
@@ -67,7 +70,7 @@ impl Cli {
 
 const EXIT_STATUS: &str = "\
 Exit status: 0 success, 1 failure, 2 usage error or invalid file, 3 rejected (revision conflict, no quorum), \
-4 unreachable or timed out. `check`, `query` and `wait` use their own exit statuses, for monitoring systems.";
+4 unreachable or timed out. `check` and `query` use their own exit statuses, for monitoring systems.";
 
 /// The commands.
 #[derive(Debug, Subcommand)]
@@ -78,8 +81,6 @@ pub(crate) enum Command {
     Adopt(AdoptArgs),
     /// Run the agent that manages the local HAProxy
     Agent(AgentArgs),
-    /// Run VIP failover with keepalived, independently of the agent
-    Vrrp(VrrpArgs),
     /// Run a demo fleet on this machine
     Demo(DemoArgs),
     /// Manage the fleet's CA and its node and user certificates
@@ -89,30 +90,23 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// Explain a problem reported by `status`, and how to fix it
     Explain(ExplainArgs),
-    /// List nodes
-    Nodes,
-    /// Show, drain, reload or remove a node
+    /// List, drain, reload and remove nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Add, change, drain and remove servers
+    /// List, add, change, drain and remove servers
     #[command(subcommand)]
     Server(ServerCommand),
-    /// Add, change and remove backends
+    /// List and edit backends, and run rolling deployments
     #[command(subcommand)]
     Backend(BackendCommand),
     /// Manage the spec's files: maps, ACLs, Lua, error pages, CAs
     #[command(subcommand)]
     File(FileCommand),
-    /// List servers with their state and last health check
-    Servers(ServersArgs),
     /// List overrides, such as drained nodes and servers
-    Overrides,
+    #[command(alias = "override")]
+    Overrides(OverridesArgs),
     /// Block client IPs on all load balancers within a second
-    Block(BlockArgs),
-    /// Unblock client IPs
-    Unblock(UnblockArgs),
-    /// List blocked client IPs and their denied request counts
-    Blocks,
+    Block(BlocklistArgs),
     /// Preview the changes that a spec would make on each node
     Plan(PlanArgs),
     /// Apply a spec to the fleet
@@ -127,21 +121,19 @@ pub(crate) enum Command {
         #[command(flatten)]
         write: WriteArgs,
     },
-    /// Print, validate, compare and import specs
+    /// Print, validate, render, compare and import specs
     #[command(subcommand)]
     Spec(SpecCommand),
     /// Manage the TLS certificates served to clients
     #[command(subcommand)]
     Certificate(CertificateCommand),
-    /// Manage access keys for the AWS ELB-compatible API
+    /// Manage ELB API keys, or update a standalone HAProxy from EC2
     #[command(subcommand)]
-    Elb(ElbCommand),
-    /// Rotate the encryption key (moved to `certificate rotate-key`)
-    #[command(subcommand, hide = true)]
-    Secrets(SecretsCommand),
-    /// Show service discovery sources and approve server removals
-    Sources(SourcesArgs),
-    /// Show and manage the fleet's DNS records
+    Compat(CompatCommand),
+    /// List service discovery sources and approve server removals
+    #[command(alias = "sources")]
+    Source(SourcesArgs),
+    /// List and manage the fleet's DNS records
     Dns(DnsArgs),
     /// Show the audit log of changes and denied requests
     Audit(AuditArgs),
@@ -151,36 +143,68 @@ pub(crate) enum Command {
     Check(CheckArgs),
     /// Evaluate a CEL expression across all load balancers
     Query(QueryArgs),
-    /// Wait until a CEL expression is true
-    Wait(WaitArgs),
     /// Open the web dashboard in a browser
     Dashboard(DashboardArgs),
     /// Watch nodes, backends and servers in real time
     Top(TopArgs),
-    /// Run a rolling deployment or restart of a backend's servers
-    Roll(RollArgs),
     /// Create a support bundle for a bug report, without secrets
     Support(SupportArgs),
-    /// Print the haproxy.cfg generated from a spec
-    Render(RenderArgs),
-    /// Update a standalone HAProxy from EC2 security groups
-    Update(UpdateArgs),
     /// Generate a shell completion script
     Completions {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
     /// Print the man page, or write a man page for each command
+    #[command(hide = true)]
     Man {
         /// Write all man pages (hafleet.1, hafleet-apply.1, ...) to this directory
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
+    /// A released spelling. [`Cli::resolve_aliases`] replaces it before the command runs.
+    #[command(flatten)]
+    Alias(Alias),
+}
+
+/// The commands of `compat`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum CompatCommand {
+    /// Manage access keys for the AWS ELB-compatible API
+    #[command(subcommand)]
+    Elb(ElbCommand),
+    /// Update a standalone HAProxy from EC2 security groups
+    Update(Box<UpdateArgs>),
+}
+
+/// Options of `overrides`.
+#[derive(Debug, Args)]
+pub(crate) struct OverridesArgs {
+    /// Defaults to `list`.
+    #[command(subcommand)]
+    pub command: Option<OverridesCommand>,
+}
+
+/// The commands of `overrides`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OverridesCommand {
+    /// List drained nodes, and server state and weight overrides [default]
+    List,
+}
+
+/// The commands of `agent`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum AgentCommand {
+    /// Run VIP failover with keepalived, independently of the agent
+    Vrrp(VrrpArgs),
 }
 
 /// Options of `agent`.
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AgentArgs {
+    /// Another daemon to run instead of the agent.
+    #[command(subcommand)]
+    pub command: Option<AgentCommand>,
     /// Agent configuration file
     #[arg(long, default_value = AGENT_FILE, value_name = "FILE")]
     pub config: PathBuf,
@@ -189,7 +213,7 @@ pub(crate) struct AgentArgs {
     pub check: bool,
 }
 
-/// Options of `vrrp`.
+/// Options of `agent vrrp`.
 #[derive(Debug, Args)]
 pub(crate) struct VrrpArgs {
     /// Agent configuration file
@@ -206,9 +230,9 @@ pub(crate) struct DemoArgs {
     /// Directory for the demo's files [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Exit after this time [default: run until Ctrl-C]
-    #[arg(long = "for", value_parser = duration, value_name = "DURATION")]
-    pub run_for: Option<Duration>,
+    /// Exit after this time, such as 10m; `forever` runs until Ctrl-C
+    #[arg(long = "for", value_parser = expiry, value_name = "DURATION", default_value = "forever")]
+    pub run_for: Expiry,
     /// Spec to apply [default: a small built-in spec]
     #[arg(long, value_name = "FILE")]
     pub spec: Option<PathBuf>,
@@ -222,7 +246,7 @@ pub(crate) struct StatusArgs {
     pub watch: bool,
 }
 
-/// Options of `servers`.
+/// Options of `server list`.
 #[derive(Debug, Args)]
 pub(crate) struct ServersArgs {
     /// List only this backend's servers
@@ -232,6 +256,8 @@ pub(crate) struct ServersArgs {
 /// The commands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
+    /// List nodes
+    List,
     /// Show a node's details, including its HAProxy and recent reloads
     Show {
         /// Node name [default: the node you connect to]
@@ -335,6 +361,7 @@ pub(crate) enum SpecCommand {
         into: Option<PathBuf>,
     },
     /// List revisions and rollouts, newest first
+    #[command(alias = "list")]
     History {
         /// Maximum number of entries
         #[arg(long, default_value_t = 20)]
@@ -355,6 +382,7 @@ pub(crate) enum SpecCommand {
         revision: Option<Revision>,
     },
     /// Alias for `rollback`
+    #[command(hide = true)]
     Rollback {
         /// Revision to restore [default: the previous revision, after confirmation]
         revision: Option<Revision>,
@@ -371,11 +399,14 @@ pub(crate) enum SpecCommand {
         name: Option<String>,
     },
     /// Validate a spec without applying it: locally, or on the fleet with --endpoint
+    #[command(name = "validate", alias = "check")]
     Check {
         /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
+    /// Print the haproxy.cfg generated from a spec
+    Render(RenderArgs),
     /// Convert a haproxy.cfg to a spec. Lines with no equivalent spec field are kept as raw text
     Import(ImportArgs),
 }
@@ -493,29 +524,19 @@ pub(crate) enum CertificateIssuerCommand {
     },
 }
 
-/// The commands of `secrets`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum SecretsCommand {
-    /// Alias for `certificate rotate-key`
-    RotateKey {
-        /// Conditions and comment.
-        #[command(flatten)]
-        write: SmallWriteArgs,
-    },
-}
-
-/// Options of `sources`.
+/// Options of `source`.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct SourcesArgs {
     /// What to do, if not to show them.
     #[command(subcommand)]
     pub command: Option<SourcesCommand>,
 }
 
-/// The commands of `sources`.
+/// The commands of `source`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SourcesCommand {
+    /// List sources, their errors and deferred server removals [default]
+    List,
     /// Approve deferred server removals
     #[command(alias = "confirm")]
     Approve {
@@ -549,7 +570,7 @@ pub(crate) struct SupportArgs {
     pub config: PathBuf,
 }
 
-/// Options of `render`.
+/// Options of `spec render`.
 #[derive(Debug, Args)]
 pub(crate) struct RenderArgs {
     /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input

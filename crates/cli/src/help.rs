@@ -2,6 +2,7 @@
 //!
 //! [`crate::args`] has the commands and options themselves, each with its text.
 
+use std::ffi::OsString;
 use std::fmt::Write as _;
 
 use clap::builder::StyledStr;
@@ -9,60 +10,45 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::args::Cli;
+use crate::options::move_bare_wait;
 
 /// All commands that are shown, in the order in which people need them.
-pub(crate) const GROUPS: [(&str, &[&str]); 5] = [
-    ("Set up", &["init", "adopt", "agent", "vrrp", "demo"]),
-    (
-        "Configure",
-        &[
-            "spec",
-            "plan",
-            "apply",
-            "rollback",
-            "rollout",
-            "backend",
-            "server",
-            "file",
-            "certificate",
-        ],
-    ),
-    (
-        "Operate",
-        &[
-            "node",
-            "overrides",
-            "block",
-            "unblock",
-            "blocks",
-            "roll",
-            "sources",
-            "dns",
-            "pki",
-            "elb",
-        ],
-    ),
+pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
+    ("Get started", &["demo", "init", "adopt"]),
     (
         "Monitor",
-        &[
-            "status",
-            "explain",
-            "nodes",
-            "servers",
-            "dashboard",
-            "top",
-            "route",
-            "check",
-            "query",
-            "wait",
-            "audit",
-            "support",
-        ],
+        &["status", "dashboard", "top", "check", "query", "audit"],
     ),
     (
-        "Without a fleet",
-        &["render", "update", "completions", "man"],
+        "Configure",
+        &["plan", "apply", "rollout", "rollback", "spec"],
     ),
+    (
+        "Manage",
+        &[
+            "node",
+            "backend",
+            "server",
+            "overrides",
+            "source",
+            "dns",
+            "certificate",
+            "file",
+            "block",
+        ],
+    ),
+    ("Troubleshoot", &["explain", "route", "support"]),
+    ("Administer", &["agent", "pki", "compat", "completions"]),
+];
+
+/// The examples at the end of `hafleet --help`.
+const TOP_LEVEL_EXAMPLES: &[&str] = &[
+    "hafleet status",
+    "hafleet plan shop.yaml",
+    "hafleet apply shop.yaml --wait",
+    "hafleet server list web",
+    "hafleet server drain web/web1 --for 2h",
+    "hafleet rollback",
 ];
 
 /// What people type most often, by command.
@@ -84,14 +70,14 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "roll",
-        &["hafleet roll web --at-a-time 2 --min-up 80% -- ssh {server} deploy.sh"],
+        "backend roll",
+        &["hafleet backend roll web --at-a-time 2 --min-up 80% -- ssh {server} deploy.sh"],
     ),
     (
-        "block",
+        "block add",
         &[
-            "hafleet block 203.0.113.7 --for 1h -m 'password guessing'",
-            "hafleet block 203.0.113.0/24 2001:db8::/48",
+            "hafleet block add 203.0.113.7 --for 1h -m 'password guessing'",
+            "hafleet block add 203.0.113.0/24 2001:db8::/48",
         ],
     ),
     ("demo", &["hafleet demo --nodes 5 --for 10m"]),
@@ -113,7 +99,6 @@ const EXAMPLES: &[(&str, &[&str])] = &[
             "hafleet route https://shop.example.com/cart --file shop.yaml --from 192.0.2.7",
         ],
     ),
-    ("spec rollback", &["hafleet spec rollback 3.17 --wait 30s"]),
     (
         "spec import",
         &["hafleet spec import /etc/haproxy/haproxy.cfg > shop.yaml"],
@@ -187,8 +172,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "pki issuer",
-        &["hafleet pki issuer --authority /media/usb/authority"],
+        "pki intermediate",
+        &["hafleet pki intermediate --authority /media/usb/authority"],
     ),
     ("pki revoke", &["hafleet pki revoke --person ada --publish"]),
     (
@@ -200,8 +185,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         &["hafleet pki join --token-file token --out lb4"],
     ),
     (
-        "elb key create",
-        &["hafleet elb key create --person terraform"],
+        "compat elb key create",
+        &["hafleet compat elb key create --person terraform"],
     ),
     (
         "check",
@@ -211,17 +196,17 @@ const EXAMPLES: &[(&str, &[&str])] = &[
             "hafleet check rolling-restart web --at-a-time 2",
         ],
     ),
-    ("render", &["hafleet render shop.yaml"]),
-    ("query", &["hafleet query 'lbs.map(lb, lb.connections)'"]),
+    ("spec render", &["hafleet spec render shop.yaml"]),
     (
-        "wait",
+        "query",
         &[
-            "hafleet wait 'lbs.all(lb, lb.servers.exists(s, s.name == \"web3\" && s.state == \"up\"))'",
+            "hafleet query 'lbs.map(lb, lb.connections)'",
+            "hafleet query 'lbs.all(lb, lb.servers.exists(s, s.name == \"web3\" && s.state == \"up\"))' --wait",
         ],
     ),
     (
-        "update",
-        &["hafleet update --security-group web --output /etc/haproxy/haproxy.cfg"],
+        "compat update",
+        &["hafleet compat update --security-group web --output /etc/haproxy/haproxy.cfg"],
     ),
 ];
 
@@ -233,7 +218,11 @@ pub(crate) fn examples(path: &str) -> &'static [&'static str] {
 
 /// The command line with its help. An option that goes with several commands is shown where it belongs, and taken by all of them.
 pub(crate) fn command() -> Command {
-    let command = Cli::command();
+    // `block NETWORK` is the released spelling of `block add NETWORK`.
+    let command = Cli::command().mut_subcommand("block", |block| {
+        let block = block.override_usage("hafleet block <COMMAND>");
+        block.mut_args(|argument| argument.hide(true))
+    });
     let overview = overview(&command);
     shaped(command, &mut Vec::new(), &[]).help_template(overview)
 }
@@ -243,9 +232,17 @@ pub(crate) fn command() -> Command {
 /// # Errors
 /// When that is no command line of it, or a question about itself, such as `--help`.
 pub(crate) fn parse() -> Result<Cli, clap::Error> {
+    parse_from(std::env::args_os().collect())
+}
+
+/// Parses `arguments`, which start with the program name, and resolves aliases.
+pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
+    move_bare_wait(&mut arguments);
     let mut command = command();
-    let mut matches = command.try_get_matches_from_mut(std::env::args_os())?;
-    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+    let mut matches = command.try_get_matches_from_mut(arguments)?;
+    let cli =
+        Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))?;
+    Ok(cli.resolve_aliases())
 }
 
 /// `command` at `path`, with examples, and without the options `inherited` from those above it.
@@ -263,7 +260,10 @@ fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)])
     let passed_on: Vec<_> = inherited.iter().cloned().chain(passed_on).collect();
     let header = *command.get_styles().get_header();
     let mut after = Vec::new();
-    let examples = examples(&path.join(" "));
+    let examples = match path.is_empty() {
+        true => TOP_LEVEL_EXAMPLES,
+        false => examples(&path.join(" ")),
+    };
     if !examples.is_empty() {
         let lines = examples.iter().map(|example| format!("\n  {example}"));
         after.push(format!(
@@ -272,6 +272,10 @@ fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)])
         ));
     }
     after.extend(command.get_after_help().map(ToString::to_string));
+    if path.is_empty() {
+        // The top-level help ends with its examples.
+        after.reverse();
+    }
     let mut above: Vec<_> = inherited.iter().map(|(name, _)| name.as_str()).collect();
     above.dedup();
     if !above.is_empty() {
@@ -295,7 +299,7 @@ fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)])
 /// An option of all commands, as the one at `path` has it: hidden, unless it means something else there.
 fn of_command(option: Arg, path: &[String]) -> Arg {
     match (path.join(" ").as_str(), option.get_id().as_str()) {
-        ("update", "output") => option
+        ("compat update" | "update", "output") => option
             .value_name("FILE")
             .hide_possible_values(true)
             .help("Output file [default: haproxy.cfg]"),
@@ -403,6 +407,8 @@ mod tests {
             help.contains("--endpoint") && help.contains("Exit status"),
             "{help}"
         );
+        let last_example = TOP_LEVEL_EXAMPLES.last().unwrap();
+        assert!(help.trim_end().ends_with(*last_example), "{help}");
     }
 
     #[test]
@@ -445,6 +451,17 @@ mod tests {
         });
         let lacks: Vec<_> = lacks.map(|(path, _)| path).collect();
         assert!(lacks.is_empty(), "{lacks:?}");
+    }
+
+    #[test]
+    fn examples_are_valid_command_lines() {
+        let examples = EXAMPLES.iter().flat_map(|(_, examples)| *examples);
+        for example in examples.chain(TOP_LEVEL_EXAMPLES) {
+            let words = shlex::split(example).unwrap();
+            if let Err(error) = parse_from(words.into_iter().map(OsString::from).collect()) {
+                panic!("{example}: {error}");
+            }
+        }
     }
 
     #[test]

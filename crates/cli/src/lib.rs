@@ -16,6 +16,8 @@
 
 mod args;
 #[cfg(test)]
+mod args_tests;
+#[cfg(test)]
 mod book_tests;
 mod client;
 mod commands;
@@ -36,7 +38,10 @@ use std::process::ExitCode;
 
 use hafleet_agent::Features;
 
-use crate::args::{Cli, Command, NodeCommand, SecretsCommand, SpecCommand};
+use crate::args::{
+    AgentArgs, AgentCommand, Cli, Command, CompatCommand, NodeCommand, OverridesCommand,
+    SpecCommand,
+};
 use crate::commands::elb::ElbCommand;
 use crate::failure::{Exit, Failure};
 use crate::options::Output;
@@ -68,7 +73,9 @@ pub fn main() -> ExitCode {
     };
     let printer = Printer::new(cli.format());
     let outcome = match &cli.command {
-        Command::Agent(args) => return commands::agent::run(args, printer),
+        Command::Agent(args) if args.command.is_none() => {
+            return commands::agent::run(args, printer);
+        }
         _ => tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -112,7 +119,6 @@ async fn ended(cli: Cli, printer: Printer) -> Result<ExitCode, Failure> {
     match cli.command {
         Command::Check(args) => Ok(commands::questions::check(args, target, printer).await),
         Command::Query(args) => Ok(commands::questions::query(&args, target, printer).await),
-        Command::Wait(args) => Ok(commands::questions::wait(&args, target, printer).await),
         Command::Plan(args) => commands::plan::run(&args, target, printer).await,
         _ => Box::pin(run(cli, printer))
             .await
@@ -123,12 +129,15 @@ async fn ended(cli: Cli, printer: Printer) -> Result<ExitCode, Failure> {
 async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
     let target = &cli.target;
     match cli.command {
-        Command::Agent(_)
+        Command::Agent(AgentArgs { command: None, .. })
+        | Command::Alias(_)
         | Command::Check(_)
         | Command::Query(_)
-        | Command::Wait(_)
         | Command::Plan(_) => Ok(()),
-        Command::Vrrp(args) => {
+        Command::Agent(AgentArgs {
+            command: Some(AgentCommand::Vrrp(args)),
+            ..
+        }) => {
             let config = hafleet_agent::Config::load(&args.config).map_err(Failure::invalid)?;
             let ended = hafleet_agent::run_vrrp(&config).await;
             ended.map_err(|error| Failure::new(Exit::Failed, error))
@@ -137,7 +146,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Pki(command) => commands::pki::run(command, target, printer).await,
         Command::Status(args) => commands::status::status(&args, target, printer).await,
         Command::Explain(args) => commands::problems::run(&args, printer),
-        Command::Nodes => commands::status::nodes(target, printer).await,
+        Command::Node(NodeCommand::List) => commands::status::nodes(target, printer).await,
         Command::Node(NodeCommand::Show { node }) => {
             commands::node::show(node, target, printer).await
         }
@@ -152,7 +161,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         }) => {
             let drain = commands::node_drain::Drain {
                 node,
-                lasting: lasting.lasting,
+                lasting: lasting.lasting.0,
                 write,
                 wait,
             };
@@ -176,11 +185,10 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Server(command) => commands::server::run(command, target, printer).await,
         Command::Backend(command) => commands::edit::backend(command, target, printer).await,
         Command::File(command) => commands::file::run(command, target, printer).await,
-        Command::Servers(args) => commands::servers::run(&args, target, printer).await,
-        Command::Overrides => commands::overrides::run(target, printer).await,
-        Command::Block(args) => commands::blocks::block(&args, target, printer).await,
-        Command::Unblock(args) => commands::blocks::unblock(&args, target, printer).await,
-        Command::Blocks => commands::blocks::list(target, printer).await,
+        Command::Overrides(args) => match args.command {
+            None | Some(OverridesCommand::List) => commands::overrides::run(target, printer).await,
+        },
+        Command::Block(args) => commands::blocks::run(args.into_command(), target, printer).await,
         Command::Apply(args) => commands::apply::apply(&args, target, printer).await,
         Command::Rollout(args) => commands::rollout::run(args.command, target, printer).await,
         Command::Spec(SpecCommand::Rollback { revision, write })
@@ -196,15 +204,15 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
         Command::Spec(SpecCommand::Check { files }) => {
             commands::check::check(&files, target, printer).await
         }
+        Command::Spec(SpecCommand::Render(args)) => {
+            commands::check::render(&args, target, printer).await
+        }
         Command::Spec(command) => commands::spec::run(command, target, printer).await,
         Command::Certificate(command) => commands::certificate::run(command, target, printer).await,
-        Command::Elb(ElbCommand::Key(command)) => {
+        Command::Compat(CompatCommand::Elb(ElbCommand::Key(command))) => {
             commands::elb::run(command, target, printer).await
         }
-        Command::Secrets(SecretsCommand::RotateKey { write }) => {
-            commands::secrets::rotate_key(&write, target, printer).await
-        }
-        Command::Sources(args) => commands::sources::run(args.command, target, printer).await,
+        Command::Source(args) => commands::sources::run(args.command, target, printer).await,
         Command::Dns(args) => commands::dns::run(args.command, target, printer).await,
         Command::Support(args) => Box::pin(commands::support::run(&args, target, printer)).await,
         Command::Audit(args) => commands::audit::run(&args, target, printer).await,
@@ -212,10 +220,8 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             Box::pin(commands::dashboard::run(&args, target, printer)).await
         }
         Command::Top(args) => Box::pin(commands::top::run(&args, target, printer)).await,
-        Command::Roll(args) => Box::pin(commands::roll::run(&args, target, printer)).await,
         Command::Route(args) => commands::route::run(&args, target, printer).await,
-        Command::Render(args) => commands::check::render(&args, target, printer).await,
-        Command::Update(args) => {
+        Command::Compat(CompatCommand::Update(args)) => {
             let output = match &cli.output {
                 Some(Output::To(file)) => Some(file.as_path()),
                 _ => None,

@@ -1,6 +1,6 @@
 //! Options that several commands have, and how their values are read.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,6 +13,9 @@ use crate::question::Consent;
 
 /// Where an agent reads its file unless it is told otherwise.
 pub(crate) const AGENT_FILE: &str = "/etc/hafleet/agent.toml";
+
+/// The time limit of a bare `--wait` after a change to the spec. It has to cover a whole rollout.
+pub(crate) const WRITE_WAIT: &str = "15m";
 
 /// Which fleet to talk to, and as whom.
 #[derive(Debug, Clone, Args)]
@@ -120,8 +123,8 @@ pub(crate) struct WriteArgs {
         hide_default_value = true
     )]
     pub comment: String,
-    /// Wait up to this long for every live node to apply the change
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    /// Wait up to this long for every live node to apply the change [default: 15m]
+    #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = WRITE_WAIT)]
     pub wait: Option<Duration>,
     /// With --wait: roll back if a node rejects the change, a backend goes down, or the traffic analysis fails
     #[arg(long, requires = "wait")]
@@ -155,7 +158,7 @@ pub(crate) struct EditArgs {
 }
 
 /// What writes of certificates and of overrides take.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct SmallWriteArgs {
     /// Comment to record in the history
     #[arg(
@@ -186,4 +189,75 @@ pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
         Some(days) => Ok(Duration::from_secs(u64::from(days) * 86_400)),
         None => duration(text).map_err(|error| error.to_string()),
     }
+}
+
+/// The value of `--for`: a duration, or `None` for no expiry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Expiry(pub(crate) Option<Duration>);
+
+/// The values of `--for` that mean no expiry. `ever` is the released spelling.
+const NO_EXPIRY: [&str; 2] = ["forever", "ever"];
+
+const FOR_SYNTAX: &str = "expected an integer and a unit (ms, s, m, h or d), such as 30m or 7d";
+
+/// Parses `--for` where the expiry is optional.
+pub(crate) fn expiry(text: &str) -> Result<Expiry, String> {
+    if NO_EXPIRY.contains(&text) {
+        return Ok(Expiry(None));
+    }
+    match long_duration(text) {
+        Ok(duration) => Ok(Expiry(Some(duration))),
+        Err(_) => Err(format!("{FOR_SYNTAX}, or `forever`")),
+    }
+}
+
+/// Parses `--for` of a join token.
+pub(crate) fn token_expiry(text: &str) -> Result<Duration, String> {
+    required_expiry(
+        text,
+        "join tokens always expire; specify a duration of at most 1d",
+    )
+}
+
+/// Parses `--for` of a canary.
+pub(crate) fn canary_expiry(text: &str) -> Result<Duration, String> {
+    required_expiry(
+        text,
+        "canaries always expire; specify a duration, such as 2h",
+    )
+}
+
+fn required_expiry(text: &str, no_expiry_error: &str) -> Result<Duration, String> {
+    let Expiry(duration) = expiry(text).map_err(|_| FOR_SYNTAX.to_owned())?;
+    duration.ok_or_else(|| no_expiry_error.to_owned())
+}
+
+/// Moves a bare `--wait` behind the positional arguments that follow it, so that `apply --wait shop.yaml` does not parse the file
+/// name as a duration. Arguments after `--` are left alone.
+pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
+    let end = arguments.iter().position(|argument| argument == "--");
+    let end = end.unwrap_or(arguments.len());
+    let start = arguments.iter().position(|argument| argument == "--wait");
+    let Some(rest) = start.and_then(|start| arguments.get_mut(start..end)) else {
+        return;
+    };
+    if rest.get(1).is_none_or(|next| resembles_duration(next)) {
+        return;
+    }
+    let is_positional =
+        |argument: &&OsString| *argument == "-" || !argument.as_encoded_bytes().starts_with(b"-");
+    let positionals = rest.iter().skip(1).take_while(is_positional).count();
+    if let Some(moved) = rest.get_mut(..=positionals) {
+        moved.rotate_left(1);
+    }
+}
+
+/// Returns whether `argument` is a duration or a likely typo of one, such as `30`, `1.5` or an empty shell variable. Such a typo must
+/// be a usage error: as a positional argument, it could be taken for a weight or a revision.
+fn resembles_duration(argument: &OsStr) -> bool {
+    let bytes = argument.as_encoded_bytes();
+    bytes.first().is_none_or(u8::is_ascii_digit)
+        && bytes
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'.')
 }

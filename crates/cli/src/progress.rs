@@ -1,20 +1,50 @@
 //! What people see while they wait: a spinner on a terminal, plain lines elsewhere.
 
-use std::time::Duration;
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::print::{is_dumb, is_watched, note, within_line};
 
+/// The minimum interval between two plain lines that differ only in counters or other details.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The lines printed without a spinner, which keeps repetitions out of CI logs.
+#[derive(Debug, Default)]
+struct Log {
+    lines: HashSet<String>,
+    /// The time at which each line was last printed, keyed by its text without counters.
+    printed_at: HashMap<String, Instant>,
+    last: String,
+}
+
+impl Log {
+    /// Returns whether `line` should be printed, and records it if so.
+    fn admit(&mut self, line: &str, now: Instant) -> bool {
+        let words = line.split(' ');
+        let words = words.filter(|word| !word.bytes().all(|byte| byte.is_ascii_digit()));
+        let key = words.collect::<Vec<_>>().join(" ");
+        let previous = self.printed_at.get(&key);
+        let is_recent = previous.is_some_and(|at| now.duration_since(*at) < UPDATE_INTERVAL);
+        if is_recent || !self.lines.insert(line.to_owned()) {
+            return false;
+        }
+        self.printed_at.insert(key, now);
+        line.clone_into(&mut self.last);
+        true
+    }
+}
+
 /// One wait, with words that change as it goes on.
 #[derive(Debug)]
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
-    last: String,
+    log: Log,
 }
 
 impl Progress {
-    /// Begins a wait. On a terminal that can do it the words replace each other; elsewhere each change is a line.
+    /// Begins a wait. On a terminal that can do it the words replace each other; elsewhere each new state is one line.
     pub(crate) fn begin(words: impl Into<String>) -> Self {
         let bar = (is_watched() && !is_dumb()).then(|| {
             let bar = ProgressBar::new_spinner();
@@ -26,7 +56,7 @@ impl Progress {
         });
         let mut progress = Self {
             bar,
-            last: String::new(),
+            log: Log::default(),
         };
         progress.say(words);
         progress
@@ -35,14 +65,22 @@ impl Progress {
     /// Says what is being waited for now.
     pub(crate) fn say(&mut self, words: impl Into<String>) {
         let words = words.into();
-        if words == self.last {
-            return;
-        }
         match &self.bar {
             Some(bar) => bar.set_message(within_line(&words)),
-            None => note(&words),
+            None => {
+                if self.log.admit(&words, Instant::now()) {
+                    note(&words);
+                }
+            }
         }
-        self.last = words;
+    }
+
+    /// Updates a detail of the same wait, such as the remaining nodes. Without a spinner, it is printed only after a period of silence.
+    pub(crate) fn update(&mut self, detail: String) {
+        let mut times = self.log.printed_at.values();
+        if times.all(|at| at.elapsed() >= UPDATE_INTERVAL) {
+            self.say(detail);
+        }
     }
 
     /// Ends the wait, leaving one line behind.
@@ -50,7 +88,9 @@ impl Progress {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
-        note(words);
+        if words != self.log.last {
+            note(words);
+        }
     }
 }
 
@@ -59,5 +99,22 @@ impl Drop for Progress {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_lines_are_not_repeated() {
+        let (mut log, start) = (Log::default(), Instant::now());
+        let later = start + UPDATE_INTERVAL;
+        assert!(log.admit("waiting for lb1", start));
+        assert!(log.admit("waiting for lb2", start));
+        assert!(!log.admit("waiting for lb1", later));
+        assert!(log.admit("9 connections are left", start));
+        assert!(!log.admit("8 connections are left", start));
+        assert!(log.admit("7 connections are left", later));
     }
 }

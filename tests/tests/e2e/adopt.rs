@@ -356,7 +356,7 @@ fn a_witness_joins_by_one_command() {
         token.trim()
     );
     let joined = witness.run("sh", &["-c", &join]).expect_code(0);
-    joined.expect(&["lb2, a witness, of fleet shop", "hafleet nodes"]);
+    joined.expect(&["lb2, a witness, of fleet shop", "hafleet node list"]);
     let nodes = first.hafleet(&["nodes"]).expect_code(0);
     nodes.expect(&["live, witness"]);
     let runs = witness.run("pgrep", &["-x", "haproxy"]);

@@ -31,11 +31,11 @@ fn help_names_every_command_and_the_exit_statuses() {
         "demo",
         "pki",
         "status",
-        "nodes",
+        "node",
         "plan",
         "apply",
         "spec",
-        "render",
+        "compat",
         "completions",
     ];
     for command in commands {
@@ -67,6 +67,7 @@ fn completions_and_the_manual_are_generated() {
     for shell in ["bash", "zsh", "fish"] {
         let completions = run(&["completions", shell]).expect_code(0);
         assert!(completions.stdout.contains("rollback"), "{completions}");
+        assert!(!completions.stdout.contains("Alias for"), "{completions}");
     }
     let manual = run(&["man"]).expect_code(0);
     assert!(manual.stdout.contains(".TH hafleet 1"), "{manual}");
@@ -95,7 +96,7 @@ fn wrong_usage_is_2_and_says_what_is_right() {
     ];
     run(&nowhere).expect_refusal(2, &["/nowhere/me", "pki issue"]);
     run(&["apply", "/nowhere/spec.yaml"]).expect_refusal(2, &["/nowhere/spec.yaml"]);
-    run(&["apply", "x", "--wait", "soon"]).expect_refusal(2, &["soon"]);
+    run(&["apply", "x", "--wait", "30sec"]).expect_refusal(2, &["30sec"]);
     run(&["apply", "x", "--expect", "seven"]).expect_refusal(2, &["seven", "TERM.SEQUENCE"]);
     run(&["agent", "--config", "/nowhere/agent.toml"]).expect_refusal(2, &["/nowhere/agent.toml"]);
 }

@@ -214,7 +214,7 @@ fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
     }
     assert_eq!(fleet.endpoints(follower), before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
-    for words in ["holds back 3", "hafleet sources approve app"] {
+    for words in ["holds back 3", "hafleet source approve app"] {
         assert!(table.stdout.contains(words), "{words:?} is not in {table}");
     }
 

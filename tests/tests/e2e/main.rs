@@ -45,6 +45,7 @@ mod issuers;
 mod judgement;
 mod lb_agent;
 mod leaving;
+mod listing;
 mod members;
 mod moving_in;
 mod narrow;

@@ -50,7 +50,7 @@ fn eighty_columns_are_enough_and_cut_nothing() {
         "10.77.0.11:7440",
         "leader",
         revision.as_str(),
-        "CERTIFICATE",
+        "EXPIRY",
     ] {
         assert!(nodes.contains(word), "{word:?} is missing in\n{nodes}");
     }

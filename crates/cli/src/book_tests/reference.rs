@@ -145,6 +145,7 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     write!(text, "\n### hafleet {path}\n\n").unwrap();
     if !own.is_empty() || !shared.is_empty() {
         let usage = command.clone().render_usage().to_string();
+        let usage = usage.lines().next().unwrap_or_default();
         write!(text, "`{}`: ", usage.trim_start_matches("Usage: ")).unwrap();
     }
     let stop = if about.ends_with('?') { "" } else { "." };

@@ -91,7 +91,7 @@ pub(crate) async fn rollback(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     if revision.is_none()
-        && let Some(canary) = rollout::before_last_wave(&mut client).await
+        && let Some(canary) = rollout::before_last_wave(&mut client).await?
     {
         return abort_only(&mut client, &canary, write, printer).await;
     }

@@ -1,9 +1,8 @@
-//! `hafleet block`, `unblock` and `blocks`: clients that every load balancer refuses.
+//! `hafleet block add|list|remove`: clients that every load balancer refuses.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use hafleet_api::convert::duration;
 use hafleet_api::v1;
 use hafleet_kit::words::span;
@@ -15,18 +14,61 @@ use super::overrides::until_words;
 use super::spec::time_words;
 use crate::client::{Client, answer};
 use crate::failure::{Exit, Failure};
-use crate::options::{SmallWriteArgs, Target, long_duration};
+use crate::options::{Expiry, SmallWriteArgs, Target, expiry};
 use crate::print::{self, Printer, Tone, named, note, plain};
 
 /// Options of `block`.
 #[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    arg_required_else_help = true
+)]
+pub(crate) struct BlocklistArgs {
+    /// Absent in the released form `block NETWORK`.
+    #[command(subcommand)]
+    command: Option<BlocklistCommand>,
+    /// The arguments of the released form, which the help omits.
+    #[command(flatten)]
+    add: BlockArgs,
+}
+
+impl BlocklistArgs {
+    /// Returns the subcommand, which defaults to `add`.
+    pub(crate) fn into_command(self) -> BlocklistCommand {
+        self.command.unwrap_or(BlocklistCommand::Add(self.add))
+    }
+}
+
+impl From<BlocklistCommand> for BlocklistArgs {
+    fn from(command: BlocklistCommand) -> Self {
+        Self {
+            command: Some(command),
+            add: BlockArgs::default(),
+        }
+    }
+}
+
+/// The commands of `block`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum BlocklistCommand {
+    /// List blocked client IPs and their denied request counts
+    List,
+    /// Block client IPs on all load balancers within a second
+    Add(BlockArgs),
+    /// Unblock client IPs
+    Remove(UnblockArgs),
+}
+
+/// Options of `block add`.
+#[derive(Debug, Default, Args)]
 pub(crate) struct BlockArgs {
     /// Addresses, CIDRs or ranges, such as 203.0.113.0/24 or 203.0.113.7-203.0.113.9. An IPv6 address blocks its /64
     #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
     pub networks: Vec<Entry>,
-    /// Unblock after this time, such as 1h or 30d; `ever` blocks indefinitely
-    #[arg(long = "for", value_parser = end, value_name = "DURATION", default_value = "1d")]
-    pub lasting: End,
+    /// Unblock after this time, such as 1h or 30d; `forever` blocks indefinitely
+    #[arg(long = "for", value_parser = expiry, value_name = "DURATION", default_value = "1d")]
+    pub lasting: Expiry,
     /// Allow blocking your own address, a load balancer, a trusted proxy or a very large network
     #[arg(long)]
     pub force: bool,
@@ -35,7 +77,7 @@ pub(crate) struct BlockArgs {
     pub write: SmallWriteArgs,
 }
 
-/// Options of `unblock`.
+/// Options of `block remove`.
 #[derive(Debug, Args)]
 pub(crate) struct UnblockArgs {
     /// Addresses, CIDRs or ranges to unblock
@@ -54,24 +96,22 @@ fn entry(text: &str) -> Result<Entry, hafleet_model::TextError> {
     parse_networks(text).map(Entry)
 }
 
-/// For how long somebody is blocked.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct End(Option<Duration>);
-
-fn end(text: &str) -> Result<End, String> {
-    match text {
-        "ever" => Ok(End(None)),
-        text => long_duration(text).map(|lasting| End(Some(lasting))),
+/// Runs one of the `block` commands.
+pub(crate) async fn run(
+    command: BlocklistCommand,
+    target: &Target,
+    printer: Printer,
+) -> Result<(), Failure> {
+    match command {
+        BlocklistCommand::List => list(target, printer).await,
+        BlocklistCommand::Add(args) => block(&args, target, printer).await,
+        BlocklistCommand::Remove(args) => unblock(&args, target, printer).await,
     }
 }
 
 /// Blocks networks.
-pub(crate) async fn block(
-    args: &BlockArgs,
-    target: &Target,
-    printer: Printer,
-) -> Result<(), Failure> {
-    let (write, End(lasting)) = (&args.write, args.lasting);
+async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
+    let (write, Expiry(lasting)) = (&args.write, args.lasting);
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::BlockNetworksRequest {
         networks: texts(&args.networks),
@@ -92,11 +132,7 @@ pub(crate) async fn block(
 }
 
 /// Takes blocks back.
-pub(crate) async fn unblock(
-    args: &UnblockArgs,
-    target: &Target,
-    printer: Printer,
-) -> Result<(), Failure> {
+async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let write = &args.write;
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::UnblockNetworksRequest {
@@ -111,7 +147,7 @@ pub(crate) async fn unblock(
 }
 
 /// Lists who is blocked.
-pub(crate) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
+async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::ListBlocksRequest::default());
     let list = answer(client.admin.list_blocks(request).await)?;

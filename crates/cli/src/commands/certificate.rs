@@ -49,7 +49,7 @@ pub(crate) async fn run(
             };
             let mut client = Client::connect(target).await?;
             if !consent.yes {
-                consent.ask(replacement(&mut client, &name, &bundle).await, printer)?;
+                consent.ask(replacement(&mut client, &name, &bundle).await?, printer)?;
             }
             let request = client.request(message);
             let written = answer(client.admin.put_certificate(request).await)?;
@@ -106,14 +106,21 @@ async fn replacement(
     client: &mut Client,
     name: &CertificateName,
     bundle: &Bundle,
-) -> Option<String> {
-    let info = get(client, name).await.ok()?;
-    let lost = not_covered(info.certificate?.names, &bundle.leaf().names);
+) -> Result<Option<String>, Failure> {
+    let request = client.request(v1::GetCertificateRequest {
+        name: name.to_string(),
+    });
+    let info = match client.admin.get_certificate(request).await {
+        Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
+        result => answer(result)?,
+    };
+    let names = info.certificate.unwrap_or_default().names;
+    let lost = not_covered(names, &bundle.leaf().names);
     let is_harm = !(lost.is_empty() || info.used_by.is_empty());
-    is_harm.then(|| {
+    Ok(is_harm.then(|| {
         let (lost, users) = (print::named(&lost), print::named(&info.used_by));
         format!("{name} is no more for {lost}, and is used by {users}")
-    })
+    }))
 }
 
 /// Those of `names` that a certificate for `covering` is not good for.
@@ -188,9 +195,8 @@ fn write_for_people(written: &v1::WriteCertificateResponse, name: &CertificateNa
     if written.unchanged {
         return format!("{name} is this certificate already; nothing was written");
     }
-    let revision = written.revision.clone().unwrap_or_default().revision;
     format!(
-        "{name}: revision {revision} of the certificates stored by {} of {} nodes: {}",
+        "{name}: stored by {} of {} nodes: {}",
         written.stored_by.len(),
         written.known_nodes,
         written.stored_by.join(", ")

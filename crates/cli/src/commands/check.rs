@@ -1,4 +1,4 @@
-//! `hafleet spec check` and `hafleet render`: what a spec would be, before anyone has it.
+//! `hafleet spec validate` and `hafleet spec render`: what a spec would be, before anyone has it.
 //!
 //! With an endpoint the fleet answers, as its nodes would have it. Without one this machine does, for editors and
 //! pipelines that have no fleet at hand.
@@ -95,7 +95,7 @@ pub(crate) async fn check(
             Some(why) => {
                 let told = format!(
                     "{name}: the fields are valid{tests}. HAProxy has not checked them, because {why}. Check there: \
-                     `hafleet spec check --endpoint HOST {name}`"
+                     `hafleet spec validate --endpoint HOST {name}`"
                 );
                 format!("{warnings}{}", print::wrapped(&told, 0))
             }

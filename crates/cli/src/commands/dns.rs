@@ -1,4 +1,4 @@
-//! `hafleet dns` and what belongs to it: the names through which clients find the fleet.
+//! `hafleet dns list` and what belongs to it: the names through which clients find the fleet.
 
 use hafleet_api::v1;
 use hafleet_query::{Answer, Datum, Standing};
@@ -21,7 +21,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     match command {
-        None => {
+        None | Some(DnsCommand::List) => {
             let request = client.request(v1::ListDnsRequest {});
             let list = answer(client.admin.list_dns(request).await)?;
             printer.answer(&list, |list| for_people(list, Timestamp::now()))
@@ -33,7 +33,7 @@ pub(crate) async fn run(
         }
         Some(DnsCommand::Adopt { name, consent }) => {
             if !consent.yes {
-                consent.ask(replaced(&mut client, &name).await, printer)?;
+                consent.ask(replaced(&mut client, &name).await?, printer)?;
             }
             let request = client.request(v1::AdoptDnsRequest { name: name.clone() });
             let adopted = answer(client.admin.adopt_dns(request).await)?;
@@ -101,16 +101,16 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
 }
 
 /// The records of others at `name`, which the fleet replaces; none where there are none.
-async fn replaced(client: &mut Client, name: &str) -> Option<String> {
+async fn replaced(client: &mut Client, name: &str) -> Result<Option<String>, Failure> {
     let request = client.request(v1::ListDnsRequest {});
-    let list = answer(client.admin.list_dns(request).await).ok()?;
+    let list = answer(client.admin.list_dns(request).await)?;
     let others = list.names.into_iter();
     let others = others.filter(|of| is_called(of, name) && of.holder.is_none());
     let records: Vec<_> = others.flat_map(|of| of.published).collect();
-    (!records.is_empty()).then(|| {
+    Ok((!records.is_empty()).then(|| {
         let found = values(&records);
         format!("the records that others made at {name} are replaced for good: {found}")
-    })
+    }))
 }
 
 /// The names that clients find no more, all of the fleet if none is given, with what they lead to.
@@ -197,10 +197,8 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
         (Some(at), None) => format!("{}, on its way", ago(at, now)),
         (None, _) => "not by this leader".to_owned(),
     };
-    let holder = name.holder.as_ref().map_or_else(
-        || "nobody".to_owned(),
-        |holder| format!("{} in term {}", holder.leader, holder.term),
-    );
+    let holder = name.holder.as_ref();
+    let holder = holder.map_or("nobody", |holder| holder.leader.as_str());
     vec![
         plain(&name.name),
         plain(&name.zone),
@@ -344,7 +342,7 @@ mod tests {
         for words in [
             "192.0.2.1 192.0.2.2",
             "60 s ago, in sync",
-            "lb1 in term 4",
+            " lb1 ",
             "held back",
             "it is dead",
             "www.example.com: min_published is 2",

@@ -6,7 +6,6 @@ use crate::question::Consent;
 
 /// Options of `dns`.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DnsArgs {
     /// What to do, if not to show the names.
     #[command(subcommand)]
@@ -16,6 +15,8 @@ pub(crate) struct DnsArgs {
 /// The commands of `dns`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DnsCommand {
+    /// List the fleet's DNS records and the nodes that they point to [default]
+    List,
     /// Preview pending DNS changes
     Plan,
     /// Take over a DNS name and replace its existing records

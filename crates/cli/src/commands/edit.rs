@@ -32,13 +32,17 @@ pub(crate) async fn server(
     write(edit, &args.write, target, printer).await
 }
 
-/// Changes one backend.
+/// Runs one of the `backend` commands.
 pub(crate) async fn backend(
     command: BackendCommand,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
     let (action, backend, fields, args) = match command {
+        BackendCommand::List => return super::backends::list(target, printer).await,
+        BackendCommand::Roll(args) => {
+            return Box::pin(super::roll::run(&args, target, printer)).await;
+        }
         BackendCommand::Add {
             backend,
             fields,

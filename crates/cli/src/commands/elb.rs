@@ -1,4 +1,4 @@
-//! `hafleet elb key create|list|remove`: the access keys with which programs sign requests to the ELB endpoint.
+//! `hafleet compat elb key create|list|remove`: the access keys with which programs sign requests to the ELB endpoint.
 
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ fn random(alphabet: &[u8], length: usize) -> String {
 
 fn for_people(list: &v1::ListAccessKeysResponse) -> String {
     if list.keys.is_empty() {
-        return "there are no access keys; `hafleet elb key create --person NAME` makes one"
+        return "there are no access keys; `hafleet compat elb key create --person NAME` makes one"
             .to_owned();
     }
     let rows = list.keys.iter().map(|key| {

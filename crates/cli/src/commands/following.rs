@@ -113,6 +113,12 @@ impl Following {
             lost = found.cloned();
         }
         let Some(lost) = lost else {
+            if Instant::now() < until {
+                let message = format!(
+                    "{revision} is applied, but the connection to the agent closed while watching the health checks; see `hafleet status`"
+                );
+                return Err(Failure::new(Exit::Unreachable, message));
+            }
             progress.end("no backend has lost its servers");
             return Ok(());
         };
@@ -285,7 +291,7 @@ async fn wait(client: &mut Client, revision: Revision, limit: Duration) -> Resul
                 if tally.waiting.is_empty() {
                     return verdict(progress, &tally, revision);
                 }
-                progress.say(format!(
+                progress.update(format!(
                     "{revision}: {} run it, waiting for {}",
                     tally.running,
                     tally.waiting.join(", ")
@@ -305,7 +311,7 @@ fn verdict(progress: Progress, tally: &Tally, revision: Revision) -> Result<(), 
         progress.end(&format!("{revision} runs on {} nodes", tally.running));
         if !tally.apart.is_empty() {
             print::note(&format!(
-                "{} run configurations of their own, whatever the fleet's spec is; see `hafleet nodes`",
+                "{} run configurations of their own, whatever the fleet's spec is; see `hafleet node list`",
                 tally.apart.join(", ")
             ));
         }

@@ -318,7 +318,7 @@ async fn join_fleet(
     let mut next = Vec::new();
     if args.witness {
         file.insert_str(0, "witness = true\n");
-        next.push("It counts for majorities, and runs no HAProxy. To see it: hafleet nodes, on any load balancer".to_owned());
+        next.push("It counts for majorities, and runs no HAProxy. To see it: hafleet node list, on any load balancer".to_owned());
     }
     Ok((credentials, file, next))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use clap::Command;
 use hafleet_kit::file;
 
 use crate::failure::Failure;
@@ -11,8 +12,28 @@ use crate::{help, print};
 /// Prints the completions of `shell`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut help::command(), "hafleet", &mut script);
+    let mut command = without_hidden(&help::command())
+        .version(env!("CARGO_PKG_VERSION"))
+        .propagate_version(true);
+    clap_complete::generate(shell, &mut command, "hafleet", &mut script);
     print::file(&String::from_utf8_lossy(&script))
+}
+
+/// Copies `command` without its hidden subcommands and arguments, which `clap_complete` would otherwise offer.
+fn without_hidden(command: &Command) -> Command {
+    // clap requires static names, and the process exits after printing the script.
+    let leak = |name: &str| -> &'static str { name.to_owned().leak() };
+    let arguments = command
+        .get_arguments()
+        .filter(|argument| !argument.is_hide_set());
+    let subcommands = command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set());
+    Command::new(leak(command.get_name()))
+        .about(command.get_about().cloned().unwrap_or_default())
+        .visible_aliases(command.get_visible_aliases().map(leak))
+        .args(arguments.cloned())
+        .subcommands(subcommands.map(without_hidden))
 }
 
 /// Prints the manual page, or writes one page for each command into `dir`.

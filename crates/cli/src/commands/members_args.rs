@@ -17,7 +17,7 @@ pub(crate) struct LeaveArgs {
     #[arg(long)]
     pub now: bool,
     /// Time to wait for the node's removal from DNS and, with --stop-haproxy, for clients to disconnect
-    #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "5m", conflicts_with = "now")]
+    #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "5m", num_args = 0..=1, default_missing_value = "5m", conflicts_with = "now")]
     pub wait: Duration,
     /// Also stop the node's HAProxy, and kill it if it is still running after 30 s
     #[arg(long)]
@@ -60,7 +60,6 @@ pub(crate) struct MemberArgs {
 
 /// Options of `spec conflicts`.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct ConflictsArgs {
     /// What to do, if not to show them.
     #[command(subcommand)]
@@ -70,6 +69,8 @@ pub(crate) struct ConflictsArgs {
 /// The commands of `spec conflicts`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConflictsCommand {
+    /// List revisions lost in write conflicts [default]
+    List,
     /// Dismiss a conflict, so that `status` no longer reports it
     Dismiss {
         /// Revision, as listed by `spec conflicts` or `overrides`

@@ -4,6 +4,7 @@ pub(crate) mod adopt;
 pub(crate) mod agent;
 pub(crate) mod apply;
 pub(crate) mod audit;
+mod backends;
 pub(crate) mod blocks;
 pub(crate) mod certificate;
 mod certificate_issuers;

@@ -1,4 +1,4 @@
-//! `hafleet overrides`: what operators did by hand; and what all commands that do something by hand say at their end.
+//! `hafleet overrides list`: what operators did by hand; and what all commands that do something by hand say at their end.
 
 use hafleet_api::v1;
 use hafleet_kit::words::span;
@@ -38,11 +38,10 @@ fn outcome(written: &v1::WriteOverrideResponse, done: &str) -> String {
     if written.unchanged {
         return format!("{done} already; nothing was written");
     }
-    let revision = written.revision.clone().unwrap_or_default().revision;
     let until = written.until.as_ref();
     let until = until.map(|until| format!(" until {}", time_words(Some(until))));
     format!(
-        "{done}{}; overrides {revision} stored by {} of {} nodes: {}",
+        "{done}{}; stored by {} of {} nodes: {}",
         until.unwrap_or_default(),
         written.stored_by.len(),
         written.known_nodes,

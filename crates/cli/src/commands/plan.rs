@@ -32,8 +32,8 @@ pub(crate) async fn run(
     });
     let plan = client.admin.plan_spec(request).await;
     let plan = plan.map_err(|status| file.refused(&status))?.into_inner();
-    warn(&plan.warnings, &file);
     printer.answer(&plan, for_people)?;
+    warn(&plan.warnings, &file);
     match plan
         .nodes
         .iter()
@@ -50,46 +50,73 @@ pub(crate) async fn run(
 }
 
 fn for_people(plan: &v1::PlanSpecResponse) -> String {
-    let base = match plan.base_revision.as_str() {
-        "" => "the fleet has no spec yet".to_owned(),
-        base => format!("compared with revision {base}"),
-    };
-    let diff = if plan.diff.is_empty() {
-        "no difference"
-    } else {
-        plan.diff.trim_end()
-    };
-    let orders = plan.orders.iter().map(|order| format!("orders {order}\n"));
-    let orders: String = orders.collect();
-    let diff = match orders.as_str() {
-        "" => diff.to_owned(),
-        orders => format!("{diff}\n\n{}", orders.trim_end()),
-    };
-    let rows = plan.nodes.iter().map(row).collect();
-    let table = print::table(&["node", "change", "why"], rows);
-    let steps = plan
-        .nodes
-        .iter()
-        .filter(|node| !node.steps.is_empty())
-        .map(|node| {
-            let steps: Vec<_> = node.steps.iter().map(|step| format!("  {step}")).collect();
-            format!("{}:\n{}", node.node_id, steps.join("\n"))
-        });
-    let steps: Vec<_> = steps.collect();
+    let orders = plan.orders.iter().map(|order| format!("orders {order}"));
+    let rows = group_nodes(&plan.nodes, outcome).into_iter();
+    let rows = rows.map(|(cells, nodes)| [vec![plain(print::named(&nodes))], cells].concat());
     let waves = match plan.waves.as_slice() {
         [] => String::new(),
-        waves => format!("\n\nit would go out in waves: {}", waves.join(", then ")),
+        waves => format!("it would go out in waves: {}", waves.join(", then ")),
     };
-    format!("{base}\n\n{diff}\n\n{table}{waves}\n\n{}", steps.join("\n"))
+    let steps = group_nodes(&plan.nodes, |node| node.steps.clone()).into_iter();
+    let steps = steps
+        .filter(|(steps, _)| !steps.is_empty())
+        .map(|(steps, nodes)| format!("{}:\n  {}", print::named(&nodes), steps.join("\n  ")));
+    let mut sections = vec![
+        summary(plan),
+        plan.diff.trim_end().to_owned(),
+        orders.collect::<Vec<_>>().join("\n"),
+        print::table(&["nodes", "change", "why"], rows.collect()),
+        waves,
+        steps.collect::<Vec<_>>().join("\n"),
+    ];
+    sections.retain(|section| !section.is_empty());
+    sections.join("\n\n")
 }
 
-fn row(node: &v1::NodePlan) -> Vec<(String, Tone)> {
+/// Summarises the plan in one line. The spec and the nodes are reported separately: a new comment changes only the spec, and an
+/// identical spec can still change a node that has drifted.
+fn summary(plan: &v1::PlanSpecResponse) -> String {
+    let spec = match (plan.base_revision.as_str(), plan.diff.is_empty()) {
+        ("", _) => "the fleet has no spec yet".to_owned(),
+        (base, true) => format!("the spec is identical to revision {base}"),
+        (base, false) => format!("the spec differs from revision {base}"),
+    };
+    let actions = group_nodes(&plan.nodes, |node| match node.change.as_str() {
+        _ if !node.error.is_empty() => "with errors".to_owned(),
+        "nothing" => "unchanged".to_owned(),
+        "runtime" => "to update at runtime".to_owned(),
+        change => format!("to {change}"),
+    });
+    let counts = actions.iter().map(|(action, nodes)| match nodes.len() {
+        1 => format!("1 node {action}"),
+        count => format!("{count} nodes {action}"),
+    });
+    match counts.collect::<Vec<_>>().as_slice() {
+        [] => format!("Plan: {spec}; no load balancer responded"),
+        counts => format!("Plan: {spec}; {}", counts.join(", ")),
+    }
+}
+
+/// Groups the IDs of nodes with equal keys, in order of first appearance.
+fn group_nodes<K: PartialEq>(
+    nodes: &[v1::NodePlan],
+    key_of: impl Fn(&v1::NodePlan) -> K,
+) -> Vec<(K, Vec<String>)> {
+    let mut groups: Vec<(K, Vec<String>)> = Vec::new();
+    for node in nodes {
+        let key = key_of(node);
+        match groups.iter_mut().find(|(other, _)| *other == key) {
+            Some((_, ids)) => ids.push(node.node_id.clone()),
+            None => groups.push((key, vec![node.node_id.clone()])),
+        }
+    }
+    groups
+}
+
+/// Returns the table cells with the node's action and its reason.
+fn outcome(node: &v1::NodePlan) -> Vec<(String, Tone)> {
     if !node.error.is_empty() {
-        return vec![
-            plain(&node.node_id),
-            ("refused".to_owned(), Tone::Bad),
-            plain(&node.error),
-        ];
+        return vec![("refused".to_owned(), Tone::Bad), plain(&node.error)];
     }
     let tone = match node.change.as_str() {
         "nothing" | "runtime" => Tone::Good,
@@ -97,9 +124,59 @@ fn row(node: &v1::NodePlan) -> Vec<(String, Tone)> {
     };
     let taken = node.taken_ports.iter().map(|taken| taken.message.as_str());
     let words: Vec<_> = [node.reason.as_str()].into_iter().chain(taken).collect();
-    vec![
-        plain(&node.node_id),
-        (node.change.clone(), tone),
-        plain(words.join("; ")),
-    ]
+    vec![(node.change.clone(), tone), plain(words.join("; "))]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: &str, change: &str, steps: &[&str]) -> v1::NodePlan {
+        v1::NodePlan {
+            node_id: id.to_owned(),
+            change: change.to_owned(),
+            steps: steps.iter().map(|step| (*step).to_owned()).collect(),
+            ..v1::NodePlan::default()
+        }
+    }
+
+    fn plan(diff: &str, nodes: Vec<v1::NodePlan>) -> v1::PlanSpecResponse {
+        v1::PlanSpecResponse {
+            base_revision: "1.4".into(),
+            diff: diff.to_owned(),
+            nodes,
+            ..v1::PlanSpecResponse::default()
+        }
+    }
+
+    #[test]
+    fn only_nodes_with_equal_steps_are_grouped() {
+        let nodes = vec![
+            node("lb1", "runtime", &["add s3"]),
+            node("lb2", "runtime", &["add s2", "add s3"]),
+            node("lb3", "runtime", &["add s3"]),
+        ];
+        let text = for_people(&plan("+s3", nodes));
+        let summary = "Plan: the spec differs from revision 1.4; 3 nodes to update at runtime\n";
+        assert!(text.starts_with(summary), "{text}");
+        let steps = "lb1, lb3:\n  add s3\nlb2:\n  add s2\n  add s3";
+        assert!(text.ends_with(steps), "{text}");
+    }
+
+    #[test]
+    fn summary_reports_drift_and_errors_of_an_identical_spec() {
+        let failed = v1::NodePlan {
+            error: "timed out".into(),
+            ..node("lb3", "", &[])
+        };
+        let nodes = vec![
+            node("lb1", "nothing", &[]),
+            node("lb2", "reload", &[]),
+            failed,
+        ];
+        assert_eq!(
+            summary(&plan("", nodes)),
+            "Plan: the spec is identical to revision 1.4; 1 node unchanged, 1 node to reload, 1 node with errors"
+        );
+    }
 }

@@ -12,7 +12,7 @@ use hafleet_api::v1::{self, rollout_node::State};
 use hafleet_model::NodeId;
 use pbjson_types::Timestamp;
 use tokio::time::Instant;
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::following::Following;
 use super::spec::time_words;
@@ -20,7 +20,7 @@ use super::{apply, overrides, verdict};
 use crate::args::ApplyArgs;
 use crate::client::{Client, answer};
 use crate::failure::{Exit, Failure};
-use crate::options::{Target, WriteArgs, duration, long_duration};
+use crate::options::{Target, WRITE_WAIT, WriteArgs, canary_expiry, duration};
 use crate::print::{self, Printer, Tone, plain};
 use crate::progress::Progress;
 use crate::question::Consent;
@@ -47,7 +47,7 @@ pub(crate) struct TrialArgs {
     )]
     pub nodes: Vec<NodeId>,
     /// With --canary or --nodes: revert to the fleet's spec automatically after this time [default: 1h]
-    #[arg(long = "for", value_parser = long_duration, value_name = "DURATION", requires = "trial")]
+    #[arg(long = "for", value_parser = canary_expiry, value_name = "DURATION", requires = "trial")]
     pub lasting: Option<Duration>,
 }
 
@@ -60,7 +60,6 @@ impl TrialArgs {
 
 /// Options of `rollout`.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct RolloutArgs {
     /// What to do, if not to show it.
     #[command(subcommand)]
@@ -71,6 +70,7 @@ pub(crate) struct RolloutArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum RolloutCommand {
     /// Show the rollout's canaries, progress and diff against the fleet's spec [default]
+    #[command(alias = "list")]
     Status,
     /// Start the next wave, or promote a manual canary to the whole fleet
     Promote {
@@ -80,8 +80,8 @@ pub(crate) enum RolloutCommand {
         /// Comment to record in the history
         #[arg(long, short = 'm', value_name = "TEXT", default_value = "")]
         comment: String,
-        /// Wait up to this long for every live node to apply the change
-        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        /// Wait up to this long for every live node to apply the change [default: 15m]
+        #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = WRITE_WAIT)]
         wait: Option<Duration>,
     },
     /// Pause at the current wave until `resume` or `promote`, for up to a day
@@ -207,11 +207,33 @@ pub(crate) async fn start(
 
 /// Returns the current rollout without its diff, and how the last ones ended.
 async fn current(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
-    let request = client.request(v1::GetRolloutRequest {
+    let request = client.request(brief_request());
+    answer(client.admin.get_rollout(request).await)
+}
+
+/// Like [`current`], but also succeeds in a fleet whose agents predate rollouts.
+async fn current_if_supported(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
+    let request = client.request(brief_request());
+    or_no_rollout(client.admin.get_rollout(request).await)
+}
+
+fn brief_request() -> v1::GetRolloutRequest {
+    v1::GetRolloutRequest {
         brief: true,
         ..v1::GetRolloutRequest::default()
-    });
-    answer(client.admin.get_rollout(request).await)
+    }
+}
+
+/// Treats an agent that predates rollouts as having none. After any other error, a rollout may be in progress.
+fn or_no_rollout(
+    result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
+) -> Result<v1::GetRolloutResponse, Failure> {
+    match result {
+        Err(status) if status.code() == Code::Unimplemented => {
+            Ok(v1::GetRolloutResponse::default())
+        }
+        result => answer(result),
+    }
 }
 
 fn is_last_wave(rollout: &v1::Rollout) -> bool {
@@ -219,9 +241,9 @@ fn is_last_wave(rollout: &v1::Rollout) -> bool {
 }
 
 /// Returns the rollout or canary in progress, unless its spec has become the fleet's.
-pub(super) async fn before_last_wave(client: &mut Client) -> Option<v1::Rollout> {
-    let rollout = current(client).await.ok()?.rollout;
-    rollout.filter(|rollout| !is_last_wave(rollout))
+pub(super) async fn before_last_wave(client: &mut Client) -> Result<Option<v1::Rollout>, Failure> {
+    let rollout = current_if_supported(client).await?.rollout;
+    Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
 }
 
 /// Waits until no live node runs the aborted `canary`.
@@ -447,6 +469,16 @@ fn last_outcome(response: &v1::GetRolloutResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_unimplemented_means_no_rollout() {
+        let response = or_no_rollout(Err(Status::unimplemented("old agent"))).unwrap();
+        assert!(response.rollout.is_none());
+        for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Internal] {
+            let result = or_no_rollout(Err(Status::new(code, "failed")));
+            assert!(result.is_err(), "{code:?}");
+        }
+    }
 
     #[test]
     fn people_see_who_runs_it_and_how_it_ends() {

@@ -33,8 +33,7 @@ pub(crate) async fn rotate_key(
 fn for_people(written: &v1::WriteCertificateResponse) -> String {
     let revision = written.revision.clone().unwrap_or_default();
     format!(
-        "revision {} of the certificates ({}) stored by {} of {} nodes: {}",
-        revision.revision,
+        "{}; stored by {} of {} nodes: {}",
         revision.comment,
         written.stored_by.len(),
         written.known_nodes,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::overrides::finish;
 use super::server_args::{ServerCommand, ServerEditArgs, ServerStateArgs, WaitArgs};
-use super::{edit, losses};
+use super::{edit, losses, servers};
 use crate::client::{Client, answer};
 use crate::failure::{Exit, Failure};
 use crate::options::{SmallWriteArgs, Target};
@@ -29,6 +29,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     use v1::ServerState::{Drain, Maint, Ready};
     match command {
+        ServerCommand::List(args) => servers::run(&args, target, printer).await,
         ServerCommand::Add(args) => edit::server(Action::Add, args, target, printer).await,
         ServerCommand::Set(args) => edit::server(Action::Set, args, target, printer).await,
         ServerCommand::Remove { server, write } => {
@@ -70,7 +71,7 @@ pub(crate) async fn run(
                 backend: server.backend.clone(),
                 server: server.server.clone(),
                 weight: weight.map(u32::from),
-                lasting: lasting.lasting.map(duration),
+                lasting: lasting.lasting.0.map(duration),
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
@@ -97,7 +98,7 @@ async fn state(
         write,
         wait,
     } = args;
-    let message = state_message(state, server, lasting.lasting, write);
+    let message = state_message(state, server, lasting.lasting.0, write);
     let mut client = Client::connect(target).await?;
     agree(*consent, server, &client, printer).await?;
     let request = client.request(message);
@@ -159,8 +160,7 @@ async fn wait_for_nodes(
     revision: Revision,
     limit: Duration,
 ) -> Result<(), Failure> {
-    let words = format!("waiting for every live node to have overrides {revision}");
-    let mut progress = Progress::begin(words);
+    let mut progress = Progress::begin("waiting for every live node to apply the override");
     let deadline = Instant::now() + limit;
     let mut waiting = "every node".to_owned();
     loop {
@@ -170,19 +170,18 @@ async fn wait_for_nodes(
         };
         let (total, missing) = looked?;
         if missing.is_empty() {
-            progress.end(&format!("{total} nodes have overrides {revision}"));
+            progress.end(&format!("applied on {total} nodes"));
             return Ok(());
         }
         waiting = missing.join(", ");
-        progress.say(format!("overrides {revision}: waiting for {waiting}"));
+        progress.update(format!("waiting for {waiting}"));
         if Instant::now() + LOOK_AGAIN >= deadline {
             break;
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
-    let message = format!(
-        "overrides {revision} are stored, but after {limit:?} it is not known that HAProxy has them on {waiting}"
-    );
+    let message =
+        format!("the override is stored, but after {limit:?} it is still unconfirmed on {waiting}");
     Err(Failure::new(Exit::Unreachable, message))
 }
 

@@ -5,12 +5,16 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use hafleet_model::overrides::ServerPath;
 
-use crate::options::{EditArgs, SmallWriteArgs, duration, long_duration};
+use super::roll::args::RollArgs;
+use crate::args::ServersArgs;
+use crate::options::{EditArgs, Expiry, SmallWriteArgs, duration, expiry};
 use crate::question::Consent;
 
 /// The commands of `server`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServerCommand {
+    /// List servers with their state and last health check
+    List(ServersArgs),
     /// Add a server to the spec
     Add(ServerEditArgs),
     /// Change a server in the spec
@@ -28,6 +32,7 @@ pub(crate) enum ServerCommand {
     /// Put a server into maintenance mode, which stops traffic and health checks
     Maint(ServerStateArgs),
     /// Return a server to service after `drain` or `maint`
+    #[command(visible_alias = "undrain")]
     Ready {
         /// BACKEND/SERVER
         server: ServerPath,
@@ -79,6 +84,8 @@ pub(crate) struct ServerEditArgs {
 /// The commands of `backend`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendCommand {
+    /// List backends with their state and the number of servers that are up
+    List,
     /// Add a backend to the spec. Use `server add` to add its servers
     Add {
         /// Backend name
@@ -109,6 +116,8 @@ pub(crate) enum BackendCommand {
         #[command(flatten)]
         write: EditArgs,
     },
+    /// Run a rolling deployment or restart of a backend's servers
+    Roll(RollArgs),
 }
 
 /// Options of `server drain` and `server maint`.
@@ -133,9 +142,9 @@ pub(crate) struct ServerStateArgs {
 /// For how long something is asked.
 #[derive(Debug, Args)]
 pub(crate) struct LastingArgs {
-    /// Expire the override after this time, such as 2h or 7d [default: no expiry]
-    #[arg(long = "for", value_parser = long_duration, value_name = "DURATION")]
-    pub lasting: Option<Duration>,
+    /// Expire the override after this time, such as 2h or 7d; `forever` keeps it indefinitely
+    #[arg(long = "for", value_parser = expiry, value_name = "DURATION", default_value = "forever")]
+    pub lasting: Expiry,
 }
 
 /// Whether to wait.

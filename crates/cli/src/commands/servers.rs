@@ -1,4 +1,4 @@
-//! `hafleet servers [BACKEND]`: how each server is, since when, and what its last health check said.
+//! `hafleet server list [BACKEND]`: how each server is, since when, and what its last health check said.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,12 +32,8 @@ struct Sight {
     check: String,
 }
 
-/// Shows the servers of a backend, or all.
-pub(crate) async fn run(
-    args: &ServersArgs,
-    target: &Target,
-    printer: Printer,
-) -> Result<(), Failure> {
+/// Queries the backends and servers of all load balancers, and warns about each load balancer that does not respond.
+pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
     let terms = Terms {
         allow_missing: u32::MAX,
         node_timeout: NODE_TIMEOUT,
@@ -49,7 +45,16 @@ pub(crate) async fn run(
     for missing in &evaluation.missing {
         print::note(&format!("without {}: {}", missing.node_id, missing.reason));
     }
-    let overview = Overview::of(evaluation).map_err(Failure::invalid)?;
+    Overview::of(evaluation).map_err(Failure::invalid)
+}
+
+/// Shows the servers of a backend, or all.
+pub(crate) async fn run(
+    args: &ServersArgs,
+    target: &Target,
+    printer: Printer,
+) -> Result<(), Failure> {
+    let overview = overview(target).await?;
     let nodes = overview.nodes.into_iter();
     let sights = nodes.flat_map(|node| {
         let servers = node.servers.into_iter();

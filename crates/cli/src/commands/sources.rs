@@ -1,4 +1,4 @@
-//! `hafleet sources` and `hafleet sources approve`: where servers come from, and what of it is not believed yet.
+//! `hafleet source list` and `hafleet source approve`: where servers come from, and what of it is not believed yet.
 
 use hafleet_api::v1;
 use jiff::Timestamp;
@@ -17,7 +17,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     match command {
-        None => {
+        None | Some(SourcesCommand::List) => {
             let request = client.request(v1::ListSourcesRequest {});
             let list = answer(client.admin.list_sources(request).await)?;
             printer.answer(&list, |list| for_people(list, Timestamp::now()))
@@ -25,7 +25,7 @@ pub(crate) async fn run(
         Some(SourcesCommand::Approve { backend, consent }) => {
             let mut expected = Vec::new();
             if !consent.yes {
-                let removal = removal(&mut client, &backend).await;
+                let removal = removal(&mut client, &backend).await?;
                 let (going, words) = removal.unzip();
                 consent.ask(words, printer)?;
                 expected = going.unwrap_or_default();
@@ -41,25 +41,31 @@ pub(crate) async fn run(
 }
 
 /// The servers that go, and what clients lose by that; none where none is held back.
-async fn removal(client: &mut Client, backend: &str) -> Option<(Vec<String>, String)> {
+async fn removal(
+    client: &mut Client,
+    backend: &str,
+) -> Result<Option<(Vec<String>, String)>, Failure> {
     let request = client.request(v1::ListSourcesRequest {});
-    let list = answer(client.admin.list_sources(request).await).ok()?;
-    let of_backend = list.backends.into_iter().find(|of| of.backend == backend)?;
-    let (going, servers) = (of_backend.held?.going, of_backend.servers);
-    (!going.is_empty()).then(|| {
+    let list = answer(client.admin.list_sources(request).await)?;
+    let of_backend = list.backends.into_iter().find(|of| of.backend == backend);
+    let of_backend = of_backend.unwrap_or_default();
+    let (going, servers) = (
+        of_backend.held.unwrap_or_default().going,
+        of_backend.servers,
+    );
+    Ok((!going.is_empty()).then(|| {
         let (names, count) = (print::named(&going), going.len());
         let words = format!("clients lose {count} of {servers} servers of {backend}: {names}");
         (going, words)
-    })
+    }))
 }
 
 fn what_went(backend: &str, confirmed: &v1::ConfirmEndpointsResponse) -> String {
     if confirmed.gone.is_empty() {
         return format!("nothing of {backend} is held back");
     }
-    let revision = confirmed.endpoints.clone().unwrap_or_default().revision;
     format!(
-        "let through: {} of {backend}; the endpoints are at {revision}",
+        "let through: {} of {backend}",
         print::named(&confirmed.gone)
     )
 }
@@ -158,7 +164,7 @@ fn held(backend: &v1::BackendStatus) -> Option<String> {
     let held = backend.held.as_ref()?;
     let name = &backend.backend;
     Some(format!(
-        "{name}: {}: {}; `hafleet sources approve {name}` lets it through",
+        "{name}: {}: {}; `hafleet source approve {name}` lets it through",
         held.reason,
         print::named(&held.going)
     ))
@@ -221,7 +227,7 @@ mod tests {
             "holds back 3 (1 of 3 polls)",
             "file /x: fails since 50 s ago: it is gone",
             "left out: s9: no port",
-            "3 of 4 would go at once: s1, s2, s3; `hafleet sources approve app`",
+            "3 of 4 would go at once: s1, s2, s3; `hafleet source approve app`",
         ] {
             assert!(text.contains(words), "{words:?} is not in\n{text}");
         }

@@ -73,6 +73,7 @@ pub(crate) async fn run(
         SpecCommand::Conflicts(_)
         | SpecCommand::Rollback { .. }
         | SpecCommand::Check { .. }
+        | SpecCommand::Render(_)
         | SpecCommand::Import(_) => Ok(()),
     }
 }

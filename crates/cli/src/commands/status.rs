@@ -1,4 +1,4 @@
-//! `hafleet status` and `hafleet nodes`: the fleet as one agent sees it.
+//! `hafleet status` and `hafleet node list`: the fleet as one agent sees it.
 
 use std::path::Path;
 
@@ -85,7 +85,7 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
     let leader = match (leadership.leader.as_str(), leadership.reason.as_str()) {
         ("", "") => "none".to_owned(),
         ("", reason) => format!("none ({reason})"),
-        (leader, _) => format!("{leader}, term {}", leadership.term),
+        (leader, _) => leader.to_owned(),
     };
     let spec = status.spec.as_ref().map_or_else(
         || "none; `hafleet apply FILE` gives the fleet one".to_owned(),
@@ -114,7 +114,7 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
     }
     if status.blocked_networks > 0 {
         lines.push(format!(
-            "blocks  {}; `hafleet blocks` shows how many requests they were refused",
+            "blocks  {}; `hafleet block list` shows how many requests they were refused",
             match status.blocked_networks {
                 1 => "1 network".to_owned(),
                 more => format!("{more} networks"),
@@ -228,7 +228,7 @@ fn found(status: &v1::FleetStatus) -> Option<String> {
     let count = with_haproxy.clone().filter(has_it).count();
     let nodes = with_haproxy.count();
     Some(format!(
-        "found   endpoints {newest}, on {count} of {nodes} nodes"
+        "found   the latest discovered servers are on {count} of {nodes} nodes"
     ))
 }
 
@@ -251,8 +251,8 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
             "haproxy",
             "pid",
             "spec",
-            "change",
-            "certificate",
+            "last change",
+            "cert expiry",
         ],
         rows,
     );

@@ -85,7 +85,7 @@ async fn show(
     let login = answer(client.admin.create_login(request).await)?;
     printer.answer(&status, |status| ready_text(layout, status, &login.url))?;
     print::line("fleet ready")?;
-    let rest = args.run_for.unwrap_or(Duration::MAX);
+    let rest = args.run_for.0.unwrap_or(Duration::MAX);
     members.watch_for(rest).await;
     Ok(())
 }

@@ -10,7 +10,7 @@ use hafleet_identity::{PersonName, Role};
 use hafleet_model::{FleetName, NodeId};
 
 use super::place::AuthorityArgs;
-use crate::options::{duration, long_duration};
+use crate::options::{long_duration, token_expiry};
 use crate::question::Consent;
 
 /// The commands of `pki`.
@@ -32,6 +32,7 @@ pub(crate) enum PkiCommand {
     /// Renew the certificate and key in a directory
     Renew(RenewArgs),
     /// Create the intermediate CA that nodes use to renew certificates and admit new nodes
+    #[command(name = "intermediate", alias = "issuer")]
     Issuer(IssuerArgs),
     /// Revoke individual certificates, or all certificates of a node or user
     Revoke(RevokeArgs),
@@ -107,7 +108,7 @@ pub(crate) struct RenewArgs {
     pub valid_for: Duration,
 }
 
-/// Options of `pki issuer`.
+/// Options of `pki intermediate`.
 #[derive(Debug, Args)]
 pub(crate) struct IssuerArgs {
     #[command(flatten)]
@@ -122,7 +123,7 @@ pub(crate) struct IssuerArgs {
     pub single: SingleIssuerArgs,
 }
 
-/// Options of `pki issuer` for a single node.
+/// Options of `pki intermediate` for a single node.
 #[derive(Debug, Args)]
 pub(crate) struct SingleIssuerArgs {
     /// Write an intermediate CA for this node to files instead. It can issue only node certificates
@@ -191,7 +192,7 @@ pub(crate) enum TokenCommand {
         #[arg(long, value_name = "IP")]
         address: Vec<IpAddr>,
         /// Validity period, at most one day
-        #[arg(long = "for", default_value = "15m", value_parser = duration, value_name = "DURATION")]
+        #[arg(long = "for", default_value = "15m", value_parser = token_expiry, value_name = "DURATION")]
         lasting: Duration,
         /// Use this node's intermediate CA [default: any]
         #[arg(long, value_name = "ID")]
@@ -215,7 +216,7 @@ pub(crate) struct NodeTokenArgs {
     /// Name of a new or existing node [default: any new name]
     pub node: Option<NodeId>,
     /// Validity period, at most one day
-    #[arg(long = "for", default_value = "15m", value_parser = duration, value_name = "DURATION")]
+    #[arg(long = "for", default_value = "15m", value_parser = token_expiry, value_name = "DURATION")]
     pub lasting: Duration,
     /// Write the token to this file, readable only by its owner
     #[arg(long, value_name = "FILE")]

@@ -1,4 +1,4 @@
-//! `hafleet pki issuer`: an issuer for the fleet, or for a single node.
+//! `hafleet pki intermediate`: an issuer for the fleet, or for a single node.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};

@@ -68,6 +68,10 @@ pub(crate) enum CheckCommand {
         crit: Option<u64>,
     },
     /// Check for site and node certificates that expire soon
+    #[command(
+        after_help = "Passing --days or --critical-days disables scaling by certificate lifetime for both thresholds.\n\
+                      The threshold that you omit is then a fixed 21 or 7 days."
+    )]
     Certificates {
         /// Warn if a certificate expires within this many days [default: 1/4 of its lifetime, at most 21]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=36_500))]
@@ -88,6 +92,11 @@ pub(crate) enum CheckCommand {
 
 /// Options of `query`.
 #[derive(Debug, Args)]
+#[command(
+    after_help = "Exit status with --wait: 0 true, 1 timed out, 3 unknown.",
+    mut_arg("interval", |arg| arg.requires("wait")),
+    mut_arg("successes", |arg| arg.requires("wait"))
+)]
 pub(crate) struct QueryArgs {
     /// CEL expression (docs: Checks and queries, Columns)
     #[arg(value_name = "EXPRESSION")]
@@ -95,27 +104,41 @@ pub(crate) struct QueryArgs {
     /// Exit with status 0 if the result is true, or 2 if it is false
     #[arg(long)]
     pub(crate) exit_code: bool,
+    /// Wait up to this long for the expression to be true [default: 5m]
+    #[arg(long, value_parser = duration, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m", conflicts_with = "exit_code")]
+    pub(crate) wait: Option<Duration>,
+    /// Polling options for `--wait`.
+    #[command(flatten)]
+    pub(crate) poll: PollArgs,
     /// Whom to ask, and how strictly.
     #[command(flatten)]
     pub(crate) question: QuestionArgs,
 }
 
-/// Options of `wait`.
+/// Options of `wait`, the released spelling of `query --wait`.
 #[derive(Debug, Args)]
 #[command(after_help = "Exit status: 0 true, 1 timed out, 3 unknown.")]
 pub(crate) struct WaitArgs {
     /// Boolean CEL expression (docs: Checks and queries, Columns)
     #[arg(value_name = "EXPRESSION")]
     pub(crate) expression: String,
-    /// Polling interval
-    #[arg(long, default_value = "2s", value_parser = duration, value_name = "DURATION")]
-    pub(crate) interval: Duration,
-    /// Number of consecutive true results required
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
-    pub(crate) successes: u32,
+    /// Polling options.
+    #[command(flatten)]
+    pub(crate) poll: PollArgs,
     /// Whom to ask, and how strictly.
     #[command(flatten)]
     pub(crate) question: QuestionArgs,
+}
+
+/// Polling options for an expression that must become true.
+#[derive(Debug, Args)]
+pub(crate) struct PollArgs {
+    /// Polling interval while waiting
+    #[arg(long, default_value = "2s", value_parser = duration, value_name = "DURATION")]
+    pub(crate) interval: Duration,
+    /// Number of consecutive true results to wait for
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
+    pub(crate) successes: u32,
 }
 
 /// Whom to ask, and how strictly.

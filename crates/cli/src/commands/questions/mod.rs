@@ -1,4 +1,4 @@
-//! `hafleet check`, `hafleet query` and `hafleet wait`: questions over all load balancers, to a fleet's agents or to plain
+//! `hafleet check` and `hafleet query`: questions over all load balancers, to a fleet's agents or to plain
 //! HAProxies.
 
 pub(crate) mod args;
@@ -17,15 +17,12 @@ use hafleet_query::{Answer, Check, Evaluation, Expression, Standing};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::args::{CheckArgs, CheckCommand, QueryArgs, QuestionArgs, WaitArgs};
+use self::args::{CheckArgs, CheckCommand, QueryArgs, QuestionArgs};
 use self::fleet::Asker;
 use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
-
-/// How long `wait` waits unless it is told.
-const USUAL_WAIT: Duration = Duration::from_secs(300);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -138,6 +135,9 @@ fn shown(answer: &Answer) -> Value {
 
 /// Runs `query`.
 pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -> ExitCode {
+    if let Some(limit) = args.wait {
+        return wait(args, limit, target, printer).await;
+    }
     let evaluation = match evaluated(args, target).await {
         Ok(evaluation) => evaluation,
         Err(failure) => return not_asked(printer, &failure),
@@ -235,22 +235,22 @@ impl Wait {
     }
 }
 
-/// Runs `wait`.
-pub(crate) async fn wait(args: &WaitArgs, target: &Target, printer: Printer) -> ExitCode {
+/// Runs `query --wait`.
+async fn wait(args: &QueryArgs, limit: Duration, target: &Target, printer: Printer) -> ExitCode {
     let expression = match compiled(&args.expression, true) {
         Ok(expression) => expression,
         Err(failure) => return not_asked(printer, &failure),
     };
-    let deadline = Instant::now() + target.timeout.unwrap_or(USUAL_WAIT);
+    let deadline = Instant::now() + limit;
     let mut progress = Progress::begin(format!("waiting for {}", args.expression));
     let mut asker = None;
     let mut wait = Wait::default();
-    while wait.in_a_row < args.successes {
-        if wait.asked > 0 && Instant::now() + args.interval > deadline {
+    while wait.in_a_row < args.poll.successes {
+        if wait.asked > 0 && Instant::now() + args.poll.interval > deadline {
             break;
         }
         if wait.asked > 0 {
-            tokio::time::sleep(args.interval).await;
+            tokio::time::sleep(args.poll.interval).await;
         }
         let outcome = ask(&mut asker, &expression, &args.question, target);
         match tokio::time::timeout_at(deadline, outcome).await {
@@ -258,14 +258,14 @@ pub(crate) async fn wait(args: &WaitArgs, target: &Target, printer: Printer) -> 
             Err(_) if wait.asked > 0 => break,
             Err(_) => wait.take(Err(Failure::invalid("no answer came in that time"))),
         }
-        progress.say(wait.words(args.successes));
+        progress.say(wait.words(args.poll.successes));
     }
-    let (standing, status) = match (&wait.unknown, wait.in_a_row >= args.successes) {
+    let (standing, status) = match (&wait.unknown, wait.in_a_row >= args.poll.successes) {
         (_, true) => ("true", 0),
         (None, false) => ("timed out", 1),
         (Some(_), false) => ("unknown", 3),
     };
-    progress.end(&format!("{standing}: {}", wait.words(args.successes)));
+    progress.end(&format!("{standing}: {}", wait.words(args.poll.successes)));
     let told = json!({"outcome": standing, "asked": wait.asked, "reason": wait.unknown});
     if !printer.is_for_people()
         && let Err(failure) = printer.answer(&told, |_| String::new())

@@ -1,4 +1,4 @@
-//! `hafleet roll`: a command for each server of a backend, some at a time, with nobody sent there meanwhile.
+//! `hafleet backend roll`: a command for each server of a backend, some at a time, with nobody sent there meanwhile.
 //!
 //! One batch after the other: whether the backend stands it is asked of all load balancers, the servers drain and go into
 //! maintenance, their commands run, their checks pass again, they are made ready, and every load balancer sees them up.
@@ -227,7 +227,7 @@ impl Roll<'_> {
             ));
         }
         words.push(format!(
-            "go on with `hafleet roll {} --resume`, or begin with the first server with --anew",
+            "go on with `hafleet backend roll {} --resume`, or begin with the first server with --anew",
             self.backend
         ));
         Err(Failure::new(stopped.exit(), words.join("\n")))

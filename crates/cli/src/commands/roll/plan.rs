@@ -116,7 +116,7 @@ impl Plan {
         };
         if plan.command.is_empty() {
             return Err(Failure::invalid(
-                "no command: write it after --, such as `hafleet roll app -- ssh {server} deploy.sh`",
+                "no command: write it after --, such as `hafleet backend roll app -- ssh {server} deploy.sh`",
             ));
         }
         plan.min_up(1)?;

@@ -9,7 +9,9 @@ use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{PAUSE, WAIT, comparison, current, is_last_wave, names, rolled_back};
+use super::{
+    PAUSE, WAIT, comparison, current, current_if_supported, is_last_wave, names, rolled_back,
+};
 use crate::client::{Client, answer};
 use crate::commands::{explain, following, verdict};
 use crate::failure::{Exit, Failure};
@@ -237,8 +239,19 @@ pub(crate) async fn wait_for_guard(
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
     let (digest, since) = (revision.digest.as_str(), revision.written_at);
     let is_guard = |one: &v1::Rollout| one.digest == digest && is_last_wave(one);
-    let Ok(response) = current(client).await else {
-        return Ok(None);
+    let retry_deadline = deadline.min(Instant::now() + RECORD_WAIT);
+    let response = loop {
+        match current_if_supported(client).await {
+            Ok(response) => break response,
+            // A leader election may be in progress.
+            Err(_) if Instant::now() + PAUSE < retry_deadline => tokio::time::sleep(PAUSE).await,
+            Err(failure) => {
+                print::note(&format!(
+                    "could not check whether the change was rolled back: {failure} (warning)"
+                ));
+                return Ok(None);
+            }
+        }
     };
     if !response.rollout.as_ref().is_some_and(is_guard) {
         return recorded(&response, digest, since).transpose();

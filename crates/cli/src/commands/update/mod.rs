@@ -1,4 +1,4 @@
-//! `hafleet update`: one HAProxy after EC2's security groups, once or over and over ([`hafleet_gateways::update`]).
+//! `hafleet compat update`: one HAProxy after EC2's security groups, once or over and over ([`hafleet_gateways::update`]).
 
 mod args;
 

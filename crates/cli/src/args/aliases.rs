@@ -1,0 +1,118 @@
+//! Hidden top-level commands that keep released spellings working.
+//!
+//! A command that was only renamed has a clap `alias` instead. Aliases print no deprecation warning, because cron jobs and
+//! monitoring systems treat unexpected output as a failure.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use super::{
+    AgentArgs, AgentCommand, CertificateCommand, Cli, Command, CompatCommand, NodeCommand,
+    RenderArgs, ServersArgs, SpecCommand, VrrpArgs,
+};
+use crate::commands::blocks::{BlocklistArgs, BlocklistCommand, UnblockArgs};
+use crate::commands::elb::ElbCommand;
+use crate::commands::questions::args::{QueryArgs, WaitArgs};
+use crate::commands::roll::args::RollArgs;
+use crate::commands::server_args::{BackendCommand, ServerCommand};
+use crate::commands::update::UpdateArgs;
+use crate::options::SmallWriteArgs;
+
+/// The time limit of `wait` without `--timeout`.
+const DEFAULT_WAIT: Duration = Duration::from_secs(300);
+
+/// Released commands that have moved below another command.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Alias {
+    /// Alias for `node list`
+    #[command(hide = true)]
+    Nodes,
+    /// Alias for `server list`
+    #[command(hide = true)]
+    Servers(ServersArgs),
+    /// Alias for `block list`
+    #[command(hide = true)]
+    Blocks,
+    /// Alias for `block remove`
+    #[command(hide = true)]
+    Unblock(UnblockArgs),
+    /// Alias for `backend roll`
+    #[command(hide = true)]
+    Roll(RollArgs),
+    /// Alias for `spec render`
+    #[command(hide = true)]
+    Render(RenderArgs),
+    /// Alias for `query --wait`
+    #[command(hide = true)]
+    Wait(WaitArgs),
+    /// Alias for `agent vrrp`
+    #[command(hide = true)]
+    Vrrp(VrrpArgs),
+    /// Alias for `compat elb`
+    #[command(subcommand, hide = true)]
+    Elb(ElbCommand),
+    /// Alias for `compat update`
+    #[command(hide = true)]
+    Update(Box<UpdateArgs>),
+    /// Rotate the encryption key (moved to `certificate rotate-key`)
+    #[command(subcommand, hide = true)]
+    Secrets(SecretsCommand),
+}
+
+/// The commands of `secrets`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecretsCommand {
+    /// Alias for `certificate rotate-key`
+    RotateKey {
+        /// Conditions and comment.
+        #[command(flatten)]
+        write: SmallWriteArgs,
+    },
+}
+
+impl Alias {
+    /// Returns the documented command. `timeout` is the global `--timeout`, which `wait` uses as its time limit.
+    fn resolve(self, timeout: Option<Duration>) -> Command {
+        match self {
+            Self::Nodes => Command::Node(NodeCommand::List),
+            Self::Servers(args) => Command::Server(ServerCommand::List(args)),
+            Self::Blocks => blocklist(BlocklistCommand::List),
+            Self::Unblock(args) => blocklist(BlocklistCommand::Remove(args)),
+            Self::Roll(args) => Command::Backend(BackendCommand::Roll(args)),
+            Self::Render(args) => Command::Spec(SpecCommand::Render(args)),
+            Self::Wait(args) => Command::Query(QueryArgs {
+                expression: args.expression,
+                exit_code: false,
+                wait: Some(timeout.unwrap_or(DEFAULT_WAIT)),
+                poll: args.poll,
+                question: args.question,
+            }),
+            Self::Vrrp(args) => Command::Agent(AgentArgs {
+                command: Some(AgentCommand::Vrrp(args)),
+                config: crate::options::AGENT_FILE.into(),
+                check: false,
+            }),
+            Self::Elb(command) => Command::Compat(CompatCommand::Elb(command)),
+            Self::Update(args) => Command::Compat(CompatCommand::Update(args)),
+            Self::Secrets(SecretsCommand::RotateKey { write }) => {
+                Command::Certificate(CertificateCommand::RotateKey { write })
+            }
+        }
+    }
+}
+
+fn blocklist(command: BlocklistCommand) -> Command {
+    Command::Block(BlocklistArgs::from(command))
+}
+
+impl Cli {
+    /// Replaces a released spelling with the documented command.
+    pub(crate) fn resolve_aliases(self) -> Self {
+        let command = match self.command {
+            Command::Alias(alias) => alias.resolve(self.target.timeout),
+            command => command,
+        };
+        Self { command, ..self }
+    }
+}

@@ -1,0 +1,162 @@
+//! `hafleet backend list`: the state of each backend in the running HAProxy processes.
+
+use std::collections::{BTreeMap, HashMap};
+
+use hafleet_query::overview::NodeView;
+use serde::Serialize;
+
+use super::servers;
+use crate::failure::Failure;
+use crate::options::Target;
+use crate::print::{self, Printer, Tone, plain};
+
+/// The state of a backend on one load balancer.
+#[derive(Debug, Serialize)]
+struct BackendState {
+    load_balancer: String,
+    backend: String,
+    /// The status in HAProxy's statistics. It is `UP` for a backend without servers.
+    status: String,
+    servers: usize,
+    /// Servers that pass their health check or have none, and are not drained or in maintenance.
+    servers_up: usize,
+    sessions: u64,
+}
+
+/// Lists the backends of all load balancers.
+pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
+    let overview = servers::overview(target).await?;
+    let states: Vec<_> = overview.nodes.iter().flat_map(states_of).collect();
+    printer.answer(&states, |states| table(states, overview.nodes.len()))
+}
+
+fn states_of(node: &NodeView) -> Vec<BackendState> {
+    let mut counts: HashMap<&str, (usize, usize)> = HashMap::new();
+    for server in &node.servers {
+        let (total, up) = counts.entry(server.backend.as_str()).or_default();
+        *total += 1;
+        *up += usize::from(server.status.starts_with("UP") || server.status == "no check");
+    }
+    // Generated backends such as `web:limit:0` only hold a stick table.
+    let backends = node.backends.iter().filter(|backend| {
+        !backend.name.contains(':') || counts.contains_key(backend.name.as_str())
+    });
+    let states = backends.map(|backend| {
+        let count = counts.get(backend.name.as_str());
+        let (servers, servers_up) = count.copied().unwrap_or_default();
+        BackendState {
+            load_balancer: node.id.clone(),
+            backend: backend.name.clone(),
+            status: backend.status.clone(),
+            servers,
+            servers_up,
+            sessions: backend.traffic.sessions,
+        }
+    });
+    states.collect()
+}
+
+/// Formats one row per backend, or one row per distinct state if the load balancers disagree.
+fn table(states: &[BackendState], node_count: usize) -> String {
+    if states.is_empty() {
+        return "no backends".to_owned();
+    }
+    let mut groups: BTreeMap<_, Vec<&BackendState>> = BTreeMap::new();
+    for state in states {
+        let key = (
+            state.backend.as_str(),
+            state.status.as_str(),
+            state.servers_up,
+            state.servers,
+        );
+        groups.entry(key).or_default().push(state);
+    }
+    let rows = groups
+        .into_iter()
+        .map(|((backend, status, up, total), group)| {
+            let (status, tone) = match (total, up) {
+                (0, _) => ("no servers", Tone::Warning),
+                (_, 0) => (status, Tone::Bad),
+                _ if up < total => (status, Tone::Warning),
+                _ => (status, Tone::Good),
+            };
+            let sessions: u64 = group.iter().map(|state| state.sessions).sum();
+            let nodes: Vec<_> = group
+                .iter()
+                .map(|state| state.load_balancer.clone())
+                .collect();
+            let seen_by = match nodes.len() == node_count {
+                true => "all".to_owned(),
+                false => print::named(&nodes),
+            };
+            vec![
+                plain(backend),
+                (status.to_owned(), tone),
+                plain(format!("{up} of {total}")),
+                plain(sessions.to_string()),
+                plain(seen_by),
+            ]
+        });
+    let header = ["backend", "state", "servers up", "sessions", "seen by"];
+    print::table(&header, rows.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_query::overview::{BackendView, ServerView};
+
+    use super::*;
+
+    fn node(id: &str, statuses: &[&str]) -> NodeView {
+        let servers = statuses.iter().map(|status| ServerView {
+            backend: "site".into(),
+            status: (*status).to_owned(),
+            ..ServerView::default()
+        });
+        NodeView {
+            id: id.to_owned(),
+            backends: vec![BackendView {
+                name: "site".into(),
+                status: "UP".into(),
+                ..BackendView::default()
+            }],
+            servers: servers.collect(),
+            ..NodeView::default()
+        }
+    }
+
+    fn rows(nodes: &[NodeView]) -> Vec<String> {
+        let states: Vec<_> = nodes.iter().flat_map(states_of).collect();
+        let text = table(&states, nodes.len());
+        let rows = text.lines().skip(1);
+        rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect()
+    }
+
+    #[test]
+    fn load_balancers_that_agree_share_a_row() {
+        let statuses = ["UP", "UP 1/3", "no check", "DRAIN", "MAINT", "DOWN"];
+        let nodes = [node("lb1", &statuses), node("lb2", &statuses)];
+        assert_eq!(rows(&nodes), ["site UP 3 of 6 0 all"]);
+        let nodes = [node("lb1", &["UP", "DOWN"]), node("lb2", &["UP", "UP"])];
+        assert_eq!(
+            rows(&nodes),
+            ["site UP 1 of 2 0 lb1", "site UP 2 of 2 0 lb2"]
+        );
+    }
+
+    #[test]
+    fn generated_stick_table_backends_are_omitted() {
+        let mut node = node("lb1", &["UP"]);
+        node.backends.push(BackendView {
+            name: "web:limit:0".into(),
+            ..BackendView::default()
+        });
+        assert_eq!(rows(&[node]), ["site UP 1 of 1 0 all"]);
+    }
+
+    #[test]
+    fn backend_without_servers_is_not_shown_as_up() {
+        assert_eq!(rows(&[node("lb1", &[])]), ["site no servers 0 of 0 0 all"]);
+    }
+}
