@@ -104,9 +104,9 @@ pub(crate) enum HandshakeError {
     Refused(Refusal),
     #[error("{0}")]
     TurnedAway(TurnedAway),
-    #[error("no handshake within {HANDSHAKE_DEADLINE:?}")]
+    #[error("TLS handshake timed out after {HANDSHAKE_DEADLINE:?}")]
     TimedOut,
-    #[error("the connection broke: {0}")]
+    #[error("connection failed: {0}")]
     Broken(io::Error),
 }
 
@@ -126,7 +126,7 @@ pub enum IncomingError {
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     /// The listener is broken.
-    #[error("the listener has no address: {0}")]
+    #[error("cannot get the listener's address: {0}")]
     Listener(#[source] io::Error),
 }
 
@@ -163,7 +163,7 @@ impl<S: Send + 'static> Listening<S> {
                             }
                             Err(error) => {
                                 counts.refused.fetch_add(1, Ordering::Relaxed);
-                                tracing::debug!(%remote, %error, "a connection was refused");
+                                tracing::debug!(%remote, %error, "rejected a connection");
                             }
                         }
                     });
@@ -211,7 +211,7 @@ async fn next_admitted(
         let (stream, remote) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -337,7 +337,7 @@ impl Refusals {
         }
         if self.is_new((remote, refusal.to_string()), Instant::now()) {
             let remedy = refusal.remedy();
-            tracing::warn!(%remote, "a connection was refused: {refusal}; {remedy}");
+            tracing::warn!(%remote, "rejected a connection: {refusal}; {remedy}");
         }
     }
 

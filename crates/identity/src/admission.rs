@@ -56,22 +56,22 @@ impl Default for ConnectionLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TurnedAway {
     /// Too many handshakes are under way.
-    #[error("too many handshakes are under way")]
+    #[error("too many concurrent handshakes")]
     Handshakes,
     /// Too many from this address.
-    #[error("too many handshakes are under way with this address")]
+    #[error("too many concurrent handshakes from this address")]
     AddressHandshakes,
     /// Too often.
-    #[error("this address connects too often")]
+    #[error("connection rate limit exceeded for this address")]
     Rate,
     /// Too many connections.
-    #[error("too many connections are open")]
+    #[error("too many open connections")]
     Connections,
     /// Too many from this address.
-    #[error("too many connections are open with this address")]
+    #[error("too many open connections from this address")]
     AddressConnections,
     /// Too many of this node or person.
-    #[error("too many connections are open with certificates of this name")]
+    #[error("too many open connections for this node or user")]
     IdentityConnections,
 }
 
@@ -188,7 +188,7 @@ impl Admission {
     fn tell(&self, remote: IpAddr, reason: TurnedAway) {
         let told = self.state.lock().turned_away.one_more(Instant::now());
         if let Some((count, since_last)) = told {
-            tracing::warn!(%remote, %reason, count, since_last, "connections are turned away");
+            tracing::warn!(%remote, %reason, count, since_last, "rejecting connections that exceed a limit");
         }
     }
 }

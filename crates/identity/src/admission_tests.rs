@@ -51,7 +51,7 @@ fn strangers_leave_places_for_addresses_of_the_fleet() {
         held.extend(admission.admit(address(last)));
         held.extend(admission.admit(address(last)));
     }
-    assert_eq!(held.len(), 6, "three quarters");
+    assert_eq!(held.len(), 6, "unknown addresses get three quarters of the capacity");
     let turned_away = admission.admit(address(99)).unwrap_err();
     assert_eq!(turned_away, TurnedAway::Handshakes);
     let first = admission.admit(address(1)).unwrap();

@@ -45,18 +45,19 @@ pub(crate) const NAME_PREFIX: &str = "hafleet ";
 pub enum AuthorityError {
     /// There is one already.
     #[error(
-        "{path} exists already, and replacing an authority would lock out every node: use another directory, or move it away first"
+        "{path} already exists, and replacing the root CA would lock out every node; use another \
+         directory or move the file away"
     )]
     Exists { path: PathBuf },
     /// There is an identity already.
-    #[error("{path} exists already: use another directory, or move it away first")]
+    #[error("{path} already exists; use another directory or move the file away")]
     IdentityExists { path: PathBuf },
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
     /// There is no authority where one was looked for.
     #[error(
-        "there is no authority in {path}: name the directory that `hafleet pki init` made with --authority"
+        "no root CA in {path}; use --authority to specify the directory that `hafleet pki init` created"
     )]
     NoAuthority { path: PathBuf },
     /// The file holds no authority's certificate.
@@ -67,18 +68,18 @@ pub enum AuthorityError {
     },
     /// A certificate, but not of a hafleet authority.
     #[error(
-        "{path} is not the certificate of a hafleet authority: make one with `hafleet pki init`"
+        "{path} is not a hafleet root CA certificate; create one with `hafleet pki init`"
     )]
     NotAnAuthority { path: PathBuf },
     /// The key is not the certificate's.
-    #[error("{path} is not the key of the authority beside it: restore both from the same backup")]
+    #[error("{path} does not match the CA certificate; restore both files from the same backup")]
     WrongKey { path: PathBuf },
     /// The machine gives no random numbers.
-    #[error("the machine gives no random numbers")]
+    #[error("the system random number generator failed")]
     NoRandomness,
     /// A certificate, but not of an issuer of this fleet.
     #[error(
-        "{path} is not the certificate of an issuer of fleet {fleet}: make one with `hafleet pki issuer`"
+        "{path} is not an intermediate CA certificate of fleet {fleet}; create one with `hafleet pki issuer`"
     )]
     NotAnIssuer { path: PathBuf, fleet: String },
     /// A list of revoked certificates that cannot be extended.
@@ -88,21 +89,22 @@ pub enum AuthorityError {
         source: crate::revocation::RevocationError,
     },
     /// A request for a certificate that cannot be granted.
-    #[error("the request for a certificate cannot be granted: {reason}")]
+    #[error("certificate request rejected: {reason}")]
     BadRequest { reason: String },
     /// The certificate is not to be renewed here.
     #[error("{path} cannot be renewed: {reason}")]
     NotRenewable { path: PathBuf, reason: String },
     /// The holder's certificates are revoked up to a moment that has not come yet.
     #[error(
-        "all certificates of {holder} are revoked that are valid from before {before}, and it is not so late by the clock of this machine: compare it with that of the machine on which they were revoked"
+        "all certificates of {holder} issued before {before} are revoked, and that time is in the \
+         future on this machine; compare its clock with that of the machine that revoked them"
     )]
     RevokedAhead { holder: Holder, before: Timestamp },
     /// The cryptography refused.
-    #[error("a certificate could not be made: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
     /// An extension could not be added.
-    #[error("a certificate could not be made: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Extend(#[from] extension::AddError),
 }
 

@@ -39,7 +39,7 @@ fn an_authority_is_never_overwritten() {
     first.save(directory.path()).unwrap();
     let error = authority().save(directory.path()).unwrap_err();
     assert!(
-        error.to_string().contains("ca.pem exists already"),
+        error.to_string().contains("ca.pem already exists"),
         "{error}"
     );
     assert_eq!(

@@ -132,31 +132,32 @@ impl CertificateFacts {
 pub enum CertificateError {
     /// No PEM section `CERTIFICATE`.
     #[error(
-        "there is no PEM certificate: a section between BEGIN CERTIFICATE and END CERTIFICATE is expected"
+        "no PEM certificate found; expected a section between BEGIN CERTIFICATE and END CERTIFICATE"
     )]
     NotPem,
     /// Not X.509.
     #[error("not an X.509 certificate: {reason}")]
     NotX509 { reason: String },
     /// The names contradict themselves or are of no known kind.
-    #[error("the subject alternative names cannot be read: {reason}")]
+    #[error("invalid subject alternative names: {reason}")]
     BadNames { reason: String },
     /// Not a serial number.
-    #[error("{found:?} is no serial number: up to 40 hexadecimal digits are expected")]
+    #[error("{found:?} is not a serial number; expected up to 40 hexadecimal digits")]
     BadSerial { found: String },
     /// No SPIFFE id.
-    #[error("the certificate names nobody: it has no spiffe:// name")]
+    #[error("the certificate has no identity (no spiffe:// URI)")]
     NoIdentity,
     /// Renewal of a temporary certificate was requested.
     #[error(
-        "the certificate was issued with --expires-in and cannot be renewed: an admin can issue another with `hafleet pki issue`"
+        "the certificate was issued with --expires-in and cannot be renewed; an admin can issue a \
+         new one with `hafleet pki issue`"
     )]
     Temporary,
     /// More than one SPIFFE id (the X509-SVID standard, section 2, allows exactly one).
-    #[error("the certificate has more than one URI name, so whom it names is undecided")]
+    #[error("the certificate's identity is ambiguous: it has more than one URI name")]
     ManyIdentities,
     /// A SPIFFE id that is not one of ours.
-    #[error("the certificate's name is not understood: {0}")]
+    #[error("the certificate's identity is invalid: {0}")]
     BadIdentity(#[from] IdentityError),
 }
 
@@ -192,7 +193,7 @@ pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateEr
     let held_since = held_since.map(|der| yasna::parse_der(der, extension::read_time));
     let held_since = held_since.transpose();
     let held_since = held_since.map_err(|error| CertificateError::NotX509 {
-        reason: format!("since when it is held cannot be read: {error}"),
+        reason: format!("invalid held-since extension: {error}"),
     })?;
     Ok(CertificateFacts {
         identity,
@@ -268,7 +269,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Certifi
         })?;
     if !rest.is_empty() {
         return Err(CertificateError::NotX509 {
-            reason: format!("{} bytes follow it", rest.len()),
+            reason: format!("{} trailing bytes", rest.len()),
         });
     }
     Ok(certificate)
@@ -329,6 +330,6 @@ fn address(bytes: &[u8]) -> Result<IpAddr, CertificateError> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
     v4.or(v6).map_err(|_| CertificateError::BadNames {
-        reason: format!("an address has {} bytes", bytes.len()),
+        reason: format!("an IP address is {} bytes long", bytes.len()),
     })
 }

@@ -43,36 +43,37 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ConnectError {
     /// Not `host:port`.
-    #[error("{target:?} is not an address: write HOST:PORT")]
+    #[error("{target:?} is not an address; expected HOST:PORT")]
     BadTarget { target: String },
     /// The host name has no address.
-    #[error("{target} cannot be resolved: {source}")]
+    #[error("cannot resolve {target}: {source}")]
     Unresolved { target: String, source: io::Error },
     /// The host answered that nobody listens: the process is gone.
-    #[error("{target} refused the connection: nothing listens there")]
+    #[error("{target} refused the connection: nothing is listening on the port")]
     Refused { target: String },
     /// The network has no way there, or broke the connection.
-    #[error("{target} cannot be reached: {source}")]
+    #[error("{target} is unreachable: {source}")]
     Unreachable { target: String, source: io::Error },
     /// No answer.
-    #[error("{target} did not answer within {CONNECT_TIMEOUT:?}")]
+    #[error("{target} did not respond within {CONNECT_TIMEOUT:?}")]
     TimedOut { target: String },
     /// It takes connections, and says nothing.
     #[error(
-        "{target} takes connections and does not answer the TLS handshake: its process hangs, or the way there loses large packets (try a smaller MTU)"
+        "{target} accepted the connection, but the TLS handshake timed out: its process is hung, or \
+         the network drops large packets (try a smaller MTU)"
     )]
     Silent { target: String },
     /// We do not accept who answered.
-    #[error("we refused {target}: {refusal}")]
+    #[error("TLS handshake with {target} failed: {refusal}")]
     RefusedByUs { target: String, refusal: Refusal },
     /// The other side does not accept us.
-    #[error("{target} refused us: {refusal}")]
+    #[error("{target} rejected the TLS handshake: {refusal}")]
     RefusedByThem { target: String, refusal: Refusal },
     /// Our own credentials cannot be used.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     /// Connected, but what answers does not speak HTTP/2.
-    #[error("{target} does not speak HTTP/2: {reason}")]
+    #[error("{target} does not support HTTP/2: {reason}")]
     NotHttp2 { target: String, reason: String },
 }
 
@@ -263,7 +264,7 @@ impl Dial {
                 target: target(),
                 source,
             })?;
-        let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+        let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
         for address in addresses {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
@@ -300,7 +301,7 @@ impl Dial {
         if count == 0 {
             let source = io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the connection was closed at once",
+                "the peer closed the connection immediately",
             );
             return Err(ConnectError::Unreachable {
                 target: self.target.to_string(),

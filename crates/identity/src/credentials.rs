@@ -60,7 +60,7 @@ impl fmt::Debug for Credentials {
 
 /// Why credentials cannot take the place of those in use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the new certificate is of {found}, and this is {own}: issue one for it")]
+#[error("the new certificate belongs to {found}, not to {own}; issue one for the correct identity")]
 pub struct OtherHolder {
     /// The holder of the new certificate.
     pub found: Identity,
@@ -231,7 +231,7 @@ impl Credentials {
         match identity.principal {
             Principal::Person { .. } => Ok(identity),
             Principal::Node(_) => Err(Refusal::Unusable {
-                reason: "it is a node's, and a person's is needed".to_owned(),
+                reason: "expected a user certificate, found a node certificate".to_owned(),
             }),
         }
     }
@@ -317,7 +317,7 @@ impl Credentials {
         pem: &str,
     ) -> Result<(Identity, CertificateDer<'static>), String> {
         let leaf = CertificateDer::from_pem_slice(pem.as_bytes());
-        let leaf = leaf.map_err(|_| "there is no certificate in it (PEM)".to_owned())?;
+        let leaf = leaf.map_err(|_| "no PEM certificate found".to_owned())?;
         let vouched = match (self.vouch_for_person(&leaf), self.stand_in(&leaf)) {
             (Err(Refusal::Expired), Some(stand_in)) => {
                 let identity = self.vouch_for_person(&stand_in);

@@ -60,7 +60,7 @@ impl Extension {
 #[derive(Debug, thiserror::Error)]
 pub enum AddError {
     /// The certificate or list that it was to be added to is malformed.
-    #[error("it has no place for an extension: {0}")]
+    #[error("cannot add an extension to malformed DER: {0}")]
     Form(#[from] yasna::ASN1Error),
     /// The key refused.
     #[error(transparent)]

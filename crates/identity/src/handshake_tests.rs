@@ -188,7 +188,7 @@ async fn a_client_of_another_authority_is_told_so() {
         ),
         "{error}"
     );
-    assert!(error.to_string().contains("another authority"), "{error}");
+    assert!(error.to_string().contains("another CA"), "{error}");
     assert_eq!(accepted, 0);
 }
 
@@ -224,7 +224,7 @@ async fn another_fleet_under_the_same_authority_is_refused_by_either_side() {
 
     let (error, accepted) = refusal(&ours, &theirs, Expected::AnyNode).await;
     assert!(
-        error.to_string().contains("we refused")
+        error.to_string().contains("TLS handshake with")
             && error.to_string().contains("another fleet, stray"),
         "{error}"
     );
@@ -304,7 +304,7 @@ async fn a_person_cannot_pose_as_a_server() {
     )
     .await;
     assert!(
-        error.to_string().contains("of a person, ada (admin)"),
+        error.to_string().contains("belongs to user ada (admin)"),
         "{error}"
     );
 }
@@ -322,7 +322,7 @@ async fn one_node_cannot_pose_as_another() {
     assert!(
         error
             .to_string()
-            .contains("of node lb1, but lb3 is expected"),
+            .contains("belongs to node lb1, but lb3 was expected"),
         "{error}"
     );
 }
@@ -429,7 +429,7 @@ async fn who_dribbles_the_beginning_of_http_2_is_ended() {
         Duration::from_secs(14),
         tokio::io::AsyncReadExt::read_to_end(&mut answers, &mut answer),
     );
-    assert!(ended.await.is_ok(), "it is held for ever");
+    assert!(ended.await.is_ok(), "the server never closed the connection");
     assert!(begun.elapsed() >= Duration::from_secs(4));
     dribble.abort();
     let client = issue(&shop, ada());
@@ -452,7 +452,7 @@ fn credentials_that_do_not_belong_together_are_refused_with_the_file_named() {
     let cases = [
         (
             load(ca, &one.certificate_pem, &two.key_pem, now),
-            "/id/key.pem is not the key of /id/cert.pem",
+            "/id/key.pem does not match /id/cert.pem",
         ),
         (
             load(
@@ -478,14 +478,14 @@ fn credentials_that_do_not_belong_together_are_refused_with_the_file_named() {
         (load(ca, "x", &one.key_pem, now), "/id/cert.pem"),
         (
             load(ca, &one.certificate_pem, "x", now),
-            "/id/key.pem holds no PEM private key",
+            "/id/key.pem contains no PEM private key",
         ),
-        (load(ca, ca, &one.key_pem, now), "names nobody"),
+        (load(ca, ca, &one.key_pem, now), "has no identity"),
     ];
     for (error, words) in cases {
         assert!(
             error.to_string().contains(words),
-            "{error} does not say {words:?}"
+            "{error} does not contain {words:?}"
         );
     }
     assert!(matches!(

@@ -66,16 +66,18 @@ fn unreadable(path: &Path, source: &io::Error) -> String {
         io::ErrorKind::NotFound => {
             let here = std::env::current_dir().ok().filter(|_| path.is_relative());
             let here = here.map_or_else(String::new, |here| {
-                format!(", seen from {}", here.display())
+                format!(" (relative to {})", here.display())
             });
             format!(
-                "there is no {shown}{here}: name the directory of an identity by its whole path, or issue one with `hafleet pki issue`"
+                "{shown}{here} does not exist: specify the identity directory as an absolute path, \
+                 or issue an identity with `hafleet pki issue`"
             )
         }
         io::ErrorKind::PermissionDenied => format!(
-            "you may not read {shown}: it is somebody else's. Use an identity of your own (`hafleet pki issue`), or ask as its owner"
+            "no permission to read {shown}: it belongs to another user. Use your own identity \
+             (`hafleet pki issue`), or run the command as the file's owner"
         ),
-        _ => format!("{shown} cannot be read: {source}"),
+        _ => format!("cannot read {shown}: {source}"),
     }
 }
 
@@ -87,20 +89,20 @@ pub enum CredentialsError {
     #[error("{}", unreadable(path, source))]
     Unreadable { path: PathBuf, source: io::Error },
     /// Not a certificate that can be used.
-    #[error("{path}: {source}. Issue it anew with `hafleet pki issue`")]
+    #[error("{path}: {source}. Reissue it with `hafleet pki issue`")]
     Certificate {
         path: PathBuf,
         source: CertificateError,
     },
     /// No private key in the file.
-    #[error("{path} holds no PEM private key: copy the key that was issued with the certificate")]
+    #[error("{path} contains no PEM private key: copy the key that was issued with the certificate")]
     NoKey { path: PathBuf },
     /// The key is another certificate's.
-    #[error("{key} is not the key of {certificate}: copy both from the same `hafleet pki issue`")]
+    #[error("{key} does not match {certificate}: copy both files from the same run of `hafleet pki issue`")]
     WrongKey { key: PathBuf, certificate: PathBuf },
     /// The authority did not sign the certificate.
     #[error(
-        "{certificate} was not issued by the authority in {ca}: copy both from the same authority ({reason})"
+        "{certificate} was not issued by the CA in {ca}: use a certificate and CA file that belong together ({reason})"
     )]
     OtherAuthority {
         certificate: PathBuf,
@@ -112,17 +114,17 @@ pub enum CredentialsError {
     Expired { path: PathBuf, not_after: Timestamp },
     /// Too young.
     #[error(
-        "{path} is not valid before {not_before}: compare the clock of this machine with the authority's"
+        "{path} is not valid before {not_before}: compare this machine's clock with that of the machine that issued it"
     )]
     NotYetValid {
         path: PathBuf,
         not_before: Timestamp,
     },
     /// The TLS library was built without what is needed.
-    #[error("TLS cannot be set up: {reason}")]
+    #[error("cannot set up TLS: {reason}")]
     Library { reason: String },
     /// TLS cannot be set up with them.
-    #[error("TLS cannot be set up with {path}: {reason}")]
+    #[error("cannot set up TLS with {path}: {reason}")]
     Tls { path: PathBuf, reason: String },
 }
 

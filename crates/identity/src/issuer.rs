@@ -156,7 +156,7 @@ pub struct Issuer {
 
 impl std::fmt::Debug for Issuer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issuer")
+        f.debug_struct("IntermediateCa")
             .field("subject", &self.facts.subject)
             .finish_non_exhaustive()
     }
@@ -208,7 +208,7 @@ impl Issuer {
     /// # Errors
     /// As [`Issuer::from_pem`].
     pub fn from_secret(fleet: &FleetName, secret: &IssuerKey) -> Result<Self, AuthorityError> {
-        let file = Path::new("the issuer among the fleet's secrets");
+        let file = Path::new("the intermediate CA in the fleet's secrets");
         let pem = |label, text: &str| {
             let der = STANDARD.decode(text).unwrap_or_default();
             Zeroizing::new(to_pem(label, &der))
@@ -269,23 +269,23 @@ impl Issuer {
             reason: reason.to_owned(),
         };
         if !self.is_fleets() && !matches!(wanted.principal, Principal::Node(_)) {
-            return Err(refused("the issuer of a node certifies nodes only"));
+            return Err(refused("a per-node intermediate CA can certify only nodes"));
         }
         let der = CertificateSigningRequestDer::from(request);
         let asked = CertificateSigningRequestParams::from_der(&der);
         let mut asked = asked.map_err(|error| refused(&error.to_string()))?;
         if asked.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
-            return Err(refused("its key is no ECDSA P-256"));
+            return Err(refused("the key is not ECDSA P-256"));
         }
         if now < SystemTime::from(self.facts.not_before) {
             let begins = self.facts.not_before;
             let words =
-                format!("the issuer is valid from {begins} on: this machine's clock is behind");
+                format!("the intermediate CA is not valid before {begins}; this machine's clock is behind");
             return Err(refused(&words));
         }
         let left = SystemTime::from(self.facts.not_after)
             .duration_since(now)
-            .map_err(|_| refused("the issuer's own certificate has expired"))?;
+            .map_err(|_| refused("the intermediate CA's certificate has expired"))?;
         let wanted = IssueRequest {
             valid_for: wanted.valid_for.min(left),
             ..wanted.clone()
@@ -325,7 +325,7 @@ pub struct KeyRequest {
 
 impl std::fmt::Debug for KeyRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KeyRequest").finish_non_exhaustive()
+        f.debug_struct("SigningRequest").finish_non_exhaustive()
     }
 }
 

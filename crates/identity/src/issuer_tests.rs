@@ -156,7 +156,7 @@ fn an_issuer_is_of_its_fleet_and_an_authority_is_none() {
     made.save_issuer(directory.path()).unwrap();
     assert!(
         made.save_issuer(directory.path()).is_err(),
-        "nothing is overwritten"
+        "existing files must not be overwritten"
     );
     assert!(load(shop.fleet(), directory.path()).is_ok());
     let refused = load(&FleetName::new("sho").unwrap(), directory.path());
