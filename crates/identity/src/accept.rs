@@ -1,8 +1,8 @@
-//! The accept loop of all ports, and connections of the fleet for tonic's server.
+//! The accept loop that all listeners share, and the mTLS listener of the agent port.
 //!
-//! Each connection is shaken hands with in a task of its own, under a deadline, so that one that is slow, silent or
-//! refused holds up nobody. Of [`Incoming`] only connections of somebody in the fleet come out, and each request on them
-//! carries its [`Caller`] in its extensions.
+//! Each handshake runs in its own task with a timeout, so a slow or rejected client cannot delay others. [`Incoming`]
+//! yields only connections from the fleet's nodes and users, and each request on them carries its [`Caller`] as an
+//! extension.
 
 use std::collections::HashMap;
 use std::io;
@@ -31,32 +31,29 @@ use crate::principal::Identity;
 use crate::stream::PeerStream;
 use crate::verify::Refusal;
 
-/// How long a handshake may take.
 pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long it may take after a handshake until HTTP/2 has begun.
+/// The time that a client has to start HTTP/2 after the TLS handshake.
 pub const GREETING_DEADLINE: Duration = Duration::from_secs(5);
-/// The least that a client says first: its preface and the head of its settings (RFC 9113 section 3.4).
+/// The length of the HTTP/2 client preface and the header of its SETTINGS frame (RFC 9113 section 3.4).
 const GREETING_LEN: usize = 24 + 9;
-/// How long to wait after `accept` failed for want of file descriptors or memory.
+/// The delay after `accept` fails, typically because file descriptors or memory are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The caller of a request, by certificate. In the extensions of each request.
+/// The authenticated sender of a request, stored in the request's extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// The node or the person, with the fleet (always ours).
+    /// The node or user, which always belongs to the local fleet.
     pub identity: Identity,
-    /// The other end of the connection.
     pub remote: SocketAddr,
-    /// The addresses that the certificate grants; none when it leaves that open.
+    /// The IP addresses in the certificate. Empty if the certificate does not restrict them.
     pub addresses: Vec<IpAddr>,
-    /// The certificate.
     pub certificate: Arc<CertificateDer<'static>>,
-    /// The node that hands on what the caller has asked of it; none when the caller is there.
+    /// The node that forwarded the request, or `None` if the caller connected directly.
     pub via: Option<NodeId>,
 }
 
 impl Caller {
-    /// The holder of `certificate`, who has not shown it: another node vouches for them.
+    /// Creates a caller that did not present `certificate` itself, because a node acts on its behalf.
     pub fn vouched(
         identity: Identity,
         certificate: CertificateDer<'static>,
@@ -72,7 +69,7 @@ impl Caller {
     }
 }
 
-/// How handshakes went, since the start.
+/// Handshake counters since the listener started.
 #[derive(Debug)]
 pub struct HandshakeCounts {
     accepted: AtomicU64,
@@ -81,23 +78,22 @@ pub struct HandshakeCounts {
 }
 
 impl HandshakeCounts {
-    /// Connections that were let in.
+    /// Returns the number of completed handshakes.
     pub fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    /// Connections that were not: refused, broken off, or out of time.
+    /// Returns the number of handshakes that were rejected, interrupted or timed out.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Connections that did not get as far as a handshake, or were one too many for whose they are.
+    /// Returns the number of connections that were closed because they exceeded a [`ConnectionLimits`] limit.
     pub fn turned_away(&self) -> u64 {
         self.admission.turned_away()
     }
 }
 
-/// An error of one connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("{0}")]
@@ -110,7 +106,7 @@ pub(crate) enum HandshakeError {
     Broken(io::Error),
 }
 
-/// Connections that were let in, for `Server::serve_with_incoming` among others. Dropping it closes the port.
+/// A stream of accepted connections, such as for `Server::serve_with_incoming`. Dropping it closes the port.
 #[derive(Debug)]
 pub struct Listening<S> {
     ready: mpsc::Receiver<S>,
@@ -119,23 +115,21 @@ pub struct Listening<S> {
     _accepting: AbortOnDropHandle<()>,
 }
 
-/// An error that keeps [`Listening`] from starting.
+/// A failure to start an [`AcceptStream`].
 #[derive(Debug, thiserror::Error)]
 pub enum IncomingError {
-    /// The credentials cannot serve.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The listener is broken.
     #[error("cannot get the listener's address: {0}")]
     Listener(#[source] io::Error),
 }
 
 impl<S: Send + 'static> Listening<S> {
-    /// Accepts on `listener`, no more than `limits` allow, and has `let_in` find out who each one is. Needs a tokio runtime.
+    /// Accepts connections on `listener` within `limits`, and runs `authenticate` on each. Requires a tokio runtime.
     pub(crate) fn start<F>(
         listener: TcpListener,
         limits: ConnectionLimits,
-        let_in: impl Fn(TcpStream, SocketAddr, Place) -> F + Send + 'static,
+        authenticate: impl Fn(TcpStream, SocketAddr, Place) -> F + Send + 'static,
     ) -> Result<Self, IncomingError>
     where
         F: Future<Output = Result<S, HandshakeError>> + Send + 'static,
@@ -147,18 +141,19 @@ impl<S: Send + 'static> Listening<S> {
             admission: Arc::new(Admission::new(limits)),
         });
         let (sender, ready) = mpsc::channel(16);
-        let accepting = {
+        let accept_loop = {
             let counts = Arc::clone(&counts);
             async move {
                 loop {
-                    let (stream, remote, place) = next_admitted(&listener, &counts.admission).await;
-                    let letting_in = let_in(stream, remote, place);
+                    let (stream, remote, permit) = next_admitted(&listener, &counts.admission).await;
+                    let handshake = authenticate(stream, remote, permit);
                     let (sender, counts) = (sender.clone(), Arc::clone(&counts));
                     tokio::spawn(async move {
-                        match letting_in.await {
+                        match handshake.await {
                             Ok(stream) => {
                                 counts.accepted.fetch_add(1, Ordering::Relaxed);
-                                // Refused only when the server has gone, and then the connection goes too.
+                                // Sending fails only if the server has stopped, in which case the connection is
+                                // dropped.
                                 let _ = sender.send(stream).await;
                             }
                             Err(error) => {
@@ -174,21 +169,20 @@ impl<S: Send + 'static> Listening<S> {
             ready,
             counts,
             local_addr,
-            _accepting: AbortOnDropHandle::new(tokio::spawn(accepting)),
+            _accepting: AbortOnDropHandle::new(tokio::spawn(accept_loop)),
         })
     }
 
-    /// How handshakes go, for metrics.
+    /// Returns the handshake counters, for metrics.
     pub fn counts(&self) -> Arc<HandshakeCounts> {
         Arc::clone(&self.counts)
     }
 
-    /// The address that is listened on.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// The next connection. Cancel-safe.
+    /// Waits for the next connection. This method is cancel-safe.
     pub async fn next(&mut self) -> Option<S> {
         self.ready.recv().await
     }
@@ -202,7 +196,8 @@ impl<S> Stream for Listening<S> {
     }
 }
 
-/// The next connection for which there is a place, whatever accepting fails of meanwhile. The others end at once.
+/// Waits for a connection that is within the limits. Resets connections that exceed them, and retries after `accept`
+/// errors.
 async fn next_admitted(
     listener: &TcpListener,
     admission: &Arc<Admission>,
@@ -216,23 +211,23 @@ async fn next_admitted(
                 continue;
             }
         };
-        if let Ok(place) = admission.admit(remote.ip()) {
-            // Only costs latency when it fails.
+        if let Ok(permit) = admission.admit(remote.ip()) {
+            // A failure only increases latency.
             let _ = stream.set_nodelay(true);
-            return (stream, remote, place);
+            return (stream, remote, permit);
         }
-        // Nothing is left of it in the kernel either.
+        // Close with a reset, so that the socket does not linger in the kernel.
         let _ = stream.set_zero_linger();
     }
 }
 
-/// Shakes hands with a client, under the deadline.
+/// Performs the server side of the TLS handshake, with a timeout.
 pub(crate) async fn shake_hands(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, HandshakeError> {
-    let shaken = timeout(HANDSHAKE_DEADLINE, acceptor.accept(stream)).await;
-    shaken
+    let result = timeout(HANDSHAKE_DEADLINE, acceptor.accept(stream)).await;
+    result
         .map_err(|_| HandshakeError::TimedOut)?
         .map_err(|error| {
             let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
@@ -243,7 +238,7 @@ pub(crate) async fn shake_hands(
         })
 }
 
-/// The holder of the certificate that was shown on `stream`; none when none was shown.
+/// Returns the holder of the client certificate on `stream`, or `None` if the client presented none.
 pub(crate) fn caller(
     stream: &TlsStream<TcpStream>,
     remote: SocketAddr,
@@ -266,88 +261,88 @@ pub(crate) fn caller(
     }))
 }
 
-/// Connections of the fleet.
+/// Authenticated connections from the fleet's nodes and users.
 pub type Incoming = Listening<PeerStream<TlsStream<TcpStream>, Caller>>;
 
 impl Incoming {
-    /// As [`Self::with_limits`], with those that are usual.
+    /// Calls [`Self::with_limits`] with the default limits.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Self::with_limits`].
     pub fn new(listener: TcpListener, credentials: &Credentials) -> Result<Self, IncomingError> {
         Self::with_limits(listener, credentials, ConnectionLimits::default())
     }
 
-    /// Accepts on `listener` in the name of `credentials`, no more than `limits` allow. Needs a tokio runtime.
+    /// Accepts mTLS connections on `listener` within `limits`. Requires a tokio runtime.
     ///
     /// # Errors
-    /// When rustls refuses the credentials, or the listener has no address.
+    /// Fails if rustls rejects the credentials or the listener has no address.
     pub fn with_limits(
         listener: TcpListener,
         credentials: &Credentials,
         limits: ConnectionLimits,
     ) -> Result<Self, IncomingError> {
         let acceptor = TlsAcceptor::from(credentials.server_config()?);
-        let (shared, refusals) = (credentials.shared(), Arc::<Refusals>::default());
-        Self::start(listener, limits, move |stream, remote, place| {
-            let (acceptor, shared) = (acceptor.clone(), Arc::clone(&shared));
-            let refusals = Arc::clone(&refusals);
+        let (live, rejections) = (credentials.shared(), Arc::<Refusals>::default());
+        Self::start(listener, limits, move |stream, remote, permit| {
+            let (acceptor, live) = (acceptor.clone(), Arc::clone(&live));
+            let rejections = Arc::clone(&rejections);
             async move {
-                let shaken = shake_hands(&acceptor, stream).await.and_then(|stream| {
+                let handshake = shake_hands(&acceptor, stream).await.and_then(|stream| {
                     let caller = caller(&stream, remote)?;
                     Ok((
                         stream,
                         caller.ok_or(HandshakeError::Refused(Refusal::Missing))?,
                     ))
                 });
-                if let Err(HandshakeError::Refused(refusal)) = &shaken {
-                    refusals.tell(remote.ip(), refusal);
+                if let Err(HandshakeError::Refused(rejection)) = &handshake {
+                    rejections.tell(remote.ip(), rejection);
                 }
-                let (stream, caller) = shaken?;
-                let place = place.belongs_to(&caller.identity);
+                let (stream, caller) = handshake?;
+                let permit = permit.belongs_to(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let guard = shared.guard(chain);
-                // HTTP/2 itself times all that follows its beginning.
+                let guard = live.guard(chain);
+                // After the preface, HTTP/2 enforces its own timeouts.
                 Ok(PeerStream::new(stream, caller)
                     .guarded(Some(guard))
                     .limited(GREETING_DEADLINE, GREETING_LEN)
-                    .placed(place.map_err(HandshakeError::TurnedAway)?))
+                    .placed(permit.map_err(HandshakeError::TurnedAway)?))
             }
         })
     }
 }
 
-/// How long the same is not told again.
+/// The minimum interval between identical warnings.
 const SILENCE: Duration = Duration::from_secs(600);
-/// How many addresses and reasons are remembered; when there are more, further ones are not told.
+/// The maximum number of tracked (address, reason) pairs. Further pairs are not logged.
 const MAX_REMEMBERED: usize = 256;
 
-/// Refusals that were logged.
+/// A rate-limited log of rejected client certificates.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     told: Mutex<HashMap<(IpAddr, String), Instant>>,
 }
 
 impl Refusals {
-    /// Warns that a connection from `remote` was refused, unless that was said a short while ago. What is not about a
-    /// certificate is left to who counts refusals.
-    pub(crate) fn tell(&self, remote: IpAddr, refusal: &Refusal) {
-        if matches!(refusal, Refusal::Protocol { .. } | Refusal::Missing) {
+    /// Logs a warning unless the same one was logged recently. Rejections that do not concern a presented certificate
+    /// appear only in the metrics.
+    pub(crate) fn tell(&self, remote: IpAddr, rejection: &Refusal) {
+        if matches!(rejection, Refusal::Protocol { .. } | Refusal::Missing) {
             return;
         }
-        if self.is_new((remote, refusal.to_string()), Instant::now()) {
-            let remedy = refusal.remedy();
-            tracing::warn!(%remote, "rejected a connection: {refusal}; {remedy}");
+        if self.is_new((remote, rejection.to_string()), Instant::now()) {
+            let remedy = rejection.remedy();
+            tracing::warn!(%remote, "rejected a connection: {rejection}; {remedy}");
         }
     }
 
-    fn is_new(&self, what: (IpAddr, String), now: Instant) -> bool {
-        let mut told = self.told.lock();
-        told.retain(|_, at| now.duration_since(*at) < SILENCE);
-        if told.contains_key(&what) || told.len() >= MAX_REMEMBERED {
+    fn is_new(&self, key: (IpAddr, String), now: Instant) -> bool {
+        let mut logged_at = self.told.lock();
+        logged_at.retain(|_, at| now.duration_since(*at) < SILENCE);
+        if logged_at.contains_key(&key) || logged_at.len() >= MAX_REMEMBERED {
             return false;
         }
-        told.insert(what, now);
+        logged_at.insert(key, now);
         true
     }
 }
@@ -357,13 +352,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_is_told_once_in_a_while_and_a_flood_of_addresses_ends() {
-        let (refusals, now) = (Refusals::default(), Instant::now());
-        let what = |last: u32| (IpAddr::from(last.to_be_bytes()), "expired".to_owned());
-        assert!(refusals.is_new(what(1), now));
-        assert!(!refusals.is_new(what(1), now));
-        assert!(refusals.is_new(what(1), now + SILENCE));
-        let told = (0..10_000).filter(|last| refusals.is_new(what(*last), now + SILENCE));
-        assert!(told.count() < MAX_REMEMBERED);
+    fn rejection_log_is_rate_limited_and_bounded() {
+        let (rejections, now) = (Refusals::default(), Instant::now());
+        let key = |address: u32| (IpAddr::from(address.to_be_bytes()), "expired".to_owned());
+        assert!(rejections.is_new(key(1), now));
+        assert!(!rejections.is_new(key(1), now));
+        assert!(rejections.is_new(key(1), now + SILENCE));
+        let logged = (0..10_000).filter(|address| rejections.is_new(key(*address), now + SILENCE));
+        assert!(logged.count() < MAX_REMEMBERED);
     }
 }

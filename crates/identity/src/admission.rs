@@ -1,9 +1,9 @@
-//! Limits of handshakes and connections, for each address and each holder of a certificate.
+//! Admission control: limits on handshakes and connections, per address and per identity.
 //!
-//! A handshake costs a signature, so that strangers could keep an agent busy with nothing else. Whoever connects too
-//! often, or has too many connections that come to nothing, is turned away before that, which costs next to nothing; and
-//! addresses from which somebody of the fleet has come have places that strangers cannot take. Synchronous, and without
-//! a clock of its own but in the rates.
+//! Each handshake costs a signature, so unauthenticated clients could exhaust an agent's CPU. A client that connects
+//! too often or has too many pending handshakes is therefore rejected before the handshake, which is cheap. Part of the
+//! capacity is reserved for *known* addresses, from which a node or user has authenticated before. This module is
+//! synchronous and has no timers.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,24 +18,24 @@ use crate::principal::Identity;
 use crate::tally::Tally;
 use hafleet_kit::Rates;
 
-/// How many addresses are remembered as ones from which somebody of the fleet has come.
+/// The maximum number of known addresses. The least recently authenticated address is evicted first.
 const MAX_KNOWN: usize = 4_096;
 
-/// How much of an agent's port anybody may have.
+/// The handshake and connection limits of a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Handshakes that are under way at once. Strangers, from whose address nobody of the fleet has come, get three
-    /// quarters of them at most.
+    /// Concurrent handshakes. Addresses from which no node or user has authenticated can use at most three quarters of
+    /// them.
     pub handshakes: usize,
-    /// Of those, from one address.
+    /// Concurrent handshakes from one address.
     pub handshakes_per_address: usize,
-    /// Handshakes that may begin in a second, from one address; twice as many in a burst.
+    /// New handshakes per second from one address. Bursts can be twice as large.
     pub handshakes_per_second: NonZeroU32,
-    /// Connections that are open, handshakes included.
+    /// Open connections, including those still in the handshake.
     pub connections: usize,
-    /// Of those, from one address. An address of IPv6 stands for its /64.
+    /// Open connections from one address. An IPv6 /64 counts as one address.
     pub connections_per_address: usize,
-    /// Of those, with certificates of one node or person.
+    /// Open connections of one node or user.
     pub connections_per_identity: usize,
 }
 
@@ -52,30 +52,24 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// Why a connection was turned away.
+/// The limit that a connection exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TurnedAway {
-    /// Too many handshakes are under way.
     #[error("too many concurrent handshakes")]
     Handshakes,
-    /// Too many from this address.
     #[error("too many concurrent handshakes from this address")]
     AddressHandshakes,
-    /// Too often.
     #[error("connection rate limit exceeded for this address")]
     Rate,
-    /// Too many connections.
     #[error("too many open connections")]
     Connections,
-    /// Too many from this address.
     #[error("too many open connections from this address")]
     AddressConnections,
-    /// Too many of this node or person.
     #[error("too many open connections for this node or user")]
     IdentityConnections,
 }
 
-/// An address, or all those that one machine can take without asking anybody.
+/// The key of per-address limits: an IPv4 address, or an IPv6 /64, because one host can use any address in its /64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Source(IpAddr);
 
@@ -91,7 +85,7 @@ impl From<IpAddr> for Source {
     }
 }
 
-/// Decides who gets in, and counts who is there.
+/// The admission controller of one listener, which tracks open connections and enforces the limits.
 pub(crate) struct Admission {
     limits: ConnectionLimits,
     rates: Rates<Source>,
@@ -105,6 +99,7 @@ struct State {
     open: usize,
     by_source: HashMap<Source, Held>,
     by_identity: HashMap<Identity, usize>,
+    /// The time at which a node or user last authenticated from each address.
     known: HashMap<Source, Instant>,
     turned_away: Tally,
 }
@@ -132,31 +127,32 @@ impl Admission {
         }
     }
 
-    /// Lets a connection from `remote` begin its handshake, or not.
+    /// Returns a permit for a new connection from `remote`, unless it would exceed a limit.
     pub(crate) fn admit(self: &Arc<Self>, remote: IpAddr) -> Result<Place, TurnedAway> {
         let source = Source::from(remote);
         let admitted = self.place(source);
         if let Err(reason) = admitted {
             self.tell(remote, reason);
         }
-        admitted.map(|is_stranger| Place {
+        admitted.map(|is_unknown| Place {
             admission: Arc::clone(self),
             source,
             remote,
-            stage: Stage::Handshake { is_stranger },
+            stage: Stage::Handshake { is_stranger: is_unknown },
         })
     }
 
+    /// Counts a new handshake from `source`, and returns whether the source is unknown.
     fn place(&self, source: Source) -> Result<bool, TurnedAway> {
         if !self.rates.allow(source, Instant::now()) {
             return Err(TurnedAway::Rate);
         }
         let mut state = self.state.lock();
         let limits = &self.limits;
-        let is_stranger = !state.known.contains_key(&source);
-        let held = state.by_source.get(&source);
-        let (handshakes, open) = held.map_or((0, 0), |held| (held.handshakes, held.open));
-        let for_strangers = limits.handshakes.saturating_mul(3).div_ceil(4);
+        let is_unknown = !state.known.contains_key(&source);
+        let usage = state.by_source.get(&source);
+        let (handshakes, open) = usage.map_or((0, 0), |usage| (usage.handshakes, usage.open));
+        let max_unknown = limits.handshakes.saturating_mul(3).div_ceil(4);
         if state.open >= limits.connections {
             return Err(TurnedAway::Connections);
         }
@@ -166,34 +162,34 @@ impl Admission {
         if handshakes >= limits.handshakes_per_address {
             return Err(TurnedAway::AddressHandshakes);
         }
-        let is_full = is_stranger && state.of_strangers >= for_strangers;
+        let is_full = is_unknown && state.of_strangers >= max_unknown;
         if is_full || state.handshakes >= limits.handshakes {
             return Err(TurnedAway::Handshakes);
         }
         state.handshakes += 1;
-        state.of_strangers += usize::from(is_stranger);
+        state.of_strangers += usize::from(is_unknown);
         state.open += 1;
-        let held = state.by_source.entry(source).or_default();
-        held.handshakes += 1;
-        held.open += 1;
-        Ok(is_stranger)
+        let usage = state.by_source.entry(source).or_default();
+        usage.handshakes += 1;
+        usage.open += 1;
+        Ok(is_unknown)
     }
 
-    /// How many were turned away since the start.
+    /// Returns the total number of connections that exceeded a limit.
     pub(crate) fn turned_away(&self) -> u64 {
         self.state.lock().turned_away.count()
     }
 
-    /// A line in the log now and then, since there may be thousands a second.
+    /// Counts a rejection and logs it at a limited rate, because there can be thousands per second.
     fn tell(&self, remote: IpAddr, reason: TurnedAway) {
-        let told = self.state.lock().turned_away.one_more(Instant::now());
-        if let Some((count, since_last)) = told {
+        let totals = self.state.lock().turned_away.one_more(Instant::now());
+        if let Some((count, since_last)) = totals {
             tracing::warn!(%remote, %reason, count, since_last, "rejecting connections that exceed a limit");
         }
     }
 }
 
-/// A connection's place; free again when it is dropped.
+/// A connection's share of the limits, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place {
     admission: Arc<Admission>,
@@ -210,7 +206,7 @@ enum Stage {
 }
 
 impl Place {
-    /// The handshake has shown who it is.
+    /// Ends the handshake and counts the connection against the limit of `identity`.
     pub(crate) fn belongs_to(mut self, identity: &Identity) -> Result<Self, TurnedAway> {
         let admission = Arc::clone(&self.admission);
         let mut state = admission.state.lock();
@@ -233,7 +229,7 @@ impl Place {
 }
 
 impl Place {
-    /// There was no handshake, or it has shown no certificate: the connection counts for its address alone.
+    /// Ends the handshake, if any, without a client certificate. The connection counts against no identity.
     pub(crate) fn belongs_to_nobody(mut self) -> Self {
         let admission = Arc::clone(&self.admission);
         admission
@@ -258,9 +254,9 @@ impl Drop for Place {
             }
         }
         state.open = state.open.saturating_sub(1);
-        if let Some(held) = state.by_source.get_mut(&self.source) {
-            held.open = held.open.saturating_sub(1);
-            if held.open == 0 {
+        if let Some(usage) = state.by_source.get_mut(&self.source) {
+            usage.open = usage.open.saturating_sub(1);
+            if usage.open == 0 {
                 state.by_source.remove(&self.source);
             }
         }
@@ -269,13 +265,13 @@ impl Drop for Place {
 
 impl State {
     fn end_handshake(&mut self, source: Source, stage: &Stage) {
-        let Stage::Handshake { is_stranger } = stage else {
+        let Stage::Handshake { is_stranger: is_unknown } = stage else {
             return;
         };
         self.handshakes = self.handshakes.saturating_sub(1);
-        self.of_strangers = self.of_strangers.saturating_sub(usize::from(*is_stranger));
-        if let Some(held) = self.by_source.get_mut(&source) {
-            held.handshakes = held.handshakes.saturating_sub(1);
+        self.of_strangers = self.of_strangers.saturating_sub(usize::from(*is_unknown));
+        if let Some(usage) = self.by_source.get_mut(&source) {
+            usage.handshakes = usage.handshakes.saturating_sub(1);
         }
     }
 

@@ -1,7 +1,7 @@
-//! The fleet's certificate authority: made once, kept in a directory, and asked for certificates.
+//! The fleet's root CA, which is stored in a directory and issues certificates.
 //!
-//! Certificates are ECDSA P-256 (RFC 5480), which every TLS stack speaks. A node's certificate serves both sides of a
-//! connection; a person's only the client's.
+//! Keys are ECDSA P-256 (RFC 5480), which every TLS stack supports. A node certificate is valid for both server and
+//! client authentication, a user certificate only for client authentication.
 
 use std::io;
 use std::net::IpAddr;
@@ -27,109 +27,93 @@ use crate::principal::{Identity, Principal};
 use crate::revocation::making::{self, RevokeRequest};
 use crate::revocation::{AuthorityId, Holder, RevocationError, RevocationList};
 
-/// How long an authority is valid: 50 years. Nobody can renew it without a new `ca.pem` for everybody.
+/// The root CA's lifetime: 50 years, because renewing it requires a new `ca.pem` for every node and user.
 pub const AUTHORITY_VALIDITY: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
-/// How long a certificate is valid unless the request says otherwise.
+/// The default lifetime of a certificate.
 pub const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The file that holds an authority's certificate.
 pub const AUTHORITY_FILE: &str = "ca.pem";
-/// The file that holds an authority's key.
 pub const AUTHORITY_KEY_FILE: &str = "ca-key.pem";
-/// By how much clocks may differ: certificates are valid from this long before they were made.
+/// The tolerated clock skew. Certificates are backdated by this amount.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
 pub(crate) const NAME_PREFIX: &str = "hafleet ";
 
-/// An error of making, keeping, reading or using an authority.
+/// A failure to create, store, load or use a root or intermediate CA.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum AuthorityError {
-    /// There is one already.
     #[error(
         "{path} already exists, and replacing the root CA would lock out every node; use another \
          directory or move the file away"
     )]
     Exists { path: PathBuf },
-    /// There is an identity already.
     #[error("{path} already exists; use another directory or move the file away")]
     IdentityExists { path: PathBuf },
-    /// A file could not be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
-    /// There is no authority where one was looked for.
     #[error(
         "no root CA in {path}; use --authority to specify the directory that `hafleet pki init` created"
     )]
     NoAuthority { path: PathBuf },
-    /// The file holds no authority's certificate.
     #[error("{path}: {source}")]
     Certificate {
         path: PathBuf,
         source: CertificateError,
     },
-    /// A certificate, but not of a hafleet authority.
     #[error(
         "{path} is not a hafleet root CA certificate; create one with `hafleet pki init`"
     )]
     NotAnAuthority { path: PathBuf },
-    /// The key is not the certificate's.
     #[error("{path} does not match the CA certificate; restore both files from the same backup")]
     WrongKey { path: PathBuf },
-    /// The machine gives no random numbers.
     #[error("the system random number generator failed")]
     NoRandomness,
-    /// A certificate, but not of an issuer of this fleet.
     #[error(
         "{path} is not an intermediate CA certificate of fleet {fleet}; create one with `hafleet pki issuer`"
     )]
     NotAnIssuer { path: PathBuf, fleet: String },
-    /// A list of revoked certificates that cannot be extended.
+    /// An existing CRL is invalid, so it cannot be extended.
     #[error("{path}: {source}")]
     Revocations {
         path: PathBuf,
         source: crate::revocation::RevocationError,
     },
-    /// A request for a certificate that cannot be granted.
     #[error("certificate request rejected: {reason}")]
     BadRequest { reason: String },
-    /// The certificate is not to be renewed here.
     #[error("{path} cannot be renewed: {reason}")]
     NotRenewable { path: PathBuf, reason: String },
-    /// The holder's certificates are revoked up to a moment that has not come yet.
+    /// The holder's revocation cutoff is in the future by the local clock.
     #[error(
         "all certificates of {holder} issued before {before} are revoked, and that time is in the \
          future on this machine; compare its clock with that of the machine that revoked them"
     )]
     RevokedAhead { holder: Holder, before: Timestamp },
-    /// The cryptography refused.
     #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
-    /// An extension could not be added.
     #[error("cannot generate a certificate: {0}")]
     Extend(#[from] extension::AddError),
 }
 
-/// A certificate to be issued.
+/// The contents of a certificate to issue.
 #[derive(Debug, Clone)]
 pub struct IssueRequest {
-    /// For whom.
     pub principal: Principal,
-    /// The addresses at which a node is reached. When there are any, peers hold the node to them.
+    /// A node's IP addresses. If there are any, peers accept the node only at these addresses.
     pub addresses: Vec<IpAddr>,
-    /// Further host names, beside a node's own id.
+    /// DNS names in addition to the node ID.
     pub host_names: Vec<String>,
-    /// For how long, from now.
+    /// The lifetime, counted from the time of issue.
     pub valid_for: Duration,
-    /// The moment up to which all certificates of its holder are revoked, if they are: it is valid from then on, and so is
-    /// none of those ([`crate::Revocations::revoked_before`]).
+    /// The holder's revocation cutoff ([`crate::Revocations::revoked_before`]), if any. The certificate's validity
+    /// starts no earlier, so the cutoff does not revoke it.
     pub revoked_before: Option<Timestamp>,
-    /// Of one that nobody vouched for anew: since when its holder has had certificates ([`CertificateFacts::held_since`]).
+    /// For a renewal, the [`CertificateDetails::held_since`] of the previous certificate.
     pub held_since: Option<Timestamp>,
-    /// Whether it must never be renewed. Applies only to users.
+    /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,
 }
 
 impl IssueRequest {
-    /// A certificate for `principal` with no further names and the default validity.
+    /// Creates a request with the default lifetime and no additional names.
     pub fn new(principal: Principal) -> Self {
         Self {
             principal,
@@ -142,7 +126,7 @@ impl IssueRequest {
         }
     }
 
-    /// A certificate for the node `id`, reached at `addresses`.
+    /// Creates a request for the node `id` at `addresses`.
     pub fn node(id: NodeId, addresses: Vec<IpAddr>) -> Self {
         Self {
             addresses,
@@ -152,22 +136,23 @@ impl IssueRequest {
 }
 
 impl IssueRequest {
-    /// A certificate that says the same as the one in `facts`.
+    /// Creates a request with the same identity and names as an existing certificate. Every kind of renewal starts
+    /// here.
     ///
     /// # Errors
-    /// Fails if that certificate has no identity, or is temporary. Every kind of renewal starts here.
-    pub fn like(facts: &CertificateFacts, valid_for: Duration) -> Result<Self, CertificateError> {
-        if facts.is_temporary {
+    /// Fails if that certificate has no identity or is temporary.
+    pub fn like(details: &CertificateFacts, valid_for: Duration) -> Result<Self, CertificateError> {
+        if details.is_temporary {
             return Err(CertificateError::Temporary);
         }
-        let identity = facts.identity.clone();
+        let identity = details.identity.clone();
         let identity = identity.ok_or(CertificateError::NoIdentity)?;
-        let hosts = facts
+        let hosts = details
             .sans
             .iter()
             .filter_map(|name| name.strip_prefix("DNS:"));
         Ok(Self {
-            addresses: facts.addresses.clone(),
+            addresses: details.addresses.clone(),
             host_names: hosts.map(str::to_owned).collect(),
             valid_for,
             ..Self::new(identity.principal)
@@ -175,42 +160,40 @@ impl IssueRequest {
     }
 }
 
-/// A certificate and its key, in PEM.
+/// A certificate and its private key, as PEM.
 #[derive(Clone)]
 pub struct Issued {
-    /// The certificate.
     pub certificate_pem: String,
-    /// Its private key (PKCS #8).
+    /// The private key in PKCS #8 format.
     pub key_pem: String,
 }
 
 impl Issued {
-    /// Writes an identity that is ready for use to `ca.pem`, `cert.pem` and `key.pem` (mode 0600) of a directory
-    /// that exists.
+    /// Writes a complete identity to `ca.pem`, `cert.pem` and `key.pem` (mode 0600) in an existing directory.
     ///
     /// # Errors
-    /// When any of them exists, or cannot be written.
+    /// Fails if any of the files exists or cannot be written.
     pub fn save(
         &self,
-        authority_pem: &str,
+        ca_pem: &str,
         directory: &Path,
     ) -> Result<IdentityFiles, AuthorityError> {
         let files = IdentityFiles::from_directory(directory);
-        let all = [&files.ca, &files.certificate, &files.key];
-        if let Some(path) = all.into_iter().find(|path| path.symlink_metadata().is_ok()) {
+        let paths = [&files.ca, &files.certificate, &files.key];
+        if let Some(path) = paths.into_iter().find(|path| path.symlink_metadata().is_ok()) {
             return Err(AuthorityError::IdentityExists { path: path.clone() });
         }
         put(&files.key, &self.key_pem, file::PRIVATE)?;
-        put(&files.ca, authority_pem, file::PUBLIC)?;
+        put(&files.ca, ca_pem, file::PUBLIC)?;
         put(&files.certificate, &self.certificate_pem, file::PUBLIC)?;
         Ok(files)
     }
 
-    /// Puts key and certificate in place of those in `files`, one after the other, each whole. An agent that looks between
-    /// the two finds that they do not belong together, keeps what it has, and looks again.
+    /// Replaces the key and then the certificate in `files`, each atomically. An agent that reads them in between
+    /// detects the mismatch, keeps its current credentials and retries.
     ///
     /// # Errors
-    /// When one cannot be written; the other may have been.
+    /// Fails if either file cannot be written. The key may already have been replaced.
     pub fn replace(&self, files: &IdentityFiles) -> Result<(), AuthorityError> {
         let replace = |path: &Path, text: &str, mode| {
             file::write(path, text.as_bytes(), mode).map_err(|source| AuthorityError::File {
@@ -231,7 +214,7 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-/// An authority with its key: whoever holds one can be anyone in the fleet.
+/// The root CA with its private key, which can impersonate any node or user.
 pub struct Authority {
     fleet: FleetName,
     certificate_pem: String,
@@ -247,11 +230,11 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Makes a new authority for `fleet`, valid for [`AUTHORITY_VALIDITY`]. It is nowhere but in memory until
-    /// [`Authority::save`].
+    /// Generates a root CA for `fleet`, valid for [`ROOT_CA_VALIDITY`]. It exists only in memory until [`RootCa::save`]
+    /// is called.
     ///
     /// # Errors
-    /// When the cryptography fails.
+    /// Fails if key generation or signing fails.
     pub fn create(fleet: FleetName) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
@@ -259,7 +242,7 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::CommonName, format!("{NAME_PREFIX}{fleet}"));
-        // One issuer may stand between it and a node (`crate::issuer`).
+        // Allow one intermediate CA between the root and a leaf certificate.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         set_validity(&mut params, SystemTime::now(), AUTHORITY_VALIDITY);
@@ -271,20 +254,19 @@ impl Authority {
         })
     }
 
-    /// The fleet it vouches for.
     pub fn fleet(&self) -> &FleetName {
         &self.fleet
     }
 
-    /// Its certificate, which every node and person needs.
+    /// Returns the CA certificate, which every node and user must trust.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// Writes it to `ca.pem` and `ca-key.pem` (mode 0600) of a directory that exists.
+    /// Writes the CA to `ca.pem` and `ca-key.pem` (mode 0600) in an existing directory.
     ///
     /// # Errors
-    /// When either file exists, or cannot be written.
+    /// Fails if either file exists or cannot be written.
     pub fn save(&self, directory: &Path) -> Result<(), AuthorityError> {
         let certificate = directory.join(AUTHORITY_FILE);
         let key = directory.join(AUTHORITY_KEY_FILE);
@@ -294,15 +276,15 @@ impl Authority {
         {
             return Err(AuthorityError::Exists { path: path.clone() });
         }
-        // The key first: an interruption between the two leaves no certificate that nobody can sign for.
+        // Write the key first, so that an interruption cannot leave a CA certificate without its key.
         put(&key, &self.key.serialize_pem(), file::PRIVATE)?;
         put(&certificate, &self.certificate_pem, file::PUBLIC)
     }
 
-    /// Reads what [`Authority::save`] wrote.
+    /// Loads a CA that [`RootCa::save`] wrote.
     ///
     /// # Errors
-    /// When a file is missing, is not what it should be, or the two do not belong together.
+    /// Fails if a file is missing or invalid, or the key does not match the certificate.
     pub fn load(directory: &Path) -> Result<Self, AuthorityError> {
         let path = directory.join(AUTHORITY_FILE);
         let key_path = directory.join(AUTHORITY_KEY_FILE);
@@ -314,22 +296,22 @@ impl Authority {
                     path: directory.to_owned(),
                 });
             }
-            read => read?,
+            result => result?,
         };
         let key = KeyPair::from_pem(&read(&key_path)?)?;
-        let facts = certificate::describe(&certificate_pem).map_err(|source| {
+        let details = certificate::describe(&certificate_pem).map_err(|source| {
             AuthorityError::Certificate {
                 path: path.clone(),
                 source,
             }
         })?;
-        let fleet = facts
+        let fleet = details
             .subject
             .strip_prefix("CN=")
             .and_then(|name| name.strip_prefix(NAME_PREFIX));
         let fleet = fleet
             .and_then(|name| FleetName::new(name).ok())
-            .filter(|_| facts.is_authority);
+            .filter(|_| details.is_authority);
         let fleet = fleet.ok_or_else(|| AuthorityError::NotAnAuthority { path: path.clone() })?;
         if !is_signed_by_key(&certificate_pem, &key) {
             return Err(AuthorityError::WrongKey { path: key_path });
@@ -345,51 +327,52 @@ impl Authority {
         Ok(Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)?)
     }
 
-    /// As lists of revoked certificates name it.
+    /// Returns the ID that identifies this CA as the signer of a CRL.
     pub fn id(&self) -> Option<AuthorityId> {
-        let own = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes());
-        AuthorityId::all(&[own.ok()?]).pop()
+        let certificate = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes());
+        AuthorityId::all(&[certificate.ok()?]).pop()
     }
 
-    /// Reads a list of revoked certificates that this authority has signed.
+    /// Parses a CRL and verifies that this CA signed it.
     ///
     /// # Errors
-    /// When it has not, or the list cannot be read.
-    pub fn examine(&self, list: &[u8]) -> Result<RevocationList, RevocationError> {
-        let own = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
+    /// Fails if the CRL is malformed or has another signer.
+    pub fn examine(&self, crl: &[u8]) -> Result<RevocationList, RevocationError> {
+        let certificate = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
             .map_err(|_| RevocationError::NotSigned)?;
-        RevocationList::verified(list, &[own])
+        RevocationList::verified(crl, &[certificate])
     }
 
-    /// Signs a list of revoked certificates: all that is on `earlier`, lists of its own, and what `request` asks for. Its
-    /// number is above theirs. As PEM.
+    /// Signs a new CRL and returns it as PEM. It contains all entries of this CA's `previous` CRLs plus those in
+    /// `request`, and has a higher CRL number.
     ///
-    /// Of a holder all certificates are revoked that are valid from before `now`. One that was made up to five minutes later is
-    /// among them, so that it matters little if the clocks of an issuer and of this machine are apart.
+    /// Revoking a holder revokes every certificate whose validity starts before `now`. Because certificates are
+    /// backdated, this includes those issued up to five minutes later, which tolerates clock skew between this machine
+    /// and an intermediate CA.
     ///
     /// # Errors
-    /// When the cryptography fails.
+    /// Fails if signing fails.
     pub fn revoke<'a>(
         &self,
-        earlier: impl IntoIterator<Item = &'a RevocationList>,
+        previous: impl IntoIterator<Item = &'a RevocationList>,
         request: &RevokeRequest,
         now: SystemTime,
     ) -> Result<String, AuthorityError> {
-        making::list(&self.signer()?, earlier, request, now)
+        making::list(&self.signer()?, previous, request, now)
     }
 
-    /// Issues a certificate that is valid from now.
+    /// Issues a certificate that is valid immediately.
     ///
     /// # Errors
-    /// When a host name is not one, or the cryptography fails.
+    /// Fails if a host name is invalid, or key generation or signing fails.
     pub fn issue(&self, request: &IssueRequest) -> Result<Issued, AuthorityError> {
         self.issue_at(request, SystemTime::now())
     }
 
-    /// Issues a certificate as of `now`.
+    /// Issues a certificate as if the current time were `now`.
     ///
     /// # Errors
-    /// As [`Authority::issue`].
+    /// See [`RootCa::issue`].
     pub fn issue_at(
         &self,
         request: &IssueRequest,
@@ -405,7 +388,7 @@ impl Authority {
     }
 }
 
-/// The parameters of a certificate of `fleet`, for `request`.
+/// Builds the parameters of the leaf certificate that `request` describes.
 pub(crate) fn params_of(
     fleet: &FleetName,
     request: &IssueRequest,
@@ -438,26 +421,26 @@ pub(crate) fn params_of(
     Ok(params)
 }
 
-/// Has a certificate be valid from the moment on up to which those of its holder are revoked, if they are.
+/// Delays the start of the validity period to the holder's revocation cutoff, if there is one.
 pub(crate) fn begin_after(
     params: &mut CertificateParams,
     revoked_before: Option<Timestamp>,
     holder: &Holder,
     now: SystemTime,
 ) -> Result<(), AuthorityError> {
-    let Some(before) = revoked_before else {
+    let Some(cutoff) = revoked_before else {
         return Ok(());
     };
-    if SystemTime::from(before) > now + CLOCK_SKEW {
+    if SystemTime::from(cutoff) > now + CLOCK_SKEW {
         let holder = holder.clone();
-        return Err(AuthorityError::RevokedAhead { holder, before });
+        return Err(AuthorityError::RevokedAhead { holder, before: cutoff });
     }
-    let begins = rcgen::date_time_ymd(1970, 1, 1) + since_epoch(before.into());
-    params.not_before = params.not_before.max(begins);
+    let not_before = rcgen::date_time_ymd(1970, 1, 1) + since_epoch(cutoff.into());
+    params.not_before = params.not_before.max(not_before);
     Ok(())
 }
 
-/// A certificate that `signer` has just made, as PEM, with since when its holder has had one if `request` says so.
+/// Encodes a newly signed certificate as PEM. If `request` has `held_since`, first adds that extension and signs again.
 pub(crate) fn with_held_since(
     certificate: &Certificate,
     request: &IssueRequest,
@@ -471,8 +454,8 @@ pub(crate) fn with_held_since(
     Ok(to_pem("CERTIFICATE", &der))
 }
 
-/// 20 bytes at most, positive and not zero (RFC 5280 section 4.1.2.2). Random, so that no two certificates of a fleet
-/// share one, whoever issued them and for which key.
+/// Generates a positive, non-zero serial number of 20 bytes, the maximum (RFC 5280 section 4.1.2.2). It is random so
+/// that it is unique in the fleet, regardless of the CA and the key.
 pub(crate) fn random_serial() -> Result<SerialNumber, AuthorityError> {
     let mut bytes = [0; 20];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| AuthorityError::NoRandomness)?;
@@ -487,10 +470,10 @@ fn alternative_names(
     let temporary = identity.to_temporary_uri().filter(|_| request.is_temporary);
     let uri = temporary.unwrap_or_else(|| identity.to_uri());
     let mut names = vec![SanType::URI(Ia5String::try_from(uri)?)];
-    let own = identity.node_id().map(|id| id.as_str().to_owned());
-    let further = request.host_names.iter().cloned();
-    let further = further.filter(|host| own.as_ref() != Some(host));
-    for host in own.iter().cloned().chain(further) {
+    let node_name = identity.node_id().map(|id| id.as_str().to_owned());
+    let extra_names = request.host_names.iter().cloned();
+    let extra_names = extra_names.filter(|host| node_name.as_ref() != Some(host));
+    for host in node_name.iter().cloned().chain(extra_names) {
         names.push(SanType::DnsName(Ia5String::try_from(host)?));
     }
     names.extend(
@@ -513,7 +496,7 @@ pub(crate) fn since_epoch(time: SystemTime) -> Duration {
     time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Whether `key` belongs to the certificate: its public half is what the certificate certifies.
+/// Returns whether the certificate contains the public key of `key`.
 pub(crate) fn is_signed_by_key(certificate_pem: &str, key: &KeyPair) -> bool {
     use x509_parser::prelude::FromDer as _;
     let Ok(der) = CertificateDer::from_pem_slice(certificate_pem.as_bytes()) else {

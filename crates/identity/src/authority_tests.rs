@@ -8,7 +8,7 @@ fn authority() -> Authority {
 }
 
 #[test]
-fn an_authority_reads_back_as_saved_and_its_key_is_private() {
+fn root_ca_round_trips_and_its_key_is_private() {
     let directory = tempfile::tempdir().unwrap();
     authority().save(directory.path()).unwrap();
     let loaded = Authority::load(directory.path()).unwrap();
@@ -22,18 +22,18 @@ fn an_authority_reads_back_as_saved_and_its_key_is_private() {
 }
 
 #[test]
-fn where_there_is_none_it_is_said_what_to_name() {
+fn missing_root_ca_error_names_the_directory_and_flag() {
     let directory = tempfile::tempdir().unwrap();
     let error = Authority::load(directory.path()).unwrap_err().to_string();
-    let named = directory.path().display().to_string();
+    let path = directory.path().display().to_string();
     assert!(
-        error.contains(&named) && error.contains("--authority"),
+        error.contains(&path) && error.contains("--authority"),
         "{error}"
     );
 }
 
 #[test]
-fn an_authority_is_never_overwritten() {
+fn root_ca_is_never_overwritten() {
     let directory = tempfile::tempdir().unwrap();
     let first = authority();
     first.save(directory.path()).unwrap();
@@ -49,7 +49,7 @@ fn an_authority_is_never_overwritten() {
 }
 
 #[test]
-fn a_key_of_another_authority_is_refused() {
+fn mismatched_ca_key_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     authority().save(directory.path()).unwrap();
@@ -66,7 +66,7 @@ fn a_key_of_another_authority_is_refused() {
 }
 
 #[test]
-fn a_nodes_certificate_names_it_in_every_way_that_clients_check() {
+fn node_certificate_has_uri_dns_and_ip_sans() {
     let request = IssueRequest {
         host_names: vec!["lb1.example.com".into()],
         ..IssueRequest::node(
@@ -75,9 +75,9 @@ fn a_nodes_certificate_names_it_in_every_way_that_clients_check() {
         )
     };
     let issued = authority().issue(&request).unwrap();
-    let facts = certificate::describe(&issued.certificate_pem).unwrap();
+    let details = certificate::describe(&issued.certificate_pem).unwrap();
     assert_eq!(
-        facts.sans,
+        details.sans,
         [
             "URI:spiffe://shop/node/lb1",
             "DNS:lb1",
@@ -85,24 +85,24 @@ fn a_nodes_certificate_names_it_in_every_way_that_clients_check() {
             "IP:10.0.0.1"
         ]
     );
-    assert!(!facts.is_authority);
+    assert!(!details.is_authority);
     assert_eq!(
-        facts.identity.unwrap().to_string(),
+        details.identity.unwrap().to_string(),
         "node lb1 of fleet shop"
     );
-    let days = facts.not_after.duration_since(facts.not_before).as_hours() / 24;
+    let days = details.not_after.duration_since(details.not_before).as_hours() / 24;
     assert_eq!(days, 365);
 }
 
 #[test]
-fn an_issued_identity_is_ready_for_use_and_never_overwritten() {
+fn saved_identity_loads_and_is_never_overwritten() {
     let directory = tempfile::tempdir().unwrap();
-    let authority = authority();
-    let issued = authority
+    let ca = authority();
+    let issued = ca
         .issue(&IssueRequest::node(NodeId::new("lb1").unwrap(), Vec::new()))
         .unwrap();
     let files = issued
-        .save(authority.certificate_pem(), directory.path())
+        .save(ca.certificate_pem(), directory.path())
         .unwrap();
     assert_eq!(
         crate::Credentials::load(&files)
@@ -111,44 +111,44 @@ fn an_issued_identity_is_ready_for_use_and_never_overwritten() {
             .to_string(),
         "node lb1 of fleet shop"
     );
-    let again = issued
-        .save(authority.certificate_pem(), directory.path())
+    let error = issued
+        .save(ca.certificate_pem(), directory.path())
         .unwrap_err();
     assert!(
-        matches!(again, AuthorityError::IdentityExists { .. }),
-        "{again}"
+        matches!(error, AuthorityError::IdentityExists { .. }),
+        "{error}"
     );
 }
 
 #[test]
-fn an_issuer_renews_whenever_an_agent_asks_and_not_long_before() {
+fn renewal_window_opens_shortly_before_agents_renew() {
     use hafleet_model::report::CertificateState;
 
     const DAY: u64 = 24 * 3600;
-    for lasting in [60, 3600, 9 * DAY, 30 * DAY, 365 * DAY] {
+    for lifetime_secs in [60, 3600, 9 * DAY, 30 * DAY, 365 * DAY] {
         let request = IssueRequest {
-            valid_for: Duration::from_secs(lasting),
+            valid_for: Duration::from_secs(lifetime_secs),
             ..IssueRequest::node(NodeId::new("lb1").unwrap(), Vec::new())
         };
         let issued = authority().issue(&request).unwrap();
-        let facts = certificate::describe(&issued.certificate_pem).unwrap();
-        let (begins, ends) = (facts.not_before, facts.not_after);
+        let details = certificate::describe(&issued.certificate_pem).unwrap();
+        let (not_before, not_after) = (details.not_before, details.not_after);
         let state = CertificateState {
             serial: String::new(),
-            not_before_ms: begins.as_millisecond(),
-            not_after_ms: ends.as_millisecond(),
+            not_before_ms: not_before.as_millisecond(),
+            not_after_ms: not_after.as_millisecond(),
             error: None,
         };
-        let from = facts.renewable_from();
-        assert!(!state.is_ending(from.as_millisecond()), "{lasting} s");
-        let life = ends.duration_since(begins);
-        let earliest = ends - life / 3 - jiff::SignedDuration::from_mins(5);
-        assert_eq!(from, earliest, "{lasting} s");
+        let renewable_from = details.renewable_from();
+        assert!(!state.is_ending(renewable_from.as_millisecond()), "{lifetime_secs} s");
+        let lifetime = not_after.duration_since(not_before);
+        let earliest = not_after - lifetime / 3 - jiff::SignedDuration::from_mins(5);
+        assert_eq!(renewable_from, earliest, "{lifetime_secs} s");
     }
 }
 
 #[test]
-fn a_person_is_named_with_their_role() {
+fn user_certificate_contains_the_role() {
     let principal = Principal::Person {
         name: PersonName::new("ada").unwrap(),
         role: Role::Operator,
@@ -156,6 +156,6 @@ fn a_person_is_named_with_their_role() {
     let issued = authority()
         .issue(&IssueRequest::new(principal.clone()))
         .unwrap();
-    let facts = certificate::describe(&issued.certificate_pem).unwrap();
-    assert_eq!(facts.identity.unwrap().principal, principal);
+    let details = certificate::describe(&issued.certificate_pem).unwrap();
+    assert_eq!(details.identity.unwrap().principal, principal);
 }

@@ -1,4 +1,4 @@
-//! Facts of a certificate. DER is taken apart here alone.
+//! Parsing of the fleet's own X.509 certificates.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,19 +18,19 @@ use crate::issuer;
 use crate::principal::{Identity, IdentityError};
 use crate::revocation::Holder;
 
-/// A certificate's serial number, without leading zeros; zero is one byte. Displayed in hexadecimal.
+/// A certificate serial number without leading zeros, displayed in hexadecimal. Zero is stored as one byte.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial(Vec<u8>);
 
 impl Serial {
-    /// From its bytes, most significant first.
+    /// Creates a serial number from big-endian bytes.
     pub fn new(bytes: &[u8]) -> Self {
         let first = bytes.iter().position(|byte| *byte != 0);
         let significant = first.and_then(|first| bytes.get(first..));
         Self(significant.unwrap_or(&[0]).to_vec())
     }
 
-    /// Its bytes, most significant first.
+    /// Returns the big-endian bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -45,136 +45,125 @@ impl std::fmt::Display for Serial {
 impl std::str::FromStr for Serial {
     type Err = CertificateError;
 
-    /// Reads hexadecimal digits, with or without colons between them.
+    /// Parses hexadecimal digits, optionally separated by colons.
     fn from_str(text: &str) -> Result<Self, CertificateError> {
-        let bad = || CertificateError::BadSerial {
+        let invalid = || CertificateError::BadSerial {
             found: text.chars().take(80).collect(),
         };
         let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b':').collect();
         if digits.is_empty() || digits.len() > 40 {
-            return Err(bad());
+            return Err(invalid());
         }
         let bytes = HEXLOWER_PERMISSIVE.decode(&digits);
-        bytes.map(|bytes| Self::new(&bytes)).map_err(|_| bad())
+        bytes.map(|bytes| Self::new(&bytes)).map_err(|_| invalid())
     }
 }
 
-/// The facts of a certificate, for people.
+/// The parsed contents of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFacts {
-    /// Its holder; none for an authority, which names a fleet only by its common name.
+    /// The holder. `None` for a CA, which names its fleet only in its common name.
     pub identity: Option<Identity>,
-    /// The subject, as text: `CN=hafleet shop`.
+    /// The subject's distinguished name, such as `CN=hafleet shop`.
     pub subject: String,
-    /// Valid from.
     pub not_before: Timestamp,
-    /// Valid until.
     pub not_after: Timestamp,
-    /// Its alternative names, written `DNS:lb1`, `IP:10.0.0.1`, `URI:spiffe://…`.
+    /// The subject alternative names (SANs), such as `DNS:lb1`, `IP:10.0.0.1` and `URI:spiffe://…`.
     pub sans: Vec<String>,
-    /// The addresses among them.
+    /// The IP address SANs.
     pub addresses: Vec<IpAddr>,
-    /// Whether it may sign others.
     pub is_authority: bool,
-    /// Its serial number.
     pub serial: Serial,
-    /// Its issuer, as text.
+    /// The issuer's distinguished name.
     pub issuer: String,
-    /// Since when its holder has had certificates without anybody who vouched anew: that of one that an issuer renewed goes
-    /// back to the first, and any other to its own beginning.
+    /// The start of the holder's chain of renewals. A certificate that an intermediate CA renewed inherits this time
+    /// from its predecessor, so renewal cannot evade a revocation cutoff. For any other certificate it equals
+    /// `not_before`.
     pub held_since: Timestamp,
-    /// Whether its holder's access ends at `not_after`. Nothing renews such a certificate.
+    /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
     pub is_temporary: bool,
 }
 
-/// All by which a certificate can be taken back.
+/// The properties of a certificate that a CRL can match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revocable {
-    /// Its serial number.
     pub serial: Serial,
-    /// Its holder; none when it names nobody.
+    /// `None` if the certificate names no node, user or per-node intermediate CA.
     pub holder: Option<Holder>,
-    /// See [`CertificateFacts::held_since`].
+    /// See [`CertificateDetails::held_since`].
     pub held_since: Timestamp,
 }
 
 impl CertificateFacts {
-    /// From when on an issuer renews it: the last third of its life. Clocks may be apart by as much as certificates allow.
+    /// Returns the earliest time at which an intermediate CA renews the certificate: the start of the last third of its
+    /// lifetime, less the tolerated clock skew.
     pub fn renewable_from(&self) -> Timestamp {
-        let life = self.not_after.duration_since(self.not_before);
+        let lifetime = self.not_after.duration_since(self.not_before);
         let skew = SignedDuration::from_secs(CLOCK_SKEW.as_secs().cast_signed());
-        let from = self.not_after.checked_sub(life / 3 + skew);
+        let from = self.not_after.checked_sub(lifetime / 3 + skew);
         from.unwrap_or(self.not_before)
     }
 
-    /// For how long it was asked for.
+    /// Returns the lifetime that was requested, which excludes the backdating.
     pub fn lifetime(&self) -> Duration {
-        let life = self.not_after.duration_since(self.not_before);
-        let life = Duration::try_from(life).unwrap_or_default();
-        life.saturating_sub(CLOCK_SKEW)
+        let validity = self.not_after.duration_since(self.not_before);
+        let validity = Duration::try_from(validity).unwrap_or_default();
+        validity.saturating_sub(CLOCK_SKEW)
     }
 
-    /// All by which it can be taken back.
     pub fn revocable(&self) -> Revocable {
         let principal = self.identity.as_ref().map(|identity| &identity.principal);
-        let issuer = || issuer::node_of(&self.subject).map(Holder::Issuer);
+        let intermediate_ca = || issuer::node_of(&self.subject).map(Holder::Issuer);
         Revocable {
             serial: self.serial.clone(),
-            holder: principal.map(Holder::from).or_else(issuer),
+            holder: principal.map(Holder::from).or_else(intermediate_ca),
             held_since: self.held_since,
         }
     }
 }
 
-/// A certificate that cannot be used.
+/// A malformed or unusable certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum CertificateError {
-    /// No PEM section `CERTIFICATE`.
     #[error(
         "no PEM certificate found; expected a section between BEGIN CERTIFICATE and END CERTIFICATE"
     )]
     NotPem,
-    /// Not X.509.
     #[error("not an X.509 certificate: {reason}")]
     NotX509 { reason: String },
-    /// The names contradict themselves or are of no known kind.
     #[error("invalid subject alternative names: {reason}")]
     BadNames { reason: String },
-    /// Not a serial number.
     #[error("{found:?} is not a serial number; expected up to 40 hexadecimal digits")]
     BadSerial { found: String },
-    /// No SPIFFE id.
     #[error("the certificate has no identity (no spiffe:// URI)")]
     NoIdentity,
-    /// Renewal of a temporary certificate was requested.
     #[error(
         "the certificate was issued with --expires-in and cannot be renewed; an admin can issue a \
          new one with `hafleet pki issue`"
     )]
     Temporary,
-    /// More than one SPIFFE id (the X509-SVID standard, section 2, allows exactly one).
+    /// The X509-SVID standard (section 2) allows exactly one SPIFFE ID.
     #[error("the certificate's identity is ambiguous: it has more than one URI name")]
     ManyIdentities,
-    /// A SPIFFE id that is not one of ours.
     #[error("the certificate's identity is invalid: {0}")]
     BadIdentity(#[from] IdentityError),
 }
 
-/// Takes the first certificate of a PEM text apart.
+/// Parses the first certificate in `pem`. The certificate need not have an identity.
 ///
 /// # Errors
-/// When there is none or it cannot be parsed. A certificate without an identity is described, not refused.
+/// Fails if there is no certificate or it is malformed.
 pub fn describe(pem: &str) -> Result<CertificateFacts, CertificateError> {
     let der =
         CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| CertificateError::NotPem)?;
     facts(&der)
 }
 
-/// Takes a certificate apart.
+/// Parses a DER certificate.
 ///
 /// # Errors
-/// When it cannot be parsed.
+/// Fails if the certificate is malformed.
 pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateError> {
     let certificate = parse(der)?;
     let names = Names::of(&certificate)?;
@@ -210,7 +199,7 @@ pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateEr
     })
 }
 
-/// The holder of a certificate, with the addresses that it grants.
+/// Returns the identity and the IP addresses in a certificate.
 pub(crate) fn holder(
     der: &CertificateDer<'_>,
 ) -> Result<(Identity, Vec<IpAddr>), CertificateError> {
@@ -219,47 +208,47 @@ pub(crate) fn holder(
     Ok((names.identity()?, names.addresses))
 }
 
-/// By what each certificate of a chain can be taken back.
+/// Returns the revocation key of each certificate in `chain`.
 ///
 /// # Errors
-/// When one of them cannot be read.
+/// Fails if a certificate is malformed.
 pub(crate) fn revocables<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Result<Vec<Revocable>, CertificateError> {
-    let facts = chain.into_iter().map(facts);
-    facts.map(|facts| Ok(facts?.revocable())).collect()
+    let details = chain.into_iter().map(facts);
+    details.map(|details| Ok(details?.revocable())).collect()
 }
 
-/// Whether one of `authorities` has signed a certificate.
+/// Returns whether one of `cas` signed the certificate, verifying the signature.
 pub(crate) fn is_signed_by_any(
     der: &CertificateDer<'_>,
-    authorities: &[CertificateDer<'_>],
+    cas: &[CertificateDer<'_>],
 ) -> bool {
     let Ok(certificate) = parse(der) else {
         return false;
     };
-    let mut authorities = authorities.iter().filter_map(|der| parse(der).ok());
-    // The name is compared first, which costs nothing.
-    authorities.any(|authority| {
-        let key = Some(authority.public_key());
-        certificate.issuer().as_raw() == authority.subject().as_raw()
+    let mut cas = cas.iter().filter_map(|der| parse(der).ok());
+    // Compare the names first, which is cheaper than verifying the signature.
+    cas.any(|ca| {
+        let key = Some(ca.public_key());
+        certificate.issuer().as_raw() == ca.subject().as_raw()
             && certificate.verify_signature(key).is_ok()
     })
 }
 
-/// DER as PEM (RFC 7468), where `label` says what it is.
+/// Encodes DER as a PEM section with `label` (RFC 7468).
 pub(crate) fn to_pem(label: &str, der: &[u8]) -> String {
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     pem::encode_config(&Pem::new(label, der), config)
 }
 
-/// Whether a certificate says that one of `authorities` issued it.
-pub(crate) fn is_issued_by(leaf: &CertificateDer<'_>, authorities: &[CertificateDer<'_>]) -> bool {
+/// Returns whether the issuer name of `leaf` is the subject of one of `cas`. Does not verify the signature.
+pub(crate) fn is_issued_by(leaf: &CertificateDer<'_>, cas: &[CertificateDer<'_>]) -> bool {
     let Ok(leaf) = parse(leaf) else {
         return false;
     };
-    let mut authorities = authorities.iter().filter_map(|der| parse(der).ok());
-    authorities.any(|authority| authority.subject().as_raw() == leaf.issuer().as_raw())
+    let mut cas = cas.iter().filter_map(|der| parse(der).ok());
+    cas.any(|ca| ca.subject().as_raw() == leaf.issuer().as_raw())
 }
 
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {

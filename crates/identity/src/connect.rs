@@ -1,8 +1,8 @@
-//! Connecting to nodes, for tonic's clients.
+//! Outgoing mTLS connections to nodes, as tonic channels.
 //!
-//! In TLS 1.3 the side that connects is done before the other has looked at its certificate, so a refusal would
-//! surface later, as a broken connection of unknown cause. Therefore a connection counts as made here only when the
-//! other side's first bytes (HTTP/2's SETTINGS, RFC 9113 section 3.4) have come.
+//! In TLS 1.3 the client finishes its handshake before the server has verified the client certificate, so a rejection
+//! would surface later as an unexplained connection error. A connection is therefore considered established only once
+//! the server's first bytes arrive (the HTTP/2 SETTINGS frame, RFC 9113 section 3.4).
 
 use std::error::Error;
 use std::io;
@@ -28,70 +28,65 @@ use crate::principal::Identity;
 use crate::stream::PeerStream;
 use crate::verify::{Expected, Refusal};
 
-/// How long resolving, connecting and the handshake may take together.
+/// The total timeout for name resolution, the TCP connection and the TLS handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the handshake may take of that.
+/// The part of [`CONNECT_TIMEOUT`] that the TLS handshake may use.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a connection is tested for life while nothing else moves on it.
+/// The interval between HTTP/2 pings on an idle connection.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
-/// How long the answer to such a test may take before the connection counts as broken. A host that dies in silence is
-/// noticed within the sum of both; nothing is concluded from it alone, and it is connected to again at once.
+/// The time to wait for a ping response before closing the connection. An unresponsive host is detected within the
+/// interval plus this timeout. That alone does not mark a node as dead; the client reconnects immediately.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
-/// Why there is no connection.
+/// A failure to connect to a node.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ConnectError {
-    /// Not `host:port`.
     #[error("{target:?} is not an address; expected HOST:PORT")]
     BadTarget { target: String },
-    /// The host name has no address.
     #[error("cannot resolve {target}: {source}")]
     Unresolved { target: String, source: io::Error },
-    /// The host answered that nobody listens: the process is gone.
+    /// The host is up, but no process is listening on the port.
     #[error("{target} refused the connection: nothing is listening on the port")]
     Refused { target: String },
-    /// The network has no way there, or broke the connection.
     #[error("{target} is unreachable: {source}")]
     Unreachable { target: String, source: io::Error },
-    /// No answer.
     #[error("{target} did not respond within {CONNECT_TIMEOUT:?}")]
     TimedOut { target: String },
-    /// It takes connections, and says nothing.
     #[error(
         "{target} accepted the connection, but the TLS handshake timed out: its process is hung, or \
          the network drops large packets (try a smaller MTU)"
     )]
     Silent { target: String },
-    /// We do not accept who answered.
+    /// The local side rejected the server's certificate or handshake.
     #[error("TLS handshake with {target} failed: {refusal}")]
     RefusedByUs { target: String, refusal: Refusal },
-    /// The other side does not accept us.
+    /// The server sent a TLS alert, usually because it rejected the client certificate.
     #[error("{target} rejected the TLS handshake: {refusal}")]
     RefusedByThem { target: String, refusal: Refusal },
-    /// Our own credentials cannot be used.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// Connected, but what answers does not speak HTTP/2.
     #[error("{target} does not support HTTP/2: {reason}")]
     NotHttp2 { target: String, reason: String },
 }
 
 impl ConnectError {
-    /// Whether nothing listens: the one failure that proves the other process gone.
+    /// Returns whether the TCP connection was refused. This is the only failure that proves that the remote process is
+    /// not running.
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 
-    /// The connect error inside another error, such as a `tonic::Status` of a lazy channel or a transport error.
+    /// Finds a `ConnectError` in the source chain of `error`, such as a transport error or the `tonic::Status` of a
+    /// lazy channel.
     pub fn within<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut current = Some(error);
         while let Some(error) = current {
-            if let Some(found) = error.downcast_ref::<Self>() {
-                return Some(found);
+            if let Some(connect_error) = error.downcast_ref::<Self>() {
+                return Some(connect_error);
             }
-            if let Some(found) = error.downcast_ref::<Arc<Self>>() {
-                return Some(found);
+            if let Some(connect_error) = error.downcast_ref::<Arc<Self>>() {
+                return Some(connect_error);
             }
             current = error.source();
         }
@@ -99,19 +94,18 @@ impl ConnectError {
     }
 }
 
-/// A channel that is connected, and to whom.
+/// An established channel and the identity of its peer.
 #[derive(Debug, Clone)]
 pub struct Connection {
-    /// For tonic's clients. It connects again by itself when it breaks.
+    /// Reconnects automatically after a failure.
     pub channel: Channel,
-    /// The node that answered.
     pub peer: Identity,
 }
 
-/// Connects to `target` (`host:port`) and waits until that has succeeded or failed.
+/// Connects to `target` (`host:port`) and waits for the handshake to complete.
 ///
 /// # Errors
-/// Why there is no connection.
+/// Fails if the target is invalid or unreachable, or either side rejects the handshake.
 pub async fn connect(
     credentials: &Credentials,
     target: &str,
@@ -120,25 +114,25 @@ pub async fn connect(
     Dial::new(credentials, target, expected)?.connect().await
 }
 
-/// A channel to `target` (`host:port`) that connects when it is first used, and again whenever it has to.
-/// [`ConnectError::within`] finds the reason in the errors of its calls.
+/// Creates a channel to `target` (`host:port`) that connects on first use and reconnects as needed. Use
+/// [`ConnectError::find_in`] to extract connection failures from the errors of its calls.
 ///
 /// # Errors
-/// When `target` is not an address or our credentials cannot be used.
+/// Fails if `target` is not an address or the credentials are unusable.
 pub fn connect_lazy(
     credentials: &Credentials,
     target: &str,
     expected: Expected,
 ) -> Result<Channel, ConnectError> {
-    let dial = Dial::new(credentials, target, expected)?;
-    let endpoint = dial.endpoint()?;
-    Ok(endpoint.connect_with_connector_lazy(dial.connector(None)))
+    let dialer = Dial::new(credentials, target, expected)?;
+    let endpoint = dialer.endpoint()?;
+    Ok(endpoint.connect_with_connector_lazy(dialer.connector(None)))
 }
 
-/// A connection on which the other side has spoken.
+/// A connection on which the server's first bytes have arrived.
 type DialledStream = PeerStream<TlsStream<TcpStream>, Identity>;
 
-/// All that is needed to connect to one target, any number of times.
+/// A reusable connector for one target.
 #[derive(Clone)]
 pub(crate) struct Dial {
     config: Arc<ClientConfig>,
@@ -156,10 +150,11 @@ impl Dial {
         Self::to(config, Some(credentials.shared()), target)
     }
 
-    /// The way to `target` with `config`. With `shared`, connections break when their other side is revoked.
+    /// Creates a dialer with a custom TLS configuration. If `live` is set, connections close when the peer's
+    /// certificate is revoked.
     pub(crate) fn to(
         config: Arc<ClientConfig>,
-        shared: Option<Arc<LiveCredentials>>,
+        live: Option<Arc<LiveCredentials>>,
         target: &str,
     ) -> Result<Self, ConnectError> {
         let has_port = target
@@ -172,12 +167,12 @@ impl Dial {
         }
         Ok(Self {
             config,
-            shared,
+            shared: live,
             target: target.into(),
         })
     }
 
-    /// Connects once, and waits until that has succeeded or failed.
+    /// Connects once and waits for the handshake to complete.
     pub(crate) async fn connect(&self) -> Result<Connection, ConnectError> {
         let stream = self.run().await?;
         let peer = stream.peer().clone();
@@ -190,10 +185,10 @@ impl Dial {
         Ok(Connection { channel, peer })
     }
 
-    /// The connector of a channel. `made` is its first connection, where there is one already.
+    /// Returns the connector service for a channel. It yields `initial`, if set, as the first connection.
     fn connector(
         self,
-        mut made: Option<DialledStream>,
+        mut initial: Option<DialledStream>,
     ) -> impl Service<
         http::Uri,
         Response = TokioIo<DialledStream>,
@@ -202,18 +197,18 @@ impl Dial {
     > + Send
     + 'static {
         service_fn(move |_: http::Uri| {
-            let (dial, made) = (self.clone(), made.take());
+            let (dialer, initial) = (self.clone(), initial.take());
             async move {
-                match made {
+                match initial {
                     Some(stream) => Ok(TokioIo::new(stream)),
-                    None => dial.run().await.map(TokioIo::new).map_err(Arc::new),
+                    None => dialer.run().await.map(TokioIo::new).map_err(Arc::new),
                 }
             }
         })
     }
 
     fn endpoint(&self) -> Result<Endpoint, ConnectError> {
-        // Plain http: TLS is the connector's affair, and tonic must not add its own.
+        // Use the `http` scheme: the connector already provides TLS, and tonic must not add its own.
         let endpoint = Endpoint::from_shared(format!("http://{}", self.target)).map_err(|_| {
             ConnectError::BadTarget {
                 target: self.target.to_string(),
@@ -238,24 +233,24 @@ impl Dial {
         let (stream, address) = self.reach().await?;
         let name = ServerName::IpAddress(address.ip().into());
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let shaken = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
-        let shaken = shaken.map_err(|_| ConnectError::Silent {
+        let handshake = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
+        let handshake = handshake.map_err(|_| ConnectError::Silent {
             target: self.target.to_string(),
         })?;
-        let mut stream = shaken.map_err(|error| self.tls_error(error))?;
+        let mut stream = handshake.map_err(|error| self.tls_error(error))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let guard = self.shared.as_ref().map(|shared| shared.guard(chain));
+        let guard = self.shared.as_ref().map(|live| live.guard(chain));
         let certificate = chain.first();
         let holder = certificate.and_then(|certificate| certificate::holder(certificate).ok());
         let (peer, _) = holder.ok_or_else(|| ConnectError::RefusedByUs {
             target: self.target.to_string(),
             refusal: Refusal::Missing,
         })?;
-        let first = self.first_bytes(&mut stream).await?;
-        Ok(PeerStream::new(stream, peer).guarded(guard).unread(first))
+        let first_bytes = self.first_bytes(&mut stream).await?;
+        Ok(PeerStream::new(stream, peer).guarded(guard).unread(first_bytes))
     }
 
-    /// Tries each address of the target in turn, and reports the failure of the last.
+    /// Tries each of the target's addresses in order. If all fail, returns the last error.
     async fn reach(&self) -> Result<(TcpStream, SocketAddr), ConnectError> {
         let target = || self.target.to_string();
         let addresses = tokio::net::lookup_host(&*self.target)
@@ -268,7 +263,7 @@ impl Dial {
         for address in addresses {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
-                    // Only costs latency when it fails.
+                    // A failure only increases latency.
                     let _ = stream.set_nodelay(true);
                     return Ok((stream, address));
                 }
@@ -293,9 +288,9 @@ impl Dial {
         &self,
         stream: &mut TlsStream<TcpStream>,
     ) -> Result<Vec<u8>, ConnectError> {
-        let mut first = vec![0; 1024];
+        let mut buffer = vec![0; 1024];
         let count = stream
-            .read(&mut first)
+            .read(&mut buffer)
             .await
             .map_err(|error| self.tls_error(error))?;
         if count == 0 {
@@ -308,8 +303,8 @@ impl Dial {
                 source,
             });
         }
-        first.truncate(count);
-        Ok(first)
+        buffer.truncate(count);
+        Ok(buffer)
     }
 
     fn tls_error(&self, error: io::Error) -> ConnectError {

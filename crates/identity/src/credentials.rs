@@ -1,4 +1,4 @@
-//! An own certificate and key, and the authority to hold others to.
+//! The local certificate and key with the trusted CAs, and the TLS configurations built from them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,26 +27,27 @@ use crate::verify::{ClientRules, Expected, Refusal, ServerRules};
 
 pub use crate::identity_files::{CredentialsError, IdentityFiles, REVOCATIONS_FILE};
 
-/// The name of HTTP/2 in the handshake (RFC 9113 section 3.1).
+/// The ALPN protocol ID of HTTP/2 (RFC 9113 section 3.1).
 pub(crate) const HTTP_2: &[u8] = b"h2";
-/// The name of HTTP/1.1 there (RFC 7301 section 6).
+/// The ALPN protocol ID of HTTP/1.1 (RFC 7301 section 6).
 const HTTP_1: &[u8] = b"http/1.1";
 
 const A_DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// So many digits of a key's digest tell authorities apart: two fleets of one name, not adversaries.
+/// The number of hexadecimal digits in a CA fingerprint. This distinguishes two fleets with the same name, but is not
+/// meant to resist an attacker.
 const MARK_LEN: usize = 16;
 
-/// An identity that can be proved: certificate and key, verified to belong together and to the authority.
+/// A certificate and private key, verified to match each other and to chain to a trusted root CA.
 ///
-/// They can change while connections go on: [`Credentials::replace`] takes a renewed certificate or another
-/// set of authorities, [`Credentials::revoke`] a list of certificates that no longer count. Both are seen by every
-/// handshake from then on, on every connection that was set up with these credentials, before or after.
+/// Credentials can change while connections are open: [`Credentials::replace`] installs a renewed certificate or new
+/// root CAs, and [`Credentials::add_crl`] installs a CRL. Both affect every later handshake, including those of
+/// listeners and channels that were created earlier.
 pub struct Credentials {
     identity: Identity,
     files: IdentityFiles,
     shared: Arc<LiveCredentials>,
-    /// The fleet's issuer, with its key.
+    /// The fleet-wide intermediate CA, with its key.
     issuer: Mutex<Option<Arc<Issuer>>>,
 }
 
@@ -58,21 +59,22 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Why credentials cannot take the place of those in use.
+/// An attempt to replace credentials with those of another node or user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the new certificate belongs to {found}, not to {own}; issue one for the correct identity")]
 pub struct OtherHolder {
-    /// The holder of the new certificate.
+    /// The identity in the new certificate.
     pub found: Identity,
-    /// The holder of those in use.
+    /// The identity in the current certificate.
     pub own: Identity,
 }
 
 impl Credentials {
-    /// Reads and verifies the three files of an identity.
+    /// Loads and verifies the CA, certificate and key files.
     ///
     /// # Errors
-    /// When a file is missing or wrong, the three do not belong together, or the certificate is not valid now.
+    /// Fails if a file is missing or invalid, the files do not match, or the certificate is outside its validity
+    /// period.
     pub fn load(files: &IdentityFiles) -> Result<Self, CredentialsError> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|source| CredentialsError::Unreadable {
@@ -88,10 +90,10 @@ impl Credentials {
         Self::from_pem([&pem[0], &pem[1], &pem[2]], files, SystemTime::now())
     }
 
-    /// Verifies the PEM texts of authority, certificate and key, as of `now`; `files` is what errors call them.
+    /// Verifies the PEM-encoded CAs, certificate and key at time `now`. `files` is used only in error messages.
     ///
     /// # Errors
-    /// As [`Credentials::load`].
+    /// See [`Credentials::load`].
     pub fn from_pem(
         pem: [&[u8]; 3],
         files: &IdentityFiles,
@@ -106,27 +108,24 @@ impl Credentials {
         })
     }
 
-    /// The own node or person.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Our fleet.
     pub fn fleet(&self) -> &FleetName {
         &self.identity.fleet
     }
 
-    /// The facts of our certificate, as it is now.
+    /// Returns the details of the current certificate.
     pub fn facts(&self) -> CertificateFacts {
         self.shared.material().facts.clone()
     }
 
-    /// Takes certificate, key and authorities of `renewed` in place of those in use. Open connections go on; every
-    /// handshake from now on is done with the new ones. Lists of revoked certificates whose authority is not among the
-    /// new ones cease to count.
+    /// Switches to the certificate, key and root CAs of `renewed` for all later handshakes. Open connections are
+    /// unaffected. CRLs whose signer is no longer trusted are dropped.
     ///
     /// # Errors
-    /// When `renewed` is somebody else's.
+    /// Fails if `renewed` has a different identity.
     pub fn replace(&self, renewed: &Self) -> Result<(), OtherHolder> {
         if renewed.identity != self.identity {
             return Err(OtherHolder {
@@ -138,85 +137,84 @@ impl Credentials {
         Ok(())
     }
 
-    /// Our authorities and the fleet's issuers, as lists of revoked certificates name them.
+    /// Returns the IDs of the trusted root CAs and fleet-wide intermediate CAs, which can sign CRLs.
     pub fn authorities(&self) -> Vec<AuthorityId> {
         let (material, trust) = (self.shared.material(), self.shared.trust());
         AuthorityId::all(&[&material.authorities, trust.issuers()].concat())
     }
 
-    /// Reads a list of revoked certificates that one of our authorities has signed, without taking it. On one that an issuer of
-    /// the fleet has signed, only people count.
+    /// Parses and verifies a CRL without installing it. If a fleet-wide intermediate CA signed it, only its user
+    /// entries are kept.
     ///
     /// # Errors
-    /// When none has, or it cannot be read.
-    pub fn examine(&self, list: &[u8]) -> Result<RevocationList, RevocationError> {
-        match RevocationList::verified(list, &self.shared.material().authorities) {
+    /// Fails if the CRL is malformed or no trusted CA signed it.
+    pub fn examine(&self, crl: &[u8]) -> Result<RevocationList, RevocationError> {
+        match RevocationList::verified(crl, &self.shared.material().authorities) {
             Err(RevocationError::NotSigned) => {
-                let by_issuer = RevocationList::verified(list, self.shared.trust().issuers());
-                by_issuer.map(RevocationList::of_people)
+                let by_intermediate = RevocationList::verified(crl, self.shared.trust().issuers());
+                by_intermediate.map(RevocationList::of_people)
             }
-            examined => examined,
+            result => result,
         }
     }
 
-    /// Takes `issuer` for the fleet's, in place of the one that was said before. It counts if one of our authorities has signed it and
-    /// not taken it back; an issuer in our own chain does without being said.
-    pub fn know_issuer(&self, issuer: impl Into<Arc<Issuer>>) {
-        let issuer = issuer.into();
-        self.shared.hear(vec![issuer.certificate()]);
-        let mut known = self.issuer.lock();
-        *known = Some(issuer);
+    /// Sets the fleet-wide intermediate CA, replacing the previous one. It is trusted only if a root CA signed it and
+    /// has not revoked it. An intermediate CA in the local certificate chain is trusted without this call.
+    pub fn know_issuer(&self, intermediate: impl Into<Arc<Issuer>>) {
+        let intermediate = intermediate.into();
+        self.shared.hear(vec![intermediate.certificate()]);
+        let mut current = self.issuer.lock();
+        *current = Some(intermediate);
     }
 
-    /// Whether an issuer made our certificate, and no authority itself.
+    /// Returns whether an intermediate CA, rather than a root CA, issued the local certificate.
     pub fn is_by_issuer(&self) -> bool {
         let material = self.shared.material();
         let leaf = material.certified.cert.first();
         leaf.is_some_and(|leaf| !certificate::is_issued_by(leaf, &material.authorities))
     }
 
-    /// Whether `issuer` made our certificate.
-    pub fn is_by(&self, issuer: &Issuer) -> bool {
+    /// Returns whether `intermediate` signed the local certificate.
+    pub fn is_by(&self, intermediate: &Issuer) -> bool {
         let material = self.shared.material();
         let leaf = material.certified.cert.first();
-        leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[issuer.certificate()]))
+        leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[intermediate.certificate()]))
     }
 
-    /// Takes a list of revoked certificates, if it is newer than those of the same authority that are in use or says what none
-    /// of them does, and breaks all connections with those whom it names. Whether it did.
+    /// Installs a CRL and closes the connections of the peers that it revokes. Returns `false` if the CRL is neither
+    /// newer than its CA's installed CRLs nor adds an entry to them.
     ///
     /// # Errors
-    /// When none of our authorities has signed it, or it cannot be read.
-    pub fn revoke(&self, list: &[u8]) -> Result<bool, RevocationError> {
-        let list = self.examine(list)?;
-        Ok(self.shared.revoke(list))
+    /// Fails if the CRL is malformed or no trusted CA signed it.
+    pub fn revoke(&self, crl: &[u8]) -> Result<bool, RevocationError> {
+        let crl = self.examine(crl)?;
+        Ok(self.shared.revoke(crl))
     }
 
-    /// Those of the lists that count which no authority has signed, but the fleet's issuer.
+    /// Returns the installed CRLs that the fleet-wide intermediate CA signed.
     pub fn lists_by_issuers(&self) -> Vec<Arc<RevocationList>> {
-        let authorities = AuthorityId::all(&self.shared.material().authorities);
+        let root_ids = AuthorityId::all(&self.shared.material().authorities);
         let revocations = self.revocations();
         let lists = revocations.lists();
-        let lists = lists.filter(|list| !authorities.contains(list.authority()));
+        let lists = lists.filter(|list| !root_ids.contains(list.authority()));
         lists.cloned().collect()
     }
 
-    /// Refuses the nodes of `removed` with certificates that go back to before the moment that stands beside each, as if they were
-    /// revoked, in place of those that were named before.
+    /// Replaces the set of removed nodes. Each node is treated as revoked, with the given time as its cutoff.
     pub fn shut_out(&self, removed: BTreeMap<NodeId, Timestamp>) {
         self.shared.shut_out(removed);
     }
 
-    /// The revoked certificates that count.
+    /// Returns the revocations currently in force.
     pub fn revocations(&self) -> Arc<Revocations> {
         self.shared.revocations()
     }
 
-    /// The holder of a certificate, when our authority has issued it to a person of our fleet, and it is valid now and not
-    /// revoked. That its holder is there, it does not say.
+    /// Verifies that `certificate` belongs to a user of this fleet, is currently valid and is not revoked. This does
+    /// not prove that the sender has its private key.
     ///
     /// # Errors
-    /// Why it does not count.
+    /// Returns the reason for rejecting the certificate.
     pub fn vouch_for_person(&self, certificate: &CertificateDer<'_>) -> Result<Identity, Refusal> {
         self.vouch_at(certificate, UnixTime::now())
     }
@@ -236,14 +234,14 @@ impl Credentials {
         }
     }
 
-    /// The SHA-256 of the authority (DER) among ours that stands behind our own certificate, directly or through an issuer.
+    /// Returns the SHA-256 digest of the root CA certificate (DER) to which the local certificate chains.
     pub fn authority_digest(&self) -> Option<Digest> {
         let material = self.shared.material();
         let (leaf, intermediates) = material.certified.cert.split_first()?;
-        let stands_behind = |authority: &&CertificateDer<'static>| {
-            let alone = roots(std::slice::from_ref(authority), &self.files.ca).ok()?;
+        let verify_against = |ca: &&CertificateDer<'static>| {
+            let root_store = roots(std::slice::from_ref(ca), &self.files.ca).ok()?;
             let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
-                Arc::new(alone),
+                Arc::new(root_store),
                 provider(),
             );
             let verifier = verifier.build().ok()?;
@@ -251,147 +249,152 @@ impl Credentials {
                 .verify_client_cert(leaf, intermediates, UnixTime::now())
                 .ok()
         };
-        let mut authorities = material.authorities.iter();
-        let authority = authorities.find(|authority| stands_behind(authority).is_some())?;
-        Some(Digest::of(authority.as_ref()))
+        let mut cas = material.authorities.iter();
+        let ca = cas.find(|ca| verify_against(ca).is_some())?;
+        Some(Digest::of(ca.as_ref()))
     }
 
-    /// Our authorities as PEM, as those need them who join.
+    /// Returns the trusted root CAs as PEM, for joining nodes.
     pub fn authorities_pem(&self) -> String {
         let material = self.shared.material();
-        let authorities = material.authorities.iter();
-        authorities
+        let cas = material.authorities.iter();
+        cas
             .map(|der| certificate::to_pem("CERTIFICATE", der))
             .collect()
     }
 
-    /// Whether one of our authorities has signed the certificate of `issuer`, and none has taken it back.
-    pub fn vouch_for_issuer(&self, issuer: &Issuer) -> bool {
-        let authorities = &self.shared.material().authorities;
-        certificate::is_signed_by_any(&issuer.certificate(), authorities)
-            && !self.revocations().is_revoked(&issuer.facts().revocable())
+    /// Returns whether a trusted root CA signed `intermediate` and it is not revoked.
+    pub fn vouch_for_issuer(&self, intermediate: &Issuer) -> bool {
+        let root_cas = &self.shared.material().authorities;
+        certificate::is_signed_by_any(&intermediate.certificate(), root_cas)
+            && !self.revocations().is_revoked(&intermediate.facts().revocable())
     }
 
     pub(crate) fn shared(&self) -> Arc<LiveCredentials> {
         Arc::clone(&self.shared)
     }
 
-    /// Marks of the authorities that we trust, by their keys: an authority whose certificate is issued anew keeps its mark.
-    /// The one that stands behind our own certificate comes first.
+    /// Returns the public key fingerprints of the trusted root CAs, starting with the CA to which the local certificate
+    /// chains. A CA keeps its fingerprint when its certificate is reissued.
     pub fn authority_marks(&self) -> Vec<String> {
         let material = self.shared.material();
-        // That takes a look at signatures, and mostly there is one.
+        // Finding the local certificate's CA requires signature checks, so skip it in the usual case of a single CA.
         let has_several = material.authorities.len() > 1;
-        let own = has_several.then(|| self.authority_digest()).flatten();
-        let authorities = material.authorities.iter().zip(&material.roots.roots);
-        let marks = authorities.map(|(certificate, root)| {
-            let is_own = Some(Digest::of(certificate.as_ref())) == own;
+        let own_digest = has_several.then(|| self.authority_digest()).flatten();
+        let cas = material.authorities.iter().zip(&material.roots.roots);
+        let fingerprints = cas.map(|(certificate, root)| {
+            let is_own = Some(Digest::of(certificate.as_ref())) == own_digest;
             let key = Digest::of(&root.subject_public_key_info).to_string();
             (!is_own, key.chars().take(MARK_LEN).collect())
         });
-        let mut marks: Vec<(bool, String)> = marks.collect();
-        marks.sort_by_key(|(is_other, _)| *is_other);
-        marks.into_iter().map(|(_, mark)| mark).collect()
+        let mut fingerprints: Vec<(bool, String)> = fingerprints.collect();
+        fingerprints.sort_by_key(|(is_other, _)| *is_other);
+        fingerprints.into_iter().map(|(_, fingerprint)| fingerprint).collect()
     }
 
-    /// As [`Self::vouch_for_holder`], of the certificate in `file`.
+    /// Calls [`Self::verify_token_owner`] on the certificate in `file`.
     ///
     /// # Errors
-    /// Why they do not count, with the file's name.
+    /// Returns the reason for rejecting the certificate, prefixed with the file name.
     pub fn vouch_for_holder_in(
         &self,
         file: &Path,
     ) -> Result<(Identity, CertificateDer<'static>), String> {
-        let named = |words: String| format!("{}: {words}", file.display());
-        let pem = fs::read_to_string(file).map_err(|error| named(error.to_string()))?;
-        self.vouch_for_holder(&pem).map_err(named)
+        let with_path = |message: String| format!("{}: {message}", file.display());
+        let pem = fs::read_to_string(file).map_err(|error| with_path(error.to_string()))?;
+        self.vouch_for_holder(&pem).map_err(with_path)
     }
 
-    /// The person whom the first certificate in `pem` names, for whom a token or a key stands, and a certificate by which other nodes
-    /// know them. They count until they are revoked, also when theirs has ended: the fleet's issuer gives them one for a day then.
+    /// Verifies the user who owns a token or access key, given their certificate as the first one in `pem`. Returns
+    /// their identity and a certificate that other nodes accept for them.
+    ///
+    /// The owner stays valid until revoked. If their certificate has expired, the fleet-wide intermediate CA issues a
+    /// one-day substitute.
     ///
     /// # Errors
-    /// Why they do not count.
+    /// Returns the reason for rejecting the certificate, with a remedy.
     pub fn vouch_for_holder(
         &self,
         pem: &str,
     ) -> Result<(Identity, CertificateDer<'static>), String> {
         let leaf = CertificateDer::from_pem_slice(pem.as_bytes());
         let leaf = leaf.map_err(|_| "no PEM certificate found".to_owned())?;
-        let vouched = match (self.vouch_for_person(&leaf), self.stand_in(&leaf)) {
-            (Err(Refusal::Expired), Some(stand_in)) => {
-                let identity = self.vouch_for_person(&stand_in);
-                identity.map(|identity| (identity, stand_in))
+        let verified = match (self.vouch_for_person(&leaf), self.stand_in(&leaf)) {
+            (Err(Refusal::Expired), Some(substitute)) => {
+                let identity = self.vouch_for_person(&substitute);
+                identity.map(|identity| (identity, substitute))
             }
             (identity, _) => identity.map(|identity| (identity, leaf)),
         };
-        vouched.map_err(|refusal| format!("{refusal}; {}", refusal.remedy()))
+        verified.map_err(|rejection| format!("{rejection}; {}", rejection.remedy()))
     }
 
-    /// A certificate for a day, for the holder of one that has ended and counted on its first day.
-    fn stand_in(&self, ended: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
-        let facts = certificate::facts(ended).ok()?;
-        if facts.not_after > Timestamp::now() {
+    /// Issues a one-day substitute for an expired certificate that passes verification as of the start of its validity
+    /// period.
+    fn stand_in(&self, expired: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
+        let details = certificate::facts(expired).ok()?;
+        if details.not_after > Timestamp::now() {
             return None;
         }
-        let first = Duration::from_secs(facts.not_before.as_second().try_into().ok()?);
-        self.vouch_at(ended, UnixTime::since_unix_epoch(first))
+        let not_before = Duration::from_secs(details.not_before.as_second().try_into().ok()?);
+        self.vouch_at(expired, UnixTime::since_unix_epoch(not_before))
             .ok()?;
-        let issuer = self.issuer.lock();
-        let wanted = IssueRequest {
-            held_since: Some(facts.held_since),
-            ..IssueRequest::like(&facts, A_DAY).ok()?
+        let intermediate = self.issuer.lock();
+        let request = IssueRequest {
+            held_since: Some(details.held_since),
+            ..IssueRequest::like(&details, A_DAY).ok()?
         };
-        // Nobody needs its key: whoever shows it vouches for the holder.
+        // The private key is discarded: the substitute only identifies the user in requests that a node makes on their
+        // behalf.
         let key = KeyRequest::make().ok()?;
-        let issuer = issuer.as_ref()?;
-        let made = issuer.certify(key.request(), &wanted, SystemTime::now());
-        CertificateDer::from_pem_slice(made.ok()?.as_bytes()).ok()
+        let intermediate = intermediate.as_ref()?;
+        let chain = intermediate.certify(key.request(), &request, SystemTime::now());
+        CertificateDer::from_pem_slice(chain.ok()?.as_bytes()).ok()
     }
 
-    /// For accepting visitors: TLS 1.3, HTTP/1.1, and a certificate is asked for and not required.
+    /// Returns the configuration for HTTP listeners: TLS 1.3, HTTP/1.1 and an optional client certificate.
     pub(crate) fn visitor_config(&self) -> Result<Arc<ServerConfig>, CredentialsError> {
         let mut config = self.listening(ClientRules::for_visitors(self.shared()))?;
         config.alpn_protocols = vec![HTTP_1.to_vec()];
         Ok(Arc::new(config))
     }
 
-    /// For accepting connections: TLS 1.3, HTTP/2, and a certificate of somebody in our fleet is required.
+    /// Returns the configuration for the agent port: TLS 1.3, HTTP/2 and a mandatory client certificate of this fleet.
     ///
     /// # Errors
-    /// When rustls refuses the certificate or key.
+    /// Fails if rustls rejects the certificate or key.
     pub fn server_config(&self) -> Result<Arc<ServerConfig>, CredentialsError> {
         let mut config = self.listening(ClientRules::new(self.shared()))?;
         config.alpn_protocols = vec![HTTP_2.to_vec()];
         Ok(Arc::new(config))
     }
 
-    fn listening(&self, rules: ClientRules) -> Result<ServerConfig, CredentialsError> {
+    fn listening(&self, verifier: ClientRules) -> Result<ServerConfig, CredentialsError> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| self.tls_error(&error))?
-            .with_client_cert_verifier(Arc::new(rules))
+            .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(OwnCertificate(self.shared())));
-        // A resumed session would not be asked for its certificate again, and so outlive its revocation.
+        // Disable resumption: a resumed session skips certificate verification, so it would outlive a revocation.
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
     }
 
-    /// For connecting to a node of our fleet: TLS 1.3, HTTP/2, and whoever answers must be whom we expect.
+    /// Returns the configuration for connecting to the `expected` node of this fleet, with TLS 1.3 and HTTP/2.
     ///
     /// # Errors
-    /// When rustls refuses the certificate or key.
+    /// Fails if rustls rejects the certificate or key.
     pub fn client_config(&self, expected: Expected) -> Result<Arc<ClientConfig>, CredentialsError> {
-        let rules = ServerRules::new(self.shared(), expected);
+        let verifier = ServerRules::new(self.shared(), expected);
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| self.tls_error(&error))?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(rules))
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(Arc::new(OwnCertificate(self.shared())));
         config.alpn_protocols = vec![HTTP_2.to_vec()];
-        // Each connection proves itself anew, so that a certificate that was replaced takes effect at once.
+        // Authenticate every connection in full, so that a replaced certificate takes effect immediately.
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Arc::new(config))
     }
@@ -404,10 +407,10 @@ impl Credentials {
     }
 }
 
-/// Makes aws-lc-rs the process's TLS provider, for libraries that take it from there. hafleet's own connections
-/// name it explicitly. Does nothing when there is one already.
+/// Installs aws-lc-rs as the process-wide rustls provider, unless one is installed already. Only third-party libraries
+/// need this; hafleet's own connections specify the provider explicitly.
 pub fn install_default_provider() {
-    // An error means that another call was faster, with the same provider.
+    // An error means that an earlier call installed the same provider.
     let _ = aws_lc_rs::default_provider().install_default();
 }
 

@@ -1,7 +1,7 @@
-//! X.509 extensions of our own: what certificates and lists of revoked ones say that no standard has a place for.
+//! hafleet's private X.509 extensions for certificates and CRLs.
 //!
-//! They are not critical, so that programs which do not know them take the rest (RFC 5280 section 4.2). rcgen makes what the
-//! standards have, and [`add`] adds one of these to it and signs it again.
+//! The extensions are non-critical, so other software ignores them (RFC 5280 section 4.2). rcgen builds the standard
+//! structure; [`add`] then appends an extension and signs the result again.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,41 +13,41 @@ use yasna::{
     ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, DERWriter, Tag, construct_der, parse_der,
 };
 
-/// The arc 2.25.206506563176540519821459157805097358023, which is ours by its UUID (ITU-T X.667).
+/// The OID arc 2.25.206506563176540519821459157805097358023, derived from a UUID (ITU-T X.667).
 const ARC: [u8; 20] = [
     0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba, 0xb5,
     0x96, 0x84, 0xa5, 0x47,
 ];
-/// How long our object identifiers are, in bytes.
+/// The encoded length of an extension's OID, in bytes.
 const OID_LEN: u8 = 21;
-/// ASN.1's tag of an object identifier.
+/// The ASN.1 tag of an OID.
 const OID_TAG: u8 = 6;
 
-/// Which extension.
+/// A private extension. The discriminant is the last component of its OID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extension {
-    /// Of a list: the holders whose certificates are revoked up to a moment (`crate::revocation`).
+    /// In a CRL: the revoked holders and their cutoff times (see `crate::revocation`).
     RevokedHolders = 1,
-    /// Of a certificate: since when its holder has had one ([`crate::CertificateFacts::held_since`]).
+    /// In a certificate: the start of its chain of renewals ([`crate::CertificateDetails::held_since`]).
     HeldSince = 2,
 }
 
 impl Extension {
-    /// Its object identifier, without tag and length.
+    /// Returns the encoded OID, without tag and length.
     fn oid(self) -> [u8; OID_LEN as usize] {
         let mut oid = [self as u8; OID_LEN as usize];
         oid[..ARC.len()].copy_from_slice(&ARC);
         oid
     }
 
-    /// Its content among `extensions`, in DER; none when it is not there.
+    /// Returns this extension's DER value, if it is among `extensions`.
     pub(crate) fn value<'a>(self, extensions: &'a [X509Extension<'_>]) -> Option<&'a [u8]> {
         let oid = self.oid();
-        let own = |extension: &&X509Extension<'_>| *extension.oid.as_bytes() == oid;
-        extensions.iter().find(own).map(|extension| extension.value)
+        let has_oid = |extension: &&X509Extension<'_>| *extension.oid.as_bytes() == oid;
+        extensions.iter().find(has_oid).map(|extension| extension.value)
     }
 
-    /// Where the structure that it belongs to has its extensions: the number of their tag (RFC 5280 sections 4.1 and 5.1).
+    /// Returns the tag of the `extensions` field in the enclosing certificate or CRL (RFC 5280 sections 4.1 and 5.1).
     fn place(self) -> Tag {
         match self {
             Self::RevokedHolders => Tag::context(0),
@@ -56,26 +56,23 @@ impl Extension {
     }
 }
 
-/// Why an extension could not be added.
 #[derive(Debug, thiserror::Error)]
 pub enum AddError {
-    /// The certificate or list that it was to be added to is malformed.
     #[error("cannot add an extension to malformed DER: {0}")]
     Form(#[from] yasna::ASN1Error),
-    /// The key refused.
     #[error(transparent)]
     Sign(#[from] rcgen::Error),
 }
 
-/// Adds `extension` to a certificate or list (DER) that `key` has signed, and signs it again.
+/// Appends `extension` to a DER certificate or CRL that `key` signed, and signs it again.
 pub(crate) fn add(
     signed: &[u8],
     extension: Extension,
     value: impl FnOnce(DERWriter<'_>),
     key: &KeyPair,
 ) -> Result<Vec<u8>, AddError> {
-    let place = extension.place();
-    // Body, algorithm and signature; of the body's fields the extensions are the last.
+    let tag = extension.place();
+    // The structure is (body, algorithm, signature), and the extensions are the body's last field.
     let (mut fields, algorithm) = parse_der(signed, |reader| {
         reader.read_sequence(|parts| {
             let fields = elements(&parts.next().read_der()?)?;
@@ -86,7 +83,7 @@ pub(crate) fn add(
     })?;
     let extensions = fields.pop().unwrap_or_default();
     let mut extensions = parse_der(&extensions, |reader| {
-        reader.read_tagged(place, |reader| elements(&reader.read_der()?))
+        reader.read_tagged(tag, |reader| elements(&reader.read_der()?))
     })?;
     let value = construct_der(value);
     extensions.push(construct_der(|writer| {
@@ -101,7 +98,7 @@ pub(crate) fn add(
             for field in &fields {
                 writer.next().write_der(field);
             }
-            writer.next().write_tagged(place, |writer| {
+            writer.next().write_tagged(tag, |writer| {
                 writer.write_sequence(|writer| {
                     for extension in &extensions {
                         writer.next().write_der(extension);
@@ -122,21 +119,20 @@ pub(crate) fn add(
     }))
 }
 
-/// Writes a moment, in whole seconds.
+/// Writes a whole-second timestamp as a `GeneralizedTime`.
 pub(crate) fn write_time(at: Timestamp, writer: DERWriter<'_>) {
     let since_epoch = SystemTime::from(at).duration_since(UNIX_EPOCH);
     let at = rcgen::date_time_ymd(1970, 1, 1) + since_epoch.unwrap_or_default();
     writer.write_generalized_time(&GeneralizedTime::from_datetime(at));
 }
 
-/// Reads a moment.
 pub(crate) fn read_time(reader: BERReader<'_, '_>) -> ASN1Result<Timestamp> {
-    let read = reader.read_generalized_time()?;
-    Timestamp::from_second(read.datetime().unix_timestamp())
+    let time = reader.read_generalized_time()?;
+    Timestamp::from_second(time.datetime().unix_timestamp())
         .map_err(|_| ASN1Error::new(ASN1ErrorKind::Invalid))
 }
 
-/// The elements of a sequence, each in DER.
+/// Splits a DER sequence into its encoded elements.
 fn elements(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
     let mut elements = Vec::new();
     parse_der(sequence, |reader| {

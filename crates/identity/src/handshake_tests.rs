@@ -1,4 +1,4 @@
-//! Real handshakes on loopback: who is let in, and with which words the others are not.
+//! Tests of real TLS handshakes on loopback, and helpers that the crate's other tests share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,15 +37,15 @@ pub(crate) fn ada() -> Principal {
 }
 
 pub(crate) fn issue_at(
-    authority: &Authority,
+    ca: &Authority,
     principal: Principal,
     now: SystemTime,
 ) -> Credentials {
-    let issued = authority
+    let issued = ca
         .issue_at(&IssueRequest::new(principal), now)
         .unwrap();
     let pem = [
-        authority.certificate_pem(),
+        ca.certificate_pem(),
         &issued.certificate_pem,
         &issued.key_pem,
     ]
@@ -53,8 +53,8 @@ pub(crate) fn issue_at(
     Credentials::from_pem(pem, &IdentityFiles::from_directory("test".as_ref()), now).unwrap()
 }
 
-pub(crate) fn issue(authority: &Authority, principal: Principal) -> Credentials {
-    issue_at(authority, principal, SystemTime::now())
+pub(crate) fn issue(ca: &Authority, principal: Principal) -> Credentials {
+    issue_at(ca, principal, SystemTime::now())
 }
 
 pub(crate) struct Serving {
@@ -96,7 +96,7 @@ pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Intercept
     }
 }
 
-/// Fails each request whose caller is a person with their name, to show what a service learns.
+/// Rejects each user's request with the user's name as the message, to show which identity a service sees.
 fn name_the_caller(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
     let caller = request.extensions().get::<Caller>().unwrap();
     match caller.identity.principal {
@@ -107,25 +107,26 @@ fn name_the_caller(request: tonic::Request<()>) -> Result<tonic::Request<()>, to
     }
 }
 
+/// Makes a connection that must fail, and returns the error and the server's count of accepted handshakes.
 async fn refusal(
     client: &Credentials,
     server: &Credentials,
     expected: Expected,
 ) -> (ConnectError, u64) {
-    let serving = serve(server).await;
-    let error = connect(client, &serving.address.to_string(), expected)
+    let test_server = serve(server).await;
+    let error = connect(client, &test_server.address.to_string(), expected)
         .await
         .unwrap_err();
-    (error, serving.counts.accepted())
+    (error, test_server.counts.accepted())
 }
 
 #[tokio::test]
-async fn nodes_and_people_of_the_fleet_are_let_in_and_known() {
-    let authority = authority("shop");
-    let serving = serve(&issue(&authority, node("lb1"))).await;
-    let target = serving.address.to_string();
+async fn nodes_and_users_are_accepted_and_identified() {
+    let ca = authority("shop");
+    let test_server = serve(&issue(&ca, node("lb1"))).await;
+    let target = test_server.address.to_string();
 
-    let connection = connect(&issue(&authority, node("lb2")), &target, Expected::AnyNode)
+    let connection = connect(&issue(&ca, node("lb2")), &target, Expected::AnyNode)
         .await
         .unwrap();
     assert_eq!(connection.peer.principal, node("lb1"));
@@ -134,7 +135,7 @@ async fn nodes_and_people_of_the_fleet_are_let_in_and_known() {
         .await
         .unwrap();
 
-    let connection = connect(&issue(&authority, ada()), &target, Expected::AnyNode)
+    let connection = connect(&issue(&ca, ada()), &target, Expected::AnyNode)
         .await
         .unwrap();
     let status = HealthClient::new(connection.channel)
@@ -142,15 +143,15 @@ async fn nodes_and_people_of_the_fleet_are_let_in_and_known() {
         .await
         .unwrap_err();
     assert_eq!(status.message(), "ada (admin)");
-    assert_eq!(serving.counts.accepted(), 2);
+    assert_eq!(test_server.counts.accepted(), 2);
 }
 
 #[tokio::test]
-async fn another_authority_is_refused_by_either_side() {
-    let (ours, theirs) = (authority("shop"), authority("shop"));
+async fn client_rejects_server_from_another_ca() {
+    let (local, foreign) = (authority("shop"), authority("shop"));
     let (error, accepted) = refusal(
-        &issue(&theirs, node("lb2")),
-        &issue(&ours, node("lb1")),
+        &issue(&foreign, node("lb2")),
+        &issue(&local, node("lb1")),
         Expected::AnyNode,
     )
     .await;
@@ -168,16 +169,16 @@ async fn another_authority_is_refused_by_either_side() {
 }
 
 #[tokio::test]
-async fn a_client_of_another_authority_is_told_so() {
-    let (ours, theirs) = (authority("shop"), authority("shop"));
-    // It trusts our authority, but its certificate is another's.
-    let issued = theirs.issue(&IssueRequest::new(node("lb2"))).unwrap();
-    let mut both = ours.certificate_pem().to_owned();
-    both.push_str(theirs.certificate_pem());
-    let pem = [both.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
+async fn client_from_another_ca_learns_why_it_is_rejected() {
+    let (local, foreign) = (authority("shop"), authority("shop"));
+    // The client trusts the server's CA, but its own certificate comes from another CA.
+    let issued = foreign.issue(&IssueRequest::new(node("lb2"))).unwrap();
+    let mut both_cas = local.certificate_pem().to_owned();
+    both_cas.push_str(foreign.certificate_pem());
+    let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
     let files = IdentityFiles::from_directory("test".as_ref());
     let client = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
-    let (error, accepted) = refusal(&client, &issue(&ours, node("lb1")), Expected::AnyNode).await;
+    let (error, accepted) = refusal(&client, &issue(&local, node("lb1")), Expected::AnyNode).await;
     assert!(
         matches!(
             &error,
@@ -192,7 +193,7 @@ async fn a_client_of_another_authority_is_told_so() {
     assert_eq!(accepted, 0);
 }
 
-/// Credentials of the fleet `stray`, certified by the authority of `shop`.
+/// Returns credentials of the fleet `stray` that the root CA of `shop` signed.
 fn stray(shop: &Authority, principal: Principal) -> Credentials {
     let key = rcgen::KeyPair::generate().unwrap();
     let identity = crate::Identity {
@@ -218,11 +219,11 @@ fn stray(shop: &Authority, principal: Principal) -> Credentials {
 }
 
 #[tokio::test]
-async fn another_fleet_under_the_same_authority_is_refused_by_either_side() {
+async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
     let shop = authority("shop");
-    let (ours, theirs) = (issue(&shop, node("lb1")), stray(&shop, node("lb1")));
+    let (local, foreign) = (issue(&shop, node("lb1")), stray(&shop, node("lb1")));
 
-    let (error, accepted) = refusal(&ours, &theirs, Expected::AnyNode).await;
+    let (error, accepted) = refusal(&local, &foreign, Expected::AnyNode).await;
     assert!(
         error.to_string().contains("TLS handshake with")
             && error.to_string().contains("another fleet, stray"),
@@ -230,20 +231,20 @@ async fn another_fleet_under_the_same_authority_is_refused_by_either_side() {
     );
     assert_eq!(accepted, 0);
 
-    let (refusal, accepted) = refusal_of_client(&theirs, &ours).await;
-    assert_eq!(refusal, Refusal::NotAccepted);
+    let (rejection, accepted) = refusal_of_client(&foreign, &local).await;
+    assert_eq!(rejection, Refusal::NotAccepted);
     assert_eq!(accepted, 0);
 }
 
-/// Connects with TLS rules that accept any server, to see what the server makes of the client.
+/// Connects without verifying the server, to observe how the server rejects the client.
 async fn refusal_of_client(client: &Credentials, server: &Credentials) -> (Refusal, u64) {
-    let serving = serve(server).await;
+    let test_server = serve(server).await;
     let mut config = (*client.client_config(Expected::AnyNode).unwrap()).clone();
     config
         .dangerous()
         .set_certificate_verifier(Arc::new(crate::web::Anybody));
-    let stream = TcpStream::connect(serving.address).await.unwrap();
-    let name = rustls::pki_types::ServerName::IpAddress(serving.address.ip().into());
+    let stream = TcpStream::connect(test_server.address).await.unwrap();
+    let name = rustls::pki_types::ServerName::IpAddress(test_server.address.ip().into());
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let mut stream = connector.connect(name, stream).await.unwrap();
     let error = stream.read_u8().await.unwrap_err();
@@ -252,10 +253,10 @@ async fn refusal_of_client(client: &Credentials, server: &Credentials) -> (Refus
         .unwrap()
         .downcast_ref::<rustls::Error>()
         .unwrap();
-    (Refusal::of(inner), serving.counts.accepted())
+    (Refusal::of(inner), test_server.counts.accepted())
 }
 
-/// The other side refused `error`'s connection, since the own certificate is revoked.
+/// Asserts that the peer rejected the connection because the local certificate is revoked.
 pub(crate) fn assert_revoked(error: &ConnectError) {
     let is_revoked = matches!(
         error,
@@ -268,9 +269,9 @@ pub(crate) fn assert_revoked(error: &ConnectError) {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_refused() {
+async fn client_without_certificate_is_rejected() {
     let shop = authority("shop");
-    let serving = serve(&issue(&shop, node("lb1"))).await;
+    let test_server = serve(&issue(&shop, node("lb1"))).await;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -278,8 +279,8 @@ async fn a_client_without_a_certificate_is_refused() {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(crate::web::Anybody))
         .with_no_client_auth();
-    let stream = TcpStream::connect(serving.address).await.unwrap();
-    let name = rustls::pki_types::ServerName::IpAddress(serving.address.ip().into());
+    let stream = TcpStream::connect(test_server.address).await.unwrap();
+    let name = rustls::pki_types::ServerName::IpAddress(test_server.address.ip().into());
     let mut stream = tokio_rustls::TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await
@@ -291,11 +292,11 @@ async fn a_client_without_a_certificate_is_refused() {
         .downcast_ref::<rustls::Error>()
         .unwrap();
     assert_eq!(Refusal::of(inner), Refusal::Missing);
-    assert_eq!(serving.counts.accepted(), 0);
+    assert_eq!(test_server.counts.accepted(), 0);
 }
 
 #[tokio::test]
-async fn a_person_cannot_pose_as_a_server() {
+async fn user_cannot_act_as_server() {
     let shop = authority("shop");
     let (error, _) = refusal(
         &issue(&shop, node("lb2")),
@@ -310,7 +311,7 @@ async fn a_person_cannot_pose_as_a_server() {
 }
 
 #[tokio::test]
-async fn one_node_cannot_pose_as_another() {
+async fn node_cannot_impersonate_another_node() {
     let shop = authority("shop");
     let expected = Expected::Node(NodeId::new("lb3").unwrap());
     let (error, _) = refusal(
@@ -328,7 +329,7 @@ async fn one_node_cannot_pose_as_another() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_by_either_side() {
+async fn expired_certificate_is_rejected_by_both_sides() {
     let shop = authority("shop");
     let fresh = issue(&shop, node("lb1"));
     let expired = issue_at(&shop, node("lb2"), SystemTime::now() - YEAR);
@@ -357,7 +358,7 @@ async fn an_expired_certificate_is_refused_by_either_side() {
 }
 
 #[tokio::test]
-async fn a_port_on_which_nothing_listens_refuses() {
+async fn closed_port_is_reported_as_refused() {
     let shop = authority("shop");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = listener.local_addr().unwrap().to_string();
@@ -367,7 +368,7 @@ async fn a_port_on_which_nothing_listens_refuses() {
         .await
         .unwrap_err();
     assert!(error.is_refused(), "{error}");
-    // The same through a lazy channel: found within the status.
+    // A lazy channel reports the same error inside the gRPC status.
     let channel = connect_lazy(&client, &target, Expected::AnyNode).unwrap();
     let status = HealthClient::new(channel)
         .check(HealthCheckRequest::default())
@@ -384,65 +385,65 @@ async fn a_port_on_which_nothing_listens_refuses() {
 }
 
 #[tokio::test]
-async fn silent_and_babbling_connections_hold_up_nobody() {
+async fn idle_and_non_tls_connections_do_not_block_others() {
     let shop = authority("shop");
-    let serving = serve(&issue(&shop, node("lb1"))).await;
-    let mut strangers = Vec::new();
+    let test_server = serve(&issue(&shop, node("lb1"))).await;
+    let mut raw_connections = Vec::new();
     for _ in 0..50 {
-        strangers.push(TcpStream::connect(serving.address).await.unwrap());
+        raw_connections.push(TcpStream::connect(test_server.address).await.unwrap());
     }
-    for stranger in strangers.iter_mut().take(10) {
-        stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    for connection in raw_connections.iter_mut().take(10) {
+        connection.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     }
     let client = issue(&shop, ada());
-    connect(&client, &serving.address.to_string(), Expected::AnyNode)
+    connect(&client, &test_server.address.to_string(), Expected::AnyNode)
         .await
         .unwrap();
-    assert_eq!(serving.counts.accepted(), 1);
+    assert_eq!(test_server.counts.accepted(), 1);
 }
 
 #[tokio::test]
-async fn who_dribbles_the_beginning_of_http_2_is_ended() {
+async fn slow_http2_preface_times_out() {
     let shop = authority("shop");
-    let serving = serve(&issue(&shop, node("lb1"))).await;
+    let test_server = serve(&issue(&shop, node("lb1"))).await;
     let config = issue(&shop, ada())
         .client_config(Expected::AnyNode)
         .unwrap();
     let connector = tokio_rustls::TlsConnector::from(config);
-    let stream = TcpStream::connect(serving.address).await.unwrap();
+    let stream = TcpStream::connect(test_server.address).await.unwrap();
     let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
     let stream = connector.connect(name, stream).await.unwrap();
-    let (mut answers, mut words) = tokio::io::split(stream);
-    let begun = std::time::Instant::now();
-    // A byte of the preface and settings every half second would take sixteen seconds.
-    let dribble = tokio::spawn(async move {
-        let mut pace = tokio::time::interval(Duration::from_millis(500));
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    let start = std::time::Instant::now();
+    // At one byte per 500 ms, the preface and SETTINGS header would take 16 s.
+    let slow_writer = tokio::spawn(async move {
+        let mut interval = tokio::time::interval(Duration::from_millis(500));
         for byte in b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0" {
-            pace.tick().await;
-            if words.write_all(&[*byte]).await.is_err() || words.flush().await.is_err() {
+            interval.tick().await;
+            if writer.write_all(&[*byte]).await.is_err() || writer.flush().await.is_err() {
                 return;
             }
         }
     });
-    let mut answer = Vec::new();
-    let ended = tokio::time::timeout(
+    let mut response = Vec::new();
+    let closed = tokio::time::timeout(
         Duration::from_secs(14),
-        tokio::io::AsyncReadExt::read_to_end(&mut answers, &mut answer),
+        tokio::io::AsyncReadExt::read_to_end(&mut reader, &mut response),
     );
-    assert!(ended.await.is_ok(), "the server never closed the connection");
-    assert!(begun.elapsed() >= Duration::from_secs(4));
-    dribble.abort();
+    assert!(closed.await.is_ok(), "the server never closed the connection");
+    assert!(start.elapsed() >= Duration::from_secs(4));
+    slow_writer.abort();
     let client = issue(&shop, ada());
-    connect(&client, &serving.address.to_string(), Expected::AnyNode)
+    connect(&client, &test_server.address.to_string(), Expected::AnyNode)
         .await
         .unwrap();
 }
 
 #[test]
-fn credentials_that_do_not_belong_together_are_refused_with_the_file_named() {
+fn invalid_credentials_errors_name_the_file() {
     let (shop, other) = (authority("shop"), authority("shop"));
-    let one = shop.issue(&IssueRequest::new(ada())).unwrap();
-    let two = shop.issue(&IssueRequest::new(ada())).unwrap();
+    let first = shop.issue(&IssueRequest::new(ada())).unwrap();
+    let second = shop.issue(&IssueRequest::new(ada())).unwrap();
     let files = IdentityFiles::from_directory("/id".as_ref());
     let load = |ca: &str, certificate: &str, key: &str, now: SystemTime| {
         Credentials::from_pem([ca, certificate, key].map(str::as_bytes), &files, now).unwrap_err()
@@ -451,41 +452,41 @@ fn credentials_that_do_not_belong_together_are_refused_with_the_file_named() {
     let ca = shop.certificate_pem();
     let cases = [
         (
-            load(ca, &one.certificate_pem, &two.key_pem, now),
+            load(ca, &first.certificate_pem, &second.key_pem, now),
             "/id/key.pem does not match /id/cert.pem",
         ),
         (
             load(
                 other.certificate_pem(),
-                &one.certificate_pem,
-                &one.key_pem,
+                &first.certificate_pem,
+                &first.key_pem,
                 now,
             ),
             "/id/ca.pem",
         ),
         (
-            load(ca, &one.certificate_pem, &one.key_pem, now + YEAR),
+            load(ca, &first.certificate_pem, &first.key_pem, now + YEAR),
             "/id/cert.pem expired at",
         ),
         (
-            load(ca, &one.certificate_pem, &one.key_pem, now - YEAR),
+            load(ca, &first.certificate_pem, &first.key_pem, now - YEAR),
             "not valid before",
         ),
         (
-            load("", &one.certificate_pem, &one.key_pem, now),
+            load("", &first.certificate_pem, &first.key_pem, now),
             "/id/ca.pem",
         ),
-        (load(ca, "x", &one.key_pem, now), "/id/cert.pem"),
+        (load(ca, "x", &first.key_pem, now), "/id/cert.pem"),
         (
-            load(ca, &one.certificate_pem, "x", now),
+            load(ca, &first.certificate_pem, "x", now),
             "/id/key.pem contains no PEM private key",
         ),
-        (load(ca, ca, &one.key_pem, now), "has no identity"),
+        (load(ca, ca, &first.key_pem, now), "has no identity"),
     ];
-    for (error, words) in cases {
+    for (error, expected) in cases {
         assert!(
-            error.to_string().contains(words),
-            "{error} does not contain {words:?}"
+            error.to_string().contains(expected),
+            "{error} does not contain {expected:?}"
         );
     }
     assert!(matches!(

@@ -1,4 +1,4 @@
-//! The files of an identity, and the checks that they belong together.
+//! The PEM files of an identity, and the checks that they are consistent.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,22 +20,20 @@ use crate::credentials::provider;
 use crate::live::Material;
 use crate::principal::Identity;
 
-/// The file beside an identity's three that has the lists of revoked certificates, as far as whoever issued it knew them.
+/// The file next to an identity's certificate that contains the CRLs known when the identity was issued.
 pub const REVOCATIONS_FILE: &str = "revocations.pem";
 
-/// Where an identity's three files are.
+/// The paths of an identity's three PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityFiles {
-    /// The authority's certificate.
+    /// The trusted root CA certificates.
     pub ca: PathBuf,
-    /// The own certificate.
     pub certificate: PathBuf,
-    /// Its key.
     pub key: PathBuf,
 }
 
 impl IdentityFiles {
-    /// `ca.pem`, `cert.pem` and `key.pem` of a directory.
+    /// Returns the paths of `ca.pem`, `cert.pem` and `key.pem` in `directory`.
     pub fn from_directory(directory: &Path) -> Self {
         Self {
             ca: directory.join("ca.pem"),
@@ -44,15 +42,15 @@ impl IdentityFiles {
         }
     }
 
-    /// Where the lists of revoked certificates are that came with it, if any did: beside the certificate.
+    /// Returns the path of the optional CRL file, next to the certificate.
     pub fn revocations(&self) -> PathBuf {
         self.certificate.with_file_name(REVOCATIONS_FILE)
     }
 
-    /// Puts the lists of revoked certificates there, in place of any that are.
+    /// Writes the CRL file, replacing any existing one.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save_revocations(&self, pem: &str) -> Result<(), AuthorityError> {
         let path = self.revocations();
         file::write(&path, pem.as_bytes(), file::PUBLIC)
@@ -61,46 +59,41 @@ impl IdentityFiles {
 }
 
 fn unreadable(path: &Path, source: &io::Error) -> String {
-    let shown = path.display();
+    let display_path = path.display();
     match source.kind() {
         io::ErrorKind::NotFound => {
-            let here = std::env::current_dir().ok().filter(|_| path.is_relative());
-            let here = here.map_or_else(String::new, |here| {
-                format!(" (relative to {})", here.display())
+            let working_dir = std::env::current_dir().ok().filter(|_| path.is_relative());
+            let working_dir = working_dir.map_or_else(String::new, |working_dir| {
+                format!(" (relative to {})", working_dir.display())
             });
             format!(
-                "{shown}{here} does not exist: specify the identity directory as an absolute path, \
+                "{display_path}{working_dir} does not exist: specify the identity directory as an absolute path, \
                  or issue an identity with `hafleet pki issue`"
             )
         }
         io::ErrorKind::PermissionDenied => format!(
-            "no permission to read {shown}: it belongs to another user. Use your own identity \
+            "no permission to read {display_path}: it belongs to another user. Use your own identity \
              (`hafleet pki issue`), or run the command as the file's owner"
         ),
-        _ => format!("cannot read {shown}: {source}"),
+        _ => format!("cannot read {display_path}: {source}"),
     }
 }
 
-/// An error of credentials. Each names the file and the remedy.
+/// A failure to load or use credentials.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum CredentialsError {
-    /// A file cannot be read.
     #[error("{}", unreadable(path, source))]
     Unreadable { path: PathBuf, source: io::Error },
-    /// Not a certificate that can be used.
     #[error("{path}: {source}. Reissue it with `hafleet pki issue`")]
     Certificate {
         path: PathBuf,
         source: CertificateError,
     },
-    /// No private key in the file.
     #[error("{path} contains no PEM private key: copy the key that was issued with the certificate")]
     NoKey { path: PathBuf },
-    /// The key is another certificate's.
     #[error("{key} does not match {certificate}: copy both files from the same run of `hafleet pki issue`")]
     WrongKey { key: PathBuf, certificate: PathBuf },
-    /// The authority did not sign the certificate.
     #[error(
         "{certificate} was not issued by the CA in {ca}: use a certificate and CA file that belong together ({reason})"
     )]
@@ -109,10 +102,8 @@ pub enum CredentialsError {
         ca: PathBuf,
         reason: String,
     },
-    /// Too old.
     #[error("{path} expired at {not_after}")]
     Expired { path: PathBuf, not_after: Timestamp },
-    /// Too young.
     #[error(
         "{path} is not valid before {not_before}: compare this machine's clock with that of the machine that issued it"
     )]
@@ -120,10 +111,9 @@ pub enum CredentialsError {
         path: PathBuf,
         not_before: Timestamp,
     },
-    /// The TLS library was built without what is needed.
+    /// rustls was built without a required protocol version.
     #[error("cannot set up TLS: {reason}")]
     Library { reason: String },
-    /// TLS cannot be set up with them.
     #[error("cannot set up TLS with {path}: {reason}")]
     Tls { path: PathBuf, reason: String },
 }
@@ -137,26 +127,26 @@ impl CredentialsError {
     }
 }
 
-/// Verifies the PEM texts of authority, certificate and key, as of `now`; `files` is what errors call them.
+/// Verifies the PEM-encoded CAs, certificate and key at time `now`. `files` is used only in error messages.
 pub(crate) fn verify(
     pem: [&[u8]; 3],
     files: &IdentityFiles,
     now: SystemTime,
 ) -> Result<(Identity, Material), CredentialsError> {
     let [ca, certificate, key] = pem;
-    let authority = certificates(ca, &files.ca)?;
+    let root_cas = certificates(ca, &files.ca)?;
     let chain = certificates(certificate, &files.certificate)?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CredentialsError::NoKey {
         path: files.key.clone(),
     })?;
-    let roots = Arc::new(roots(&authority, &files.ca)?);
-    let (identity, facts) = whom(&chain, &files.certificate)?;
-    check_time(&facts, &files.certificate, now)?;
+    let roots = Arc::new(roots(&root_cas, &files.ca)?);
+    let (identity, details) = whom(&chain, &files.certificate)?;
+    check_time(&details, &files.certificate, now)?;
     let certified = check_key(&chain, &key, files)?;
     let verifier = check_chain(&chain, &roots, files, now)?;
     let material = Material {
-        facts,
-        authorities: authority,
+        facts: details,
+        authorities: root_cas,
         roots,
         certified,
         verifier,
@@ -165,20 +155,20 @@ pub(crate) fn verify(
 }
 
 fn certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
-    let bad = || CredentialsError::Certificate {
+    let not_pem = || CredentialsError::Certificate {
         path: path.to_owned(),
         source: CertificateError::NotPem,
     };
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    found.ok().filter(|found| !found.is_empty()).ok_or_else(bad)
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    parsed.ok().filter(|parsed| !parsed.is_empty()).ok_or_else(not_pem)
 }
 
 pub(crate) fn roots(
-    authority: &[CertificateDer<'static>],
+    root_cas: &[CertificateDer<'static>],
     path: &Path,
 ) -> Result<RootCertStore, CredentialsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in authority {
+    for certificate in root_cas {
         roots
             .add(certificate.clone())
             .map_err(|error| CredentialsError::Certificate {
@@ -195,36 +185,36 @@ fn whom(
     chain: &[CertificateDer<'static>],
     path: &Path,
 ) -> Result<(Identity, CertificateFacts), CredentialsError> {
-    let bad = |source| CredentialsError::Certificate {
+    let invalid = |source| CredentialsError::Certificate {
         path: path.to_owned(),
         source,
     };
-    let leaf = chain.first().ok_or(CertificateError::NotPem).map_err(bad)?;
-    let facts = certificate::facts(leaf).map_err(bad)?;
-    let identity = facts
+    let leaf = chain.first().ok_or(CertificateError::NotPem).map_err(invalid)?;
+    let details = certificate::facts(leaf).map_err(invalid)?;
+    let identity = details
         .identity
         .clone()
         .ok_or(CertificateError::NoIdentity)
-        .map_err(bad)?;
-    Ok((identity, facts))
+        .map_err(invalid)?;
+    Ok((identity, details))
 }
 
 fn check_time(
-    facts: &CertificateFacts,
+    details: &CertificateFacts,
     path: &Path,
     now: SystemTime,
 ) -> Result<(), CredentialsError> {
     let now = Timestamp::try_from(now).unwrap_or(Timestamp::MAX);
-    if facts.not_after <= now {
+    if details.not_after <= now {
         return Err(CredentialsError::Expired {
             path: path.to_owned(),
-            not_after: facts.not_after,
+            not_after: details.not_after,
         });
     }
-    if now < facts.not_before {
+    if now < details.not_before {
         return Err(CredentialsError::NotYetValid {
             path: path.to_owned(),
-            not_before: facts.not_before,
+            not_before: details.not_before,
         });
     }
     Ok(())
@@ -235,7 +225,7 @@ fn check_key(
     key: &PrivateKeyDer<'static>,
     files: &IdentityFiles,
 ) -> Result<Arc<CertifiedKey>, CredentialsError> {
-    let wrong = || CredentialsError::WrongKey {
+    let mismatch = || CredentialsError::WrongKey {
         key: files.key.clone(),
         certificate: files.certificate.clone(),
     };
@@ -246,7 +236,7 @@ fn check_key(
             path: files.key.clone(),
         })?;
     let certified = CertifiedKey::new(chain.to_vec(), signer);
-    certified.keys_match().map_err(|_| wrong())?;
+    certified.keys_match().map_err(|_| mismatch())?;
     Ok(Arc::new(certified))
 }
 
@@ -256,7 +246,7 @@ fn check_chain(
     files: &IdentityFiles,
     now: SystemTime,
 ) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {
-    let refused = |error: rustls::Error| CredentialsError::OtherAuthority {
+    let untrusted = |error: rustls::Error| CredentialsError::OtherAuthority {
         certificate: files.certificate.clone(),
         ca: files.ca.clone(),
         reason: error.to_string(),
@@ -271,11 +261,12 @@ fn check_chain(
     let verifier =
         rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
             .build()
-            .map_err(|error| refused(rustls::Error::General(error.to_string())))?;
-    // Every certificate of ours is good for the client's side; whether it may serve is the other side's question.
-    ParsedCertificate::try_from(leaf).map_err(refused)?;
+            .map_err(|error| untrusted(rustls::Error::General(error.to_string())))?;
+    // Both node and user certificates are valid for client authentication. Peers check the server usage when they
+    // connect.
+    ParsedCertificate::try_from(leaf).map_err(untrusted)?;
     verifier
         .verify_client_cert(leaf, intermediates, now)
-        .map_err(refused)?;
+        .map_err(untrusted)?;
     Ok(verifier)
 }

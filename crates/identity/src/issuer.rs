@@ -1,8 +1,9 @@
-//! An issuer: a certificate and key by which an agent may certify others, without having the authority's key.
+//! Intermediate CAs, which let an agent issue certificates without the root CA's key.
 //!
-//! The authority signs it, and it can certify no further issuer (its path length is 0). There are two kinds, told by their
-//! subjects. The fleet's own issuer vouches for nodes and people as the authority does ([`crate::trust`]). That of a single
-//! node vouches for nodes alone: every handshake refuses a person whose certificate is by it.
+//! The root CA signs an intermediate CA with a path length of 0, so it cannot sign further CAs. The subject
+//! distinguishes two kinds. A *fleet-wide* intermediate CA certifies nodes and users, like the root CA (see
+//! [`crate::trust`]). A *per-node* intermediate CA certifies only nodes: every handshake rejects a user certificate
+//! that it signed.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -30,35 +31,35 @@ use crate::principal::Principal;
 use crate::revocation::making::{self, RevokeRequest};
 use crate::revocation::{Holder, RevocationList};
 
-/// How long the issuer of a single node is valid unless it is said.
+/// The default lifetime of a per-node intermediate CA.
 pub const ISSUER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
-/// The file that holds an issuer's certificate.
 pub const ISSUER_FILE: &str = "issuer.pem";
-/// The file that holds an issuer's key.
 pub const ISSUER_KEY_FILE: &str = "issuer-key.pem";
-/// How long the fleet's issuer is valid: longer than anybody looks after a fleet, also if the authority ends before.
+/// The lifetime of a fleet-wide intermediate CA. It is long enough never to need renewal, even if the root CA expires
+/// first.
 const FLEET_ISSUER_VALIDITY: Duration = AUTHORITY_VALIDITY;
-/// Between the fleet and the issuer's own name, in its subject.
+/// The separator between the fleet name and the CA's own name in its subject.
 const ISSUER_WORD: &str = " issuer ";
-/// The name of the fleet's own issuer. No node can be called so.
+/// The name of the fleet-wide intermediate CA in its subject. It is not a valid node ID, so it cannot collide with a
+/// per-node CA.
 const OF_THE_FLEET: &str = "of the fleet";
 
 impl Authority {
-    /// Makes an issuer of the whole fleet, which vouches for nodes and people as this authority does.
+    /// Issues a fleet-wide intermediate CA, which can certify both nodes and users.
     ///
     /// # Errors
-    /// When the cryptography fails.
+    /// Fails if key generation or signing fails.
     pub fn make_fleet_issuer(&self, now: SystemTime) -> Result<Issued, AuthorityError> {
         let (key, mut params) = self.issuer_params(OF_THE_FLEET, FLEET_ISSUER_VALIDITY, now)?;
         params.key_usages.push(KeyUsagePurpose::CrlSign);
         self.signed_issuer(&key, &params)
     }
 
-    /// Makes an issuer under this authority for a node. `revoked_before` is as for [`IssueRequest`], of earlier issuers of that
-    /// node.
+    /// Issues a per-node intermediate CA. `revoked_before` is the revocation cutoff of that node's earlier intermediate
+    /// CAs, as in [`IssueRequest`].
     ///
     /// # Errors
-    /// When the authority allows none, or the cryptography fails.
+    /// Fails if the cutoff is in the future, or key generation or signing fails.
     pub fn make_issuer(
         &self,
         node: &NodeId,
@@ -103,17 +104,17 @@ impl Authority {
     }
 }
 
-/// The subject of the issuers of all of `fleet`, as text.
+/// Returns the subject that all fleet-wide intermediate CAs of `fleet` share.
 pub(crate) fn subject_of_fleets(fleet: &FleetName) -> String {
     format!("CN={NAME_PREFIX}{fleet}{ISSUER_WORD}{OF_THE_FLEET}")
 }
 
-/// Whether an issuer of all of `fleet` has signed a certificate, as that says itself.
-pub(crate) fn is_of_fleet(signed: &CertificateDer<'_>, fleet: &FleetName) -> bool {
-    certificate::facts(signed).is_ok_and(|facts| facts.issuer == subject_of_fleets(fleet))
+/// Returns whether the certificate names a fleet-wide intermediate CA as its issuer. Does not verify the signature.
+pub(crate) fn is_of_fleet(der: &CertificateDer<'_>, fleet: &FleetName) -> bool {
+    certificate::facts(der).is_ok_and(|details| details.issuer == subject_of_fleets(fleet))
 }
 
-/// The node for which an issuer was made, by its subject; none when that is no issuer's.
+/// Returns the node in the subject of a per-node intermediate CA, or `None` for any other subject.
 pub(crate) fn node_of(subject: &str) -> Option<NodeId> {
     let name = subject.strip_prefix("CN=")?.strip_prefix(NAME_PREFIX)?;
     let (_, node) = name.split_once(ISSUER_WORD)?;
@@ -121,10 +122,10 @@ pub(crate) fn node_of(subject: &str) -> Option<NodeId> {
 }
 
 impl Issued {
-    /// Writes an issuer to `issuer.pem` and `issuer-key.pem` (mode 0600) of a directory that exists.
+    /// Writes an intermediate CA to `issuer.pem` and `issuer-key.pem` (mode 0600) in an existing directory.
     ///
     /// # Errors
-    /// When either exists, or cannot be written.
+    /// Fails if either file exists or cannot be written.
     pub fn save_issuer(&self, directory: &Path) -> Result<(), AuthorityError> {
         let (certificate, key) = (directory.join(ISSUER_FILE), directory.join(ISSUER_KEY_FILE));
         for path in [&certificate, &key] {
@@ -137,16 +138,16 @@ impl Issued {
     }
 }
 
-/// The facts of the certificate of the issuer in `secret`.
+/// Parses the certificate of an intermediate CA that is stored in the fleet's secrets.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the certificate is malformed.
 pub fn describe(secret: &IssuerKey) -> Result<CertificateFacts, CertificateError> {
     let der = STANDARD.decode(&secret.certificate).unwrap_or_default();
     certificate::facts(&CertificateDer::from(der))
 }
 
-/// An issuer with its key.
+/// An intermediate CA with its private key.
 pub struct Issuer {
     fleet: FleetName,
     certificate_pem: String,
@@ -163,19 +164,19 @@ impl std::fmt::Debug for Issuer {
 }
 
 impl Issuer {
-    /// Reads an issuer of `fleet`.
+    /// Loads an intermediate CA of `fleet` from its certificate and key files.
     ///
     /// # Errors
-    /// When a file is missing, is not what it should be, or the two do not belong together.
+    /// Fails if a file is missing or invalid, or the key does not match the certificate.
     pub fn load(fleet: &FleetName, certificate: &Path, key: &Path) -> Result<Self, AuthorityError> {
         let pem = [read(certificate)?, read(key)?];
         Self::from_pem(fleet, [&pem[0], &pem[1]], [certificate, key])
     }
 
-    /// Takes the PEM texts of an issuer's certificate and key; `files` is what errors call them.
+    /// Parses the PEM-encoded certificate and key. `files` is used only in error messages.
     ///
     /// # Errors
-    /// When they are not what they should be, or do not belong together.
+    /// Fails if they are not an intermediate CA of `fleet`, or the key does not match the certificate.
     pub fn from_pem(
         fleet: &FleetName,
         [certificate_pem, key_pem]: [&str; 2],
@@ -183,12 +184,12 @@ impl Issuer {
     ) -> Result<Self, AuthorityError> {
         let [path, key_path] = files.map(Path::to_owned);
         let key = KeyPair::from_pem(key_pem)?;
-        let facts = match certificate::describe(certificate_pem) {
-            Ok(facts) => facts,
+        let details = match certificate::describe(certificate_pem) {
+            Ok(details) => details,
             Err(source) => return Err(AuthorityError::Certificate { path, source }),
         };
         let prefix = format!("CN={NAME_PREFIX}{fleet}{ISSUER_WORD}");
-        if !facts.is_authority || !facts.subject.starts_with(&prefix) {
+        if !details.is_authority || !details.subject.starts_with(&prefix) {
             let fleet = fleet.to_string();
             return Err(AuthorityError::NotAnIssuer { path, fleet });
         }
@@ -198,15 +199,15 @@ impl Issuer {
         Ok(Self {
             fleet: fleet.clone(),
             certificate_pem: certificate_pem.to_owned(),
-            facts,
+            facts: details,
             key,
         })
     }
 
-    /// Reads what [`Issuer::to_secret`] wrote.
+    /// Parses the output of [`IntermediateCa::to_secret`].
     ///
     /// # Errors
-    /// As [`Issuer::from_pem`].
+    /// See [`IntermediateCa::from_pem`].
     pub fn from_secret(fleet: &FleetName, secret: &IssuerKey) -> Result<Self, AuthorityError> {
         let file = Path::new("the intermediate CA in the fleet's secrets");
         let pem = |label, text: &str| {
@@ -218,7 +219,7 @@ impl Issuer {
         Self::from_pem(fleet, [&certificate, &key], [file, file])
     }
 
-    /// As it stands among the fleet's secrets.
+    /// Encodes the CA for storage in the fleet's secrets.
     pub fn to_secret(&self) -> IssuerKey {
         let key = Zeroizing::new(self.key.serialize_der());
         IssuerKey {
@@ -227,7 +228,7 @@ impl Issuer {
         }
     }
 
-    /// Certificate and key as they are sent to an agent.
+    /// Encodes the certificate and key as PEM, for sending to an agent.
     pub fn to_pem(&self) -> Issued {
         Issued {
             certificate_pem: self.certificate_pem.clone(),
@@ -235,64 +236,62 @@ impl Issuer {
         }
     }
 
-    /// Its certificate.
     pub fn certificate(&self) -> CertificateDer<'static> {
-        // It was read when this was made.
+        // The constructor has already parsed this PEM, so the fallback is unreachable.
         let der = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes());
         der.unwrap_or_else(|_| CertificateDer::from(Vec::new()))
     }
 
-    /// The facts of its certificate.
     pub fn facts(&self) -> &CertificateFacts {
         &self.facts
     }
 
-    /// Whether it is one of the whole fleet, and may certify people, too.
+    /// Returns whether this CA is fleet-wide, and can therefore also certify users.
     pub fn is_fleets(&self) -> bool {
         self.facts.subject == subject_of_fleets(&self.fleet)
     }
 
-    /// Certifies the key of `request` (DER, PKCS #10) for whom `wanted` names, for no longer than the issuer itself is
-    /// valid. Of the request nothing but the key counts. The certificate comes with the issuer's behind it, as
-    /// PEM.
+    /// Issues the certificate that `request` describes for the public key in `csr` (PKCS #10, DER). All other contents
+    /// of the CSR are ignored, and the certificate expires no later than this CA. Returns the PEM chain: the new
+    /// certificate, then this CA's.
     ///
     /// # Errors
-    /// When the clock is before the issuer's beginning, the request is not signed by its own key, that key is no ECDSA
-    /// P-256, or `wanted` is a person and this the issuer of a single node.
+    /// Fails if `now` is outside this CA's validity period, the CSR's signature is invalid, its key is not ECDSA P-256,
+    /// or a per-node CA is asked for a user certificate.
     pub fn certify(
         &self,
-        request: &[u8],
-        wanted: &IssueRequest,
+        csr: &[u8],
+        request: &IssueRequest,
         now: SystemTime,
     ) -> Result<String, AuthorityError> {
-        let refused = |reason: &str| AuthorityError::BadRequest {
+        let reject = |reason: &str| AuthorityError::BadRequest {
             reason: reason.to_owned(),
         };
-        if !self.is_fleets() && !matches!(wanted.principal, Principal::Node(_)) {
-            return Err(refused("a per-node intermediate CA can certify only nodes"));
+        if !self.is_fleets() && !matches!(request.principal, Principal::Node(_)) {
+            return Err(reject("a per-node intermediate CA can certify only nodes"));
         }
-        let der = CertificateSigningRequestDer::from(request);
-        let asked = CertificateSigningRequestParams::from_der(&der);
-        let mut asked = asked.map_err(|error| refused(&error.to_string()))?;
-        if asked.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
-            return Err(refused("the key is not ECDSA P-256"));
+        let der = CertificateSigningRequestDer::from(csr);
+        let csr_params = CertificateSigningRequestParams::from_der(&der);
+        let mut csr_params = csr_params.map_err(|error| reject(&error.to_string()))?;
+        if csr_params.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
+            return Err(reject("the key is not ECDSA P-256"));
         }
         if now < SystemTime::from(self.facts.not_before) {
-            let begins = self.facts.not_before;
-            let words =
-                format!("the intermediate CA is not valid before {begins}; this machine's clock is behind");
-            return Err(refused(&words));
+            let not_before = self.facts.not_before;
+            let reason =
+                format!("the intermediate CA is not valid before {not_before}; this machine's clock is behind");
+            return Err(reject(&reason));
         }
-        let left = SystemTime::from(self.facts.not_after)
+        let remaining = SystemTime::from(self.facts.not_after)
             .duration_since(now)
-            .map_err(|_| refused("the intermediate CA's certificate has expired"))?;
-        let wanted = IssueRequest {
-            valid_for: wanted.valid_for.min(left),
-            ..wanted.clone()
+            .map_err(|_| reject("the intermediate CA's certificate has expired"))?;
+        let request = IssueRequest {
+            valid_for: request.valid_for.min(remaining),
+            ..request.clone()
         };
-        asked.params = params_of(&self.fleet, &wanted, now)?;
-        let certificate = asked.signed_by(&self.signer()?)?;
-        let certificate = with_held_since(&certificate, &wanted, &self.key)?;
+        csr_params.params = params_of(&self.fleet, &request, now)?;
+        let certificate = csr_params.signed_by(&self.signer()?)?;
+        let certificate = with_held_since(&certificate, &request, &self.key)?;
         Ok(format!("{certificate}{}", self.certificate_pem))
     }
 
@@ -303,21 +302,22 @@ impl Issuer {
         )?)
     }
 
-    /// Signs a list as [`Authority::revoke`] does. Of one by an issuer of the fleet only the people count.
+    /// Signs a CRL like [`RootCa::revoke`]. Nodes honour only the user entries of a CRL from a fleet-wide intermediate
+    /// CA.
     ///
     /// # Errors
-    /// When the cryptography fails.
+    /// Fails if signing fails.
     pub fn revoke<'a>(
         &self,
-        earlier: impl IntoIterator<Item = &'a RevocationList>,
+        previous: impl IntoIterator<Item = &'a RevocationList>,
         request: &RevokeRequest,
         now: SystemTime,
     ) -> Result<String, AuthorityError> {
-        making::list(&self.signer()?, earlier, request, now)
+        making::list(&self.signer()?, previous, request, now)
     }
 }
 
-/// A key that was just made, and the request to have it certified.
+/// A new private key and its certificate signing request (CSR).
 pub struct KeyRequest {
     key: KeyPair,
     request: Vec<u8>,
@@ -330,10 +330,10 @@ impl std::fmt::Debug for KeyRequest {
 }
 
 impl KeyRequest {
-    /// Makes a key.
+    /// Generates a key and a CSR for it.
     ///
     /// # Errors
-    /// When the cryptography fails.
+    /// Fails if key generation or signing fails.
     pub fn make() -> Result<Self, AuthorityError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let request = CertificateParams::default().serialize_request(&key)?;
@@ -343,12 +343,12 @@ impl KeyRequest {
         })
     }
 
-    /// The request (DER, PKCS #10), which does not hold the key's private half.
+    /// Returns the CSR (PKCS #10, DER), which does not contain the private key.
     pub fn request(&self) -> &[u8] {
         &self.request
     }
 
-    /// The key with the certificate that was made for it.
+    /// Pairs the private key with the certificate that was issued for it.
     pub fn certified(&self, certificate_pem: String) -> Issued {
         Issued {
             certificate_pem,

@@ -1,4 +1,4 @@
-//! What an issuer can do, and what it cannot.
+//! Tests of per-node intermediate CAs.
 
 use super::*;
 use crate::credentials::{Credentials, IdentityFiles};
@@ -8,13 +8,13 @@ use crate::{ConnectError, connect};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn issuer(authority: &Authority) -> Issuer {
+fn issuer(ca: &Authority) -> Issuer {
     let directory = tempfile::tempdir().unwrap();
-    let made = authority
+    let issued = ca
         .make_issuer(&lb1(), 90 * DAY, None, SystemTime::now())
         .unwrap();
-    made.save_issuer(directory.path()).unwrap();
-    load(authority.fleet(), directory.path()).unwrap()
+    issued.save_issuer(directory.path()).unwrap();
+    load(ca.fleet(), directory.path()).unwrap()
 }
 
 fn lb1() -> NodeId {
@@ -26,10 +26,10 @@ fn load(fleet: &FleetName, directory: &Path) -> Result<Issuer, AuthorityError> {
     Issuer::load(fleet, &certificate, &key)
 }
 
-fn certified(authority: &Authority, chain: String, key: &KeyRequest) -> Credentials {
+fn certified(ca: &Authority, chain: String, key: &KeyRequest) -> Credentials {
     let issued = key.certified(chain);
     let pem = [
-        authority.certificate_pem(),
+        ca.certificate_pem(),
         &issued.certificate_pem,
         &issued.key_pem,
     ];
@@ -45,10 +45,10 @@ fn lb9() -> IssueRequest {
 }
 
 #[tokio::test]
-async fn a_node_that_an_issuer_certified_is_one_of_the_fleet() {
+async fn node_certified_by_intermediate_ca_is_accepted() {
     let shop = authority("shop");
-    let (issuer, key) = (issuer(&shop), KeyRequest::make().unwrap());
-    let chain = issuer
+    let (intermediate, key) = (issuer(&shop), KeyRequest::make().unwrap());
+    let chain = intermediate
         .certify(key.request(), &lb9(), SystemTime::now())
         .unwrap();
     let joined = certified(&shop, chain, &key);
@@ -59,119 +59,119 @@ async fn a_node_that_an_issuer_certified_is_one_of_the_fleet() {
         (&joined, &issue(&shop, node("lb1"))),
         (&issue(&shop, ada()), &joined),
     ] {
-        let serving = serve(server).await;
-        connect(client, &serving.address.to_string(), Expected::AnyNode)
+        let test_server = serve(server).await;
+        connect(client, &test_server.address.to_string(), Expected::AnyNode)
             .await
             .unwrap();
     }
 }
 
 #[tokio::test]
-async fn an_issuer_that_is_taken_back_takes_its_nodes_along() {
+async fn revoking_intermediate_ca_revokes_its_nodes() {
     let shop = authority("shop");
-    let (issuer, key) = (issuer(&shop), KeyRequest::make().unwrap());
-    let chain = issuer
+    let (intermediate, key) = (issuer(&shop), KeyRequest::make().unwrap());
+    let chain = intermediate
         .certify(key.request(), &lb9(), SystemTime::now())
         .unwrap();
     let joined = certified(&shop, chain, &key);
     let server = issue(&shop, node("lb1"));
-    let serial = issuer.facts().serial.clone();
-    let list = shop
+    let serial = intermediate.facts().serial.clone();
+    let crl = shop
         .revoke(None, &vec![serial].into(), SystemTime::now())
         .unwrap();
-    server.revoke(list.as_bytes()).unwrap();
-    let serving = serve(&server).await;
-    let error = connect(&joined, &serving.address.to_string(), Expected::AnyNode)
+    server.revoke(crl.as_bytes()).unwrap();
+    let test_server = serve(&server).await;
+    let error = connect(&joined, &test_server.address.to_string(), Expected::AnyNode)
         .await
         .unwrap_err();
     assert_revoked(&error);
 }
 
 #[tokio::test]
-async fn a_person_by_an_issuers_key_is_refused() {
+async fn user_certificate_from_per_node_ca_is_rejected() {
     let shop = authority("shop");
-    let issuer = issuer(&shop);
-    // As somebody would who has the issuer's key and not this code.
+    let intermediate = issuer(&shop);
+    // Sign directly with the CA's key, as an attacker could, to bypass the check in `sign_csr`.
     let key = KeyPair::generate().unwrap();
     let params = params_of(shop.fleet(), &IssueRequest::new(ada()), SystemTime::now()).unwrap();
-    let signer = rcgen::Issuer::from_ca_cert_pem(&issuer.certificate_pem, &issuer.key).unwrap();
+    let signer = rcgen::Issuer::from_ca_cert_pem(&intermediate.certificate_pem, &intermediate.key).unwrap();
     let certificate = params.signed_by(&key, &signer).unwrap().pem();
     let pem = [
         shop.certificate_pem().to_owned(),
-        format!("{certificate}{}", issuer.certificate_pem),
+        format!("{certificate}{}", intermediate.certificate_pem),
         key.serialize_pem(),
     ];
     let files = IdentityFiles::from_directory("test".as_ref());
     let pem = [pem[0].as_bytes(), pem[1].as_bytes(), pem[2].as_bytes()];
     let forged = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
     let server = issue(&shop, node("lb1"));
-    let serving = serve(&server).await;
-    let refused = connect(&forged, &serving.address.to_string(), Expected::AnyNode).await;
+    let test_server = serve(&server).await;
+    let result = connect(&forged, &test_server.address.to_string(), Expected::AnyNode).await;
     assert!(
-        matches!(refused, Err(ConnectError::RefusedByThem { .. })),
-        "{refused:?}"
+        matches!(result, Err(ConnectError::RefusedByThem { .. })),
+        "{result:?}"
     );
-    assert_eq!(serving.counts.accepted(), 0);
+    assert_eq!(test_server.counts.accepted(), 0);
 }
 
 #[test]
-fn an_issuer_certifies_nodes_with_keys_of_their_own_for_as_long_as_it_lives() {
+fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
     let shop = authority("shop");
-    let (issuer, key, now) = (
+    let (intermediate, key, now) = (
         issuer(&shop),
         KeyRequest::make().unwrap(),
         SystemTime::now(),
     );
-    let long = IssueRequest {
+    let long_lived = IssueRequest {
         valid_for: 1000 * DAY,
         ..lb9()
     };
-    let chain = issuer.certify(key.request(), &long, now).unwrap();
-    let facts = certificate::describe(&chain).unwrap();
-    assert!(facts.not_after <= issuer.facts().not_after);
-    for (request, wanted, at) in [
+    let chain = intermediate.certify(key.request(), &long_lived, now).unwrap();
+    let details = certificate::describe(&chain).unwrap();
+    assert!(details.not_after <= intermediate.facts().not_after);
+    for (csr, request, at) in [
         (key.request(), IssueRequest::new(ada()), now),
         (key.request(), lb9(), now + 100 * DAY),
         (b"nonsense", lb9(), now),
         (&key.request()[1..], lb9(), now),
     ] {
-        let refused = issuer.certify(request, &wanted, at);
+        let result = intermediate.certify(csr, &request, at);
         assert!(
-            matches!(refused, Err(AuthorityError::BadRequest { .. })),
-            "{refused:?}"
+            matches!(result, Err(AuthorityError::BadRequest { .. })),
+            "{result:?}"
         );
     }
     let mut forged = key.request().to_vec();
     *forged.last_mut().unwrap() ^= 1;
-    assert!(issuer.certify(&forged, &lb9(), now).is_err());
+    assert!(intermediate.certify(&forged, &lb9(), now).is_err());
 }
 
 #[test]
-fn an_issuer_is_of_its_fleet_and_an_authority_is_none() {
+fn loading_checks_the_fleet_and_the_kind_of_ca() {
     let shop = authority("shop");
     let directory = tempfile::tempdir().unwrap();
-    let made = shop
+    let issued = shop
         .make_issuer(&lb1(), DAY, None, SystemTime::now())
         .unwrap();
-    made.save_issuer(directory.path()).unwrap();
+    issued.save_issuer(directory.path()).unwrap();
     assert!(
-        made.save_issuer(directory.path()).is_err(),
+        issued.save_issuer(directory.path()).is_err(),
         "existing files must not be overwritten"
     );
     assert!(load(shop.fleet(), directory.path()).is_ok());
-    let refused = load(&FleetName::new("sho").unwrap(), directory.path());
+    let result = load(&FleetName::new("sho").unwrap(), directory.path());
     assert!(
-        matches!(refused, Err(AuthorityError::NotAnIssuer { .. })),
-        "{refused:?}"
+        matches!(result, Err(AuthorityError::NotAnIssuer { .. })),
+        "{result:?}"
     );
 
-    let own = tempfile::tempdir().unwrap();
-    shop.save(own.path()).unwrap();
-    let (certificate, key) = (own.path().join("ca.pem"), own.path().join("ca-key.pem"));
-    let refused = Issuer::load(shop.fleet(), &certificate, &key);
+    let root_dir = tempfile::tempdir().unwrap();
+    shop.save(root_dir.path()).unwrap();
+    let (certificate, key) = (root_dir.path().join("ca.pem"), root_dir.path().join("ca-key.pem"));
+    let result = Issuer::load(shop.fleet(), &certificate, &key);
     assert!(
-        matches!(refused, Err(AuthorityError::NotAnIssuer { .. })),
-        "{refused:?}"
+        matches!(result, Err(AuthorityError::NotAnIssuer { .. })),
+        "{result:?}"
     );
     let renamed = tempfile::tempdir().unwrap();
     std::fs::copy(

@@ -1,7 +1,7 @@
-//! The issuer's port: TLS on which only the side that listens shows a certificate, since who comes has none yet.
+//! TLS for the join port, where only the server presents a certificate because a joining node has none yet.
 //!
-//! The token names the authority that a new node looks for: the issuer shows it behind its own certificate, and it is
-//! found by its digest. Nothing but the one service that takes requests is served there.
+//! The join token contains the digest of the root CA certificate. The server appends its root CAs to its certificate
+//! chain, and the client trusts the one with that digest. The port serves only the join service.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,27 +30,26 @@ use crate::stream::PeerStream;
 use crate::token::JoinToken;
 use crate::verify::{Refusal, algorithms, refuse, signature_checks};
 
-/// How many connections there may be at once, and with one address. Each takes memory for somebody who may be anybody.
+/// Join clients are unauthenticated, so these limits bound the memory that they can use.
 const MAX_CONNECTIONS: usize = 512;
 const MAX_OF_ADDRESS: usize = 64;
-/// How long a connection may take from its beginning to its end.
+/// The maximum total lifetime of a connection.
 const CONNECTION_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A caller that is not known yet. In the extensions of each request.
+/// An unauthenticated client of the join port, stored in each request's extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Joiner {
-    /// The other end of the connection.
     pub remote: SocketAddr,
 }
 
-/// Connections of those who want to join. Each ends by itself after a while.
+/// Connections from joining nodes. Each closes automatically after a timeout.
 pub type JoinIncoming = Listening<PeerStream<TlsStream<TcpStream>, Joiner>>;
 
 impl JoinIncoming {
-    /// Accepts on `listener` in the name of `credentials`, no more than `limits` allow. Needs a tokio runtime.
+    /// Accepts TLS connections on `listener` within `limits`. Requires a tokio runtime.
     ///
     /// # Errors
-    /// When rustls refuses the credentials, or the listener has no address.
+    /// Fails if rustls rejects the credentials or the listener has no address.
     pub fn new(
         listener: TcpListener,
         credentials: &Credentials,
@@ -59,52 +58,52 @@ impl JoinIncoming {
         limits.connections = limits.connections.min(MAX_CONNECTIONS);
         limits.connections_per_address = limits.connections_per_address.min(MAX_OF_ADDRESS);
         let acceptor = TlsAcceptor::from(server_config(credentials.shared())?);
-        Self::start(listener, limits, move |stream, remote, place| {
+        Self::start(listener, limits, move |stream, remote, permit| {
             let acceptor = acceptor.clone();
             async move {
                 let stream = shake_hands(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, Joiner { remote })
                     .limited(CONNECTION_DEADLINE, usize::MAX)
-                    .placed(place.belongs_to_nobody()))
+                    .placed(permit.belongs_to_nobody()))
             }
         })
     }
 }
 
-fn server_config(shared: Arc<LiveCredentials>) -> Result<Arc<ServerConfig>, CredentialsError> {
+fn server_config(live: Arc<LiveCredentials>) -> Result<Arc<ServerConfig>, CredentialsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(CredentialsError::versions)?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(WithAuthorities(shared)));
+        .with_cert_resolver(Arc::new(WithAuthorities(live)));
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
-/// Shows our certificate with our authorities behind it.
+/// Presents the local certificate chain followed by the trusted root CAs.
 #[derive(Debug)]
 struct WithAuthorities(Arc<LiveCredentials>);
 
 impl ResolvesServerCert for WithAuthorities {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let material = self.0.material();
-        let own = &material.certified;
-        let chain = own.cert.iter().chain(&material.authorities).cloned();
+        let local = &material.certified;
+        let chain = local.cert.iter().chain(&material.authorities).cloned();
         Some(Arc::new(CertifiedKey::new(
             chain.collect(),
-            Arc::clone(&own.key),
+            Arc::clone(&local.key),
         )))
     }
 }
 
-/// A channel to the issuer that `token` names, known by the token's authority. One connection, made at once.
+/// Connects immediately to the join port at `target`, trusting only the root CA that `token` pins.
 ///
 /// # Errors
-/// Why there is none.
+/// Fails if the target is unreachable or is not a node of the token's fleet.
 pub async fn join_channel(token: &JoinToken, target: &str) -> Result<Channel, ConnectError> {
-    let rules = ByDigest {
+    let verifier = ByDigest {
         fleet: token.fleet.clone(),
         authority: token.authority,
     };
@@ -112,15 +111,15 @@ pub async fn join_channel(token: &JoinToken, target: &str) -> Result<Channel, Co
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(CredentialsError::versions)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(rules))
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
-    let dial = Dial::to(Arc::new(config), None, target)?;
-    Ok(dial.connect().await?.channel)
+    let dialer = Dial::to(Arc::new(config), None, target)?;
+    Ok(dialer.connect().await?.channel)
 }
 
-/// Takes whoever is a node of `fleet` by the authority with this digest, which they have to show too.
+/// Accepts any node of `fleet` whose chain includes, and leads to, the root CA with the pinned digest.
 #[derive(Debug)]
 struct ByDigest {
     fleet: FleetName,
@@ -151,12 +150,12 @@ impl ServerCertVerifier for ByDigest {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let authority = intermediates
+        let root_ca = intermediates
             .iter()
-            .find(|shown| Digest::of(shown.as_ref()) == self.authority)
+            .find(|presented| Digest::of(presented.as_ref()) == self.authority)
             .ok_or_else(|| refuse(Refusal::OtherAuthority))?;
         let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
+        roots.add(root_ca.clone().into_owned())?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &roots,

@@ -1,4 +1,4 @@
-//! Whom a token lets somebody believe.
+//! Tests of which servers a join token trusts, and of the join port's limits.
 
 use hafleet_model::NodeId;
 use hafleet_model::secrets::Confidential;
@@ -25,29 +25,29 @@ async fn serve(credentials: &Credentials) -> (SocketAddr, JoinHandle<()>) {
     (address, task)
 }
 
-fn token(fleet: &str, authority: &Authority, issuer: SocketAddr) -> JoinToken {
-    let der = CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes()).unwrap();
+fn token(fleet: &str, ca: &Authority, address: SocketAddr) -> JoinToken {
+    let der = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap();
     JoinToken {
         id: "x".into(),
         secret: Confidential::new("y"),
         fleet: FleetName::new(fleet).unwrap(),
         node: Some(NodeId::new("lb9").unwrap()),
         authority: Digest::of(der.as_ref()),
-        issuer,
+        issuer: address,
         expires_at: Timestamp::MAX,
     }
 }
 
 #[tokio::test]
-async fn the_issuer_is_known_by_the_tokens_authority_and_fleet() {
+async fn server_must_match_the_tokens_ca_and_fleet() {
     let shop = authority("shop");
-    let own = issue(&shop, node("lb1"));
-    let (address, task) = serve(&own).await;
+    let server = issue(&shop, node("lb1"));
+    let (address, task) = serve(&server).await;
     let target = address.to_string();
-    let known = token("shop", &shop, address);
-    assert_eq!(own.authority_digest(), Some(known.authority));
-    join_channel(&known, &target).await.unwrap();
-    for (stranger, expected) in [
+    let valid_token = token("shop", &shop, address);
+    assert_eq!(server.authority_digest(), Some(valid_token.authority));
+    join_channel(&valid_token, &target).await.unwrap();
+    for (foreign_token, expected) in [
         (
             token("shop", &authority("shop"), address),
             Refusal::OtherAuthority,
@@ -59,8 +59,8 @@ async fn the_issuer_is_known_by_the_tokens_authority_and_fleet() {
             },
         ),
     ] {
-        match join_channel(&stranger, &target).await {
-            Err(ConnectError::RefusedByUs { refusal, .. }) => assert_eq!(refusal, expected),
+        match join_channel(&foreign_token, &target).await {
+            Err(ConnectError::RefusedByUs { refusal: rejection, .. }) => assert_eq!(rejection, expected),
             other => panic!("{other:?}"),
         }
     }
@@ -68,44 +68,44 @@ async fn the_issuer_is_known_by_the_tokens_authority_and_fleet() {
 }
 
 #[tokio::test]
-async fn one_address_cannot_keep_others_from_joining() {
+async fn one_address_cannot_exhaust_the_join_port() {
     let shop = authority("shop");
     let (address, task) = serve(&issue(&shop, node("lb1"))).await;
-    let mut silent = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-        silent.push(socket.connect(address).await);
+        idle_connections.push(socket.connect(address).await);
     }
-    let known = token("shop", &shop, address);
+    let valid_token = token("shop", &shop, address);
     let target = address.to_string();
-    let joined = timeout(HANDSHAKE_DEADLINE, join_channel(&known, &target));
+    let joined = timeout(HANDSHAKE_DEADLINE, join_channel(&valid_token, &target));
     joined.await.unwrap().unwrap();
     task.abort();
 }
 
 #[tokio::test]
-async fn an_authority_that_is_shown_and_did_not_sign_is_not_believed() {
-    // Whoever has seen the authority's certificate can show it.
-    let (shop, own) = (authority("shop"), authority("shop"));
-    let forged = issue(&own, node("lb1"));
-    let both = format!("{}{}", own.certificate_pem(), shop.certificate_pem());
-    let issued = own.issue(&crate::IssueRequest::new(node("lb1"))).unwrap();
-    let pem = [both.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
+async fn presented_ca_must_have_signed_the_server_certificate() {
+    // The root CA certificate is public, so an impostor can include it in its chain.
+    let (shop, impostor_ca) = (authority("shop"), authority("shop"));
+    let forged = issue(&impostor_ca, node("lb1"));
+    let both_cas = format!("{}{}", impostor_ca.certificate_pem(), shop.certificate_pem());
+    let issued = impostor_ca.issue(&crate::IssueRequest::new(node("lb1"))).unwrap();
+    let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
     let files = crate::IdentityFiles::from_directory("test".as_ref());
-    let shown = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();
-    forged.replace(&shown).unwrap();
+    let with_both_cas = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();
+    forged.replace(&with_both_cas).unwrap();
     let (address, task) = serve(&forged).await;
-    let refused = join_channel(&token("shop", &shop, address), &address.to_string()).await;
+    let result = join_channel(&token("shop", &shop, address), &address.to_string()).await;
     assert!(
         matches!(
-            refused,
+            result,
             Err(ConnectError::RefusedByUs {
                 refusal: Refusal::OtherAuthority,
                 ..
             })
         ),
-        "{refused:?}"
+        "{result:?}"
     );
     task.abort();
 }

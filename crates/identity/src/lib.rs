@@ -1,29 +1,36 @@
-//! The identity of callers: the fleet's certificate authority, certificates, and mutual TLS.
+//! The fleet's public key infrastructure (PKI): certificate authorities, mutual TLS (mTLS), revocation and secret
+//! encryption.
 //!
-//! Every connection between agents, and from people and programs to agents, is TLS 1.3 with a certificate on both
-//! sides. The certificate's URI SAN is a SPIFFE id that names the fleet and the node or the person, and it is
-//! checked inside the handshake: whoever is not of this fleet never gets as far as a request.
+//! Every connection to an agent port uses TLS 1.3, and both sides present a certificate. The certificate's URI SAN is a
+//! SPIFFE ID that names the fleet and a node or user. It is verified during the handshake, so a peer from outside the
+//! fleet can never send a request.
 //!
-//! - [`principal`]: [`Identity`], a fleet and who in it; nodes, people, their roles.
-//! - [`authority`]: [`Authority`], which issues certificates; what `hafleet pki` is made of.
-//! - [`bundle`]: [`Bundle`], a certificate of the traffic with its chain and key; nothing that hafleet itself speaks with.
-//! - [`certificate`]: what a certificate says, for people ([`certificate::describe`]) and for the handshake.
-//! - [`credentials`]: [`Credentials`], an own certificate and key with the authority to hold others to; TLS
-//!   configurations for both sides.
-//! - [`issuer`]: [`Issuer`], which certifies others without the authority's key.
-//! - [`token`] and [`joining`]: [`JoinToken`], with which a new node finds an issuer and is let to ask.
-//! - [`revocation`]: [`RevocationList`], certificates that an authority has taken back.
-//! - [`sealing`]: what only the nodes of a fleet can read, wherever it lies.
-//! - [`verify`]: the rules of the handshake, and the words for each way to be refused.
-//! - [`accept`]: [`Incoming`], connections for tonic's server; each request carries its [`Caller`].
-//! - [`admission`]: [`ConnectionLimits`], how much of the port anybody may have.
-//! - [`stream`]: the one way in which connections are wrapped.
-//! - [`mod@connect`]: channels for tonic's clients, and [`ConnectError`], which tells a process that is gone from a
-//!   host that does not answer.
-//! - [`visitors`]: [`Visitors`], connections for HTTP/1.1 of callers who may show a certificate, and need not.
-//! - [`web`]: TLS to servers that are no part of any fleet.
+//! # Identities and certificates
 //!
-//! The rights of a role are left to `hafleet-api`, and those of a node to `hafleet-cluster`.
+//! - [`Identity`] is a node, or a user with a [`Role`], in one fleet.
+//! - [`RootCa`] issues certificates and signs each [`RevocationList`]. It implements `hafleet pki`.
+//! - [`IntermediateCa`] lets agents issue certificates without the root CA's key.
+//! - [`certificate`] parses certificates.
+//! - [`JoinToken`] lets a new node find the fleet and request its first certificate.
+//!
+//! # Connections
+//!
+//! - [`Credentials`] holds the local certificate and key and the trusted CAs, and builds TLS configurations for both
+//!   sides.
+//! - [`Incoming`] accepts mTLS connections for a tonic server, within [`ConnectionLimits`]. Each request carries its
+//!   [`Caller`].
+//! - [`mod@connect`] creates tonic client channels. Its [`ConnectError`] distinguishes a stopped process from an
+//!   unreachable host.
+//! - [`verify`] implements the handshake checks.
+//! - [`HttpIncoming`] accepts HTTP/1.1 connections, on which a client certificate is optional.
+//! - [`ExternalTrust`] makes TLS connections to servers outside the fleet.
+//!
+//! # Secrets
+//!
+//! - [`Bundle`] is a certificate that HAProxy serves to its clients, with its chain and key.
+//! - [`sealing`] encrypts data so that only the fleet's nodes can read it.
+//!
+//! This crate only authenticates. `hafleet-api` authorises users by role, and `hafleet-cluster` authorises nodes.
 
 #![cfg_attr(
     test,
