@@ -313,7 +313,7 @@ impl RevocationGuard {
 fn broken() -> std::io::Error {
     std::io::Error::new(
         std::io::ErrorKind::ConnectionAborted,
-        "the other side's certificate has been revoked or has expired",
+        "the peer's certificate has been revoked or has expired",
     )
 }
 

@@ -49,7 +49,7 @@ async fn a_renewed_certificate_is_shown_by_what_was_set_up_before() {
     assert!(fresh.revoke(old.as_bytes()).unwrap());
     assert!(
         is_answered(&mut HealthClient::new(open.channel)).await,
-        "open connections go on"
+        "open connections must stay open"
     );
     connect(&fresh, &target, Expected::AnyNode).await.unwrap();
 
@@ -118,7 +118,7 @@ async fn open_connections_of_the_revoked_break_on_both_sides_and_no_others() {
     assert!(server.revoke(first.as_bytes()).unwrap());
     assert!(
         !is_answered(&mut clients[0]).await,
-        "it cannot connect again either"
+        "the revoked client must not be able to reconnect"
     );
     assert!(is_answered(&mut clients[1]).await);
 
@@ -151,15 +151,15 @@ fn lists_are_believed_if_signed_and_taken_if_newer() {
     assert_eq!(own.revoke(&forged), Err(RevocationError::NotSigned));
 
     assert_eq!(own.revoke(first.as_bytes()), Ok(true));
-    assert_eq!(own.revoke(first.as_bytes()), Ok(false), "the same again");
+    assert_eq!(own.revoke(first.as_bytes()), Ok(false), "a duplicate CRL");
     let known = own.revocations().lists().next().unwrap().clone();
     let second = list(&shop, Some(&known), &[two.facts().serial]);
     assert_eq!(own.revoke(second.as_bytes()), Ok(true));
-    assert_eq!(own.revoke(first.as_bytes()), Ok(false), "an older one");
+    assert_eq!(own.revoke(first.as_bytes()), Ok(false), "an older CRL");
     let revocations = own.revocations();
     assert!(
         revocations.is_revoked(&one.facts().revocable()),
-        "lists only grow"
+        "earlier revocations must remain"
     );
     assert!(revocations.is_revoked(&two.facts().revocable()));
     assert!(!revocations.is_revoked(&own.facts().revocable()));

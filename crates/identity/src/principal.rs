@@ -141,18 +141,19 @@ pub struct Identity {
 pub enum IdentityError {
     /// Not of the written form.
     #[error(
-        "{found:?} is not an identity: spiffe://FLEET/node/ID or spiffe://FLEET/person/ROLE/NAME is expected"
+        "{found:?} is not an identity; expected spiffe://FLEET/node/ID or spiffe://FLEET/person/ROLE/NAME"
     )]
     BadForm { found: String },
     /// The fleet or node is not a name.
     #[error(transparent)]
     BadName(#[from] hafleet_model::NameError),
     /// No such role.
-    #[error("there is no role {found:?}: viewer, operator and admin are known")]
+    #[error("unknown role {found:?}; expected viewer, operator or admin")]
     UnknownRole { found: String },
     /// Not a person's name.
     #[error(
-        "{found:?} cannot be a person's name: use 1 to {MAX_NAME_LEN} of A-Z, a-z, 0-9, '.', '_' and '-', beginning with a letter or a digit"
+        "invalid user name {found:?}; use 1 to {MAX_NAME_LEN} characters from A-Z, a-z, 0-9, '.', \
+         '_' and '-', starting with a letter or digit"
     )]
     BadPersonName { found: String },
 }

@@ -72,24 +72,24 @@ impl fmt::Display for AuthorityId {
 pub enum RevocationError {
     /// Not a list.
     #[error(
-        "this is no list of revoked certificates (PEM section X509 CRL): `hafleet pki revoke` makes one"
+        "not a certificate revocation list (PEM section X509 CRL); create one with `hafleet pki revoke`"
     )]
     NotAList,
     /// Nobody whom we trust has signed it.
-    #[error("the list of revoked certificates is not signed by an authority of this fleet")]
+    #[error("the certificate revocation list is not signed by a CA of this fleet")]
     NotSigned,
     /// It has no number to order it by.
     #[error(
-        "the list of revoked certificates has no number that can be read: make it with `hafleet pki revoke`"
+        "the certificate revocation list has no valid CRL number; create it with `hafleet pki revoke`"
     )]
     NoNumber,
     /// Its holders cannot be read.
     #[error(
-        "the holders on the list of revoked certificates cannot be read: make it with `hafleet pki revoke`"
+        "the certificate revocation list has malformed node and user entries; create it with `hafleet pki revoke`"
     )]
     BadHolders,
     /// Too long.
-    #[error("the list of revoked certificates has {found} bytes, and {MAX_LIST_LEN} are allowed")]
+    #[error("the certificate revocation list is {found} bytes long; the limit is {MAX_LIST_LEN}")]
     TooLong {
         /// Its length in bytes.
         found: usize,

@@ -110,7 +110,7 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         if limit.lacking == 0 {
             this.limit = None;
         } else if limit.deadline.as_mut().poll(context).is_ready() {
-            let slow = io::Error::new(io::ErrorKind::TimedOut, "the other side took too long");
+            let slow = io::Error::new(io::ErrorKind::TimedOut, "the peer timed out");
             return Poll::Ready(Err(slow));
         }
         read

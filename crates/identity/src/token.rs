@@ -25,11 +25,11 @@ const SECRET_LEN: usize = 32;
 pub enum TokenError {
     /// Not of the written form. What was there is not shown: it may be a part of a token.
     #[error(
-        "this is no join token: one line that begins with {PREFIX} is expected, as `hafleet pki token create` prints it"
+        "not a join token; expected one line that starts with {PREFIX}, as printed by `hafleet pki token create`"
     )]
     BadForm,
     /// The machine gives no random numbers.
-    #[error("the machine gives no random numbers")]
+    #[error("the system random number generator failed")]
     NoRandomness,
 }
 

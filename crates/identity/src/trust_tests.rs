@@ -61,7 +61,7 @@ async fn who_is_certified_by_the_fleets_issuer_is_let_in_and_out_with_it() {
         (ada(), true),
         (ada(), false),
     ] {
-        let what = format!("{whom}, shown: {shows_issuer}");
+        let what = format!("{whom}, sends chain: {shows_issuer}");
         let server = issue(&shop, node("lb1"));
         server.shared().hear(vec![issuer.certificate()]);
         let serving = serve(&server).await;
@@ -191,7 +191,7 @@ fn lists_by_the_issuer_take_back_people_and_nobody_else() {
     let list = issuer.revoke(&[], &request, SystemTime::now()).unwrap();
     assert!(
         own.revoke(list.as_bytes()).is_err(),
-        "of an issuer that is not known"
+        "a CRL from an unknown intermediate CA must be rejected"
     );
     own.shared().hear(vec![issuer.certificate()]);
     assert!(own.revoke(list.as_bytes()).unwrap());

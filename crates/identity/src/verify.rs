@@ -35,19 +35,19 @@ pub enum Expected {
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum Refusal {
     /// Signed by another authority.
-    #[error("the certificate is of another authority")]
+    #[error("the certificate was issued by another CA")]
     OtherAuthority,
     /// Of our authority, but it names another fleet.
-    #[error("the certificate is of another fleet, {found}")]
+    #[error("the certificate belongs to another fleet, {found}")]
     OtherFleet { found: FleetName },
     /// Names nobody, or is not understood.
     #[error("the certificate is not usable: {reason}")]
     Unusable { reason: String },
     /// A person's, where a node's is needed.
-    #[error("the certificate is of a person, {found}, and only a node may serve")]
+    #[error("the certificate belongs to user {found}, but only a node can act as a server")]
     NotANode { found: Principal },
     /// Another node's than the expected.
-    #[error("the certificate is of node {found}, but {expected} is expected")]
+    #[error("the certificate belongs to node {found}, but {expected} was expected")]
     OtherNode {
         found: NodeId,
         /// The node that was to be reached.
@@ -60,13 +60,13 @@ pub enum Refusal {
     #[error("the certificate has been revoked")]
     Revoked,
     /// The issuer of a node vouched for a person.
-    #[error("the certificate of {found} is by a node's issuer, which may vouch for nodes only")]
+    #[error("the certificate of user {found} was issued by a per-node intermediate CA, which can certify only nodes")]
     NotByAuthority { found: Principal },
     /// None was shown.
-    #[error("no certificate was shown")]
+    #[error("no certificate was presented")]
     Missing,
     /// The other side refused our certificate without a reason that TLS can carry: it names another fleet, or nobody.
-    #[error("the certificate was not accepted; it probably names another fleet")]
+    #[error("the certificate was not accepted; it probably belongs to another fleet")]
     NotAccepted,
     /// Not about certificates.
     #[error("TLS failed: {reason}")]
@@ -78,13 +78,14 @@ impl Refusal {
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Expired => {
-                "renew it with `hafleet pki renew`, or a node's with `hafleet init --join HOST` there; if it is not old, compare the clocks of both machines"
+                "renew it with `hafleet pki renew`, or run `hafleet init --join HOST` on a node; if \
+                 it was issued recently, compare the clocks of both machines"
             }
             Self::Revoked => {
-                "issue another one with `hafleet pki issue`, or a node's with `hafleet init --join HOST` there"
+                "issue a new one with `hafleet pki issue`, or run `hafleet init --join HOST` on a node"
             }
-            Self::NotByAuthority { .. } => "issue it with the authority itself",
-            _ => "both need certificates of one authority and one fleet",
+            Self::NotByAuthority { .. } => "reissue it with the root CA",
+            _ => "both sides need certificates from the same CA and fleet",
         }
     }
 
@@ -290,7 +291,7 @@ impl ServerCertVerifier for ServerRules {
                 self.check_identity(end_entity, intermediates)
                     .map_err(refuse)?;
                 Err(refuse(Refusal::Unusable {
-                    reason: "it is not for serving".to_owned(),
+                    reason: "it does not allow server authentication".to_owned(),
                 }))
             }
             Err(error) => Err(error),

@@ -101,7 +101,7 @@ async fn let_in(
 async fn asked(ask: WhichUser, stream: TcpStream) -> io::Result<(TcpStream, Option<u32>)> {
     #[expect(
         clippy::disallowed_methods,
-        reason = "the kernel answers at once, and `Admission` bounds how many connections ask"
+        reason = "the kernel responds immediately, and `Admission` bounds the number of concurrent lookups"
     )]
     let asked = tokio::task::spawn_blocking(move || {
         let user = ask(&stream);

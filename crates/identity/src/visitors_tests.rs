@@ -75,7 +75,7 @@ async fn who_shows_no_certificate_is_nobody_and_who_does_is_held_to_it() {
     config.client_auth_cert_resolver = showing(&foreign).client_auth_cert_resolver;
     tokio::select! {
         said = call(address, config) => assert!(said.is_err()),
-        visitor = answer(&mut visitors) => panic!("{visitor:?} was let in"),
+        visitor = answer(&mut visitors) => panic!("{visitor:?} was accepted"),
     }
 }
 

@@ -23,16 +23,16 @@ pub enum WebError {
     #[error("{}: {reason}", path.display())]
     Authority { path: PathBuf, reason: String },
     /// Nobody is trusted.
-    #[error("this machine trusts no authority; name one")]
+    #[error("no trusted CA certificates found; specify a CA file")]
     Nobody,
     /// The server's name cannot be in a certificate.
-    #[error("{host:?} cannot be the name in a certificate")]
+    #[error("{host:?} is not a valid TLS server name")]
     Name {
         host: String,
         source: InvalidDnsNameError,
     },
     /// The handshake failed.
-    #[error("no TLS with it: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Handshake(#[from] io::Error),
 }
 

@@ -8,13 +8,13 @@ use crate::certificate::to_pem;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BinaryError {
     /// A PKCS #12 file for which no password was given.
-    #[error("it is locked with a password: write it to a file, and name that with --password-file")]
+    #[error("the file is password-protected; write the password to a file and pass it with --password-file")]
     NoPassword,
     /// A PKCS #12 file that does not open.
-    #[error("it does not open: the password is not this file's, or the file is damaged")]
+    #[error("cannot decrypt the file: the password is wrong or the file is corrupt")]
     Locked,
     /// Anything else.
-    #[error("it is neither PEM nor PKCS #12 nor a certificate in DER: export it as PEM")]
+    #[error("the file is not PEM, PKCS #12 or a DER certificate; export it as PEM")]
     Unknown,
 }
 

@@ -169,7 +169,7 @@ fn the_certificate_has_to_be_valid_and_its_chain_should() {
     assert_eq!(bundle.check_time(Timestamp::now()), Ok(()));
     let warnings = bundle.warnings(Timestamp::now());
     assert!(
-        warnings.len() == 1 && warnings[0].starts_with("CN=root of its chain expired"),
+        warnings.len() == 1 && warnings[0].starts_with("chain certificate CN=root expired"),
         "{warnings:?}"
     );
     let root = make("root", (-1, 90), None);
@@ -199,7 +199,7 @@ fn an_authority_that_is_there_twice_stands_in_the_chain_once() {
     );
     let left_out = bundle.left_out();
     assert!(
-        left_out.len() == 1 && left_out[0].contains("CN=root by CN=old root"),
+        left_out.len() == 1 && left_out[0].contains("CN=root issued by CN=old root"),
         "{left_out:?}"
     );
     assert!(

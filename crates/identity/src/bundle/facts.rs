@@ -111,7 +111,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, BundleE
     if rest.is_empty() {
         Ok(certificate)
     } else {
-        Err(not_x509(format!("{} bytes follow it", rest.len())))
+        Err(not_x509(format!("{} trailing bytes", rest.len())))
     }
 }
 

@@ -29,61 +29,63 @@ pub use facts::TrafficCertificate;
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum BundleError {
     /// A section that has no end, or an end that has no beginning.
-    #[error("a PEM section is cut short: copy the files again, whole")]
+    #[error("a PEM section is truncated; copy the complete files again")]
     CutShort,
     /// A section that is not what its label says.
-    #[error("the PEM section {label} cannot be decoded: copy the file again, whole")]
+    #[error("cannot decode the PEM section {label}; copy the complete file again")]
     Malformed { label: String },
     /// A section that is of no use here.
     #[error(
-        "the PEM section {label} is of no use here: give the certificate, its chain and its key"
+        "unexpected PEM section {label}; provide only the certificate, its chain and its key"
     )]
     UnknownSection { label: String },
     /// A key that only somebody with its password can read.
     #[error(
-        "the key is encrypted, and HAProxy has nobody to ask for the password: give it decrypted, as `openssl pkey -in KEY -out PLAIN` writes it"
+        "the private key is encrypted, and HAProxy cannot prompt for a password; decrypt it with \
+         `openssl pkey -in KEY -out PLAIN`"
     )]
     EncryptedKey,
     /// No certificate.
-    #[error("there is no certificate: a PEM section CERTIFICATE is expected")]
+    #[error("no certificate found; expected a CERTIFICATE section in PEM format")]
     NoCertificate,
     /// No key.
     #[error(
-        "there is no private key: a PEM section PRIVATE KEY is expected, from the certificate's own key file"
+        "no private key found; expected a PRIVATE KEY section in PEM format, from the certificate's key file"
     )]
     NoKey,
     /// More keys than one.
-    #[error("there are {count} private keys: give the one that belongs to the certificate")]
+    #[error("found {count} private keys; provide only the one that matches the certificate")]
     ManyKeys { count: usize },
     /// A key of a kind that nothing here can use.
     #[error(
-        "the private key cannot be used: RSA from 2048 bits, ECDSA on P-256, P-384 or P-521, and Ed25519 can"
+        "unsupported private key; use RSA with at least 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
     )]
     UnusableKey,
     /// No certificate has this key.
     #[error(
-        "the key belongs to none of the certificates ({subjects}): give the key that was made for the certificate"
+        "the private key matches none of the certificates ({subjects}); provide the certificate's own key"
     )]
     WrongKey { subjects: String },
     /// Several certificates have this key.
-    #[error("the key belongs to {count} of the certificates: give one of them, the newest perhaps")]
+    #[error("the private key matches {count} certificates; provide only one, such as the newest")]
     ManyLeaves { count: usize },
     /// Certificates that have nothing to do with the others.
     #[error(
-        "these are not of the certificate's chain: {subjects}. Leave them out, or give what stands between"
+        "these certificates are not part of the chain: {subjects}. Remove them, or add the missing \
+         intermediate certificates"
     )]
     Strangers { subjects: String },
     /// Not X.509.
     #[error("not an X.509 certificate: {reason}")]
     NotX509 { reason: String },
     /// Too old.
-    #[error("{subject} expired at {not_after}: get a new one")]
+    #[error("{subject} expired at {not_after}; obtain a new certificate")]
     Expired {
         subject: String,
         not_after: Timestamp,
     },
     /// Too young.
-    #[error("{subject} is not valid before {not_before}: compare the clocks, or wait")]
+    #[error("{subject} is not valid before {not_before}; check the clock, or wait until then")]
     NotYetValid {
         subject: String,
         not_before: Timestamp,
@@ -166,7 +168,7 @@ impl Bundle {
         let twins = self.twins.iter();
         let words = twins.map(|twin| {
             let (subject, issuer) = (&twin.subject, &twin.issuer);
-            format!("the certificate for {subject} by {issuer} is left out: the chain is complete without it")
+            format!("omitted the certificate for {subject} issued by {issuer}: the chain is complete without it")
         });
         words.collect()
     }
@@ -177,17 +179,18 @@ impl Bundle {
         for signer in self.chain.iter().filter(|signer| signer.not_after <= now) {
             let (subject, not_after) = (&signer.subject, signer.not_after);
             warnings.push(format!(
-                "{subject} of its chain expired at {not_after}: leave it out, unless clients need it; then get a new chain"
+                "chain certificate {subject} expired at {not_after}; remove it, or obtain a new \
+                 chain if clients need it"
             ));
         }
         if self.chain.is_empty() && !self.leaf.is_self_issued {
             warnings.push(format!(
-                "it has no chain: clients that do not know {} will refuse it",
+                "the certificate has no chain; clients that do not already trust {} will reject it",
                 self.leaf.issuer
             ));
         }
         if self.leaf.names.is_empty() {
-            warnings.push("it has no alternative names: browsers will refuse it".to_owned());
+            warnings.push("the certificate has no subject alternative names; browsers will reject it".to_owned());
         }
         warnings
     }

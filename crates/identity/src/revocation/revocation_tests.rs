@@ -135,7 +135,7 @@ fn lists_add_up_whoever_made_them_and_in_whichever_order_they_come() {
     for list in [&third, &second] {
         assert!(own.revoke(list.der()).unwrap());
     }
-    assert!(!own.revoke(first.der()).unwrap(), "it says nothing new");
+    assert!(!own.revoke(first.der()).unwrap(), "the CRL adds no entries");
     let revocations = own.revocations();
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);

@@ -41,8 +41,8 @@ impl FromStr for KeyId {
         let is_hexadecimal = |c: char| matches!(c, '0'..='9' | 'a'..='f');
         if text.len() != ID_LEN || !text.chars().all(is_hexadecimal) {
             return Err(SealingError::Malformed {
-                what: "the id of a fleet key",
-                reason: "it is not 16 hexadecimal digits",
+                what: "the fleet key ID",
+                reason: "expected 16 hexadecimal digits",
             });
         }
         Ok(Self(text.to_owned()))
@@ -67,7 +67,7 @@ impl FleetKey {
     pub fn generate() -> Result<Self, SealingError> {
         let mut key = Zeroizing::new([0; LEN]);
         rand::fill(key.as_mut_slice())
-            .map_err(|_| SealingError::Failed("there are no random numbers"))?;
+            .map_err(|_| SealingError::Failed("the system random number generator failed"))?;
         Ok(Self(key))
     }
 
@@ -91,8 +91,8 @@ impl FleetKey {
         let public = HpkePublicKey(recipient.as_bytes().to_vec());
         let sealed = SUITE.seal(&info(fleet), b"", self.0.as_slice(), &public);
         let (share, key) = sealed.map_err(|_| SealingError::Malformed {
-            what: "a node's public key",
-            reason: "nothing can be sealed to it",
+            what: "the node's public key",
+            reason: "not usable for encryption",
         })?;
         Ok(SealedKey {
             share: STANDARD.encode(share.0),
@@ -106,7 +106,7 @@ impl FleetKey {
         text: &[u8],
         context: &[u8],
     ) -> Result<([u8; NONCE_LEN], Vec<u8>), SealingError> {
-        let failed = |_| SealingError::Failed("a text could not be encrypted");
+        let failed = |_| SealingError::Failed("cannot encrypt the data");
         let mut nonce = [0; NONCE_LEN];
         rand::fill(&mut nonce).map_err(failed)?;
         // The sealed form takes the place of the text in memory.
@@ -125,7 +125,7 @@ impl FleetKey {
         bytes: Vec<u8>,
         context: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, SealingError> {
-        let refused = |_| SealingError::Refused { what: "the text" };
+        let refused = |_| SealingError::Refused { what: "the data" };
         let mut bytes = Zeroizing::new(bytes);
         let nonce = Nonce::assume_unique_for_key(nonce);
         let len = self
@@ -139,7 +139,7 @@ impl FleetKey {
 
     fn cipher(&self) -> Result<LessSafeKey, SealingError> {
         let key = UnboundKey::new(&AES_256_GCM, self.0.as_slice());
-        let key = key.map_err(|_| SealingError::Failed("a key could not be used"))?;
+        let key = key.map_err(|_| SealingError::Failed("cannot initialise the cipher"))?;
         Ok(LessSafeKey::new(key))
     }
 }
@@ -164,8 +164,8 @@ impl FromStr for SealedKey {
 
     fn from_str(text: &str) -> Result<Self, SealingError> {
         let (share, key) = text.split_once(' ').ok_or(SealingError::Malformed {
-            what: "a sealed key",
-            reason: "it has not two parts",
+            what: "the encrypted fleet key",
+            reason: "expected two parts",
         })?;
         let (share, key) = (share.to_owned(), key.to_owned());
         Ok(Self { share, key })
@@ -179,8 +179,8 @@ impl SealedKey {
     /// When it is for another node or another fleet, or was changed.
     pub fn open(&self, own: &NodeKey, fleet: &FleetName) -> Result<FleetKey, SealingError> {
         let malformed = |_| SealingError::Malformed {
-            what: "a sealed key",
-            reason: "it is no base64",
+            what: "the encrypted fleet key",
+            reason: "invalid base64",
         };
         let refused = SealingError::Refused {
             what: "the fleet key",

@@ -59,7 +59,7 @@ impl Keyring {
             match sealed.open(&keyring.own, &keyring.fleet) {
                 Ok(key) => keyring.keys.push(key),
                 Err(error) => {
-                    tracing::warn!(path = %keyring.path.display(), %error, "a fleet key cannot be opened and is asked for anew");
+                    tracing::warn!(path = %keyring.path.display(), %error, "cannot decrypt a stored fleet key; requesting it again");
                 }
             }
         }
@@ -133,7 +133,7 @@ impl Keyring {
         let key = sealed.key_for(&self.own, &self.fleet)?;
         let key = key.ok_or(SealingError::UnknownKey { id })?;
         if let Err(error) = self.learn(key.clone()) {
-            tracing::warn!(key = %key.id(), %error, "a fleet key cannot be kept");
+            tracing::warn!(key = %key.id(), %error, "cannot store a fleet key");
         }
         Ok(key)
     }
@@ -168,20 +168,21 @@ impl Keyring {
 
 fn read(text: &str) -> Result<Vec<SealedKey>, SealingError> {
     let malformed = |reason| SealingError::Malformed {
-        what: "the file of fleet keys",
+        what: "the fleet key file",
         reason,
     };
     let by_version: BTreeMap<String, serde_json::Value> =
-        serde_json::from_str(text).map_err(|_| malformed("it is no JSON object"))?;
+        serde_json::from_str(text).map_err(|_| malformed("not a JSON object"))?;
     let version = by_version
         .get("version")
         .and_then(serde_json::Value::as_u64);
     if version != Some(u64::from(Keyring::VERSION)) {
         return Err(malformed(
-            "it is of another version: install the version of hafleet that wrote it, or move it away and the other nodes give the keys anew",
+            "unsupported version; install the version of hafleet that wrote it, or move it away to \
+             fetch the keys from other nodes",
         ));
     }
     let written: Written =
-        serde_json::from_str(text).map_err(|_| malformed("a key has another form"))?;
+        serde_json::from_str(text).map_err(|_| malformed("malformed key entry"))?;
     Ok(written.keys)
 }

@@ -28,30 +28,31 @@ use std::path::PathBuf;
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum SealingError {
     /// A file cannot be used.
-    #[error("{path}: {source}; let the agent's user read and write there")]
+    #[error("{path}: {source}; give the agent's user read and write access")]
     File { path: PathBuf, source: io::Error },
     /// The file holds no key.
     #[error(
-        "{path} holds no key of a node ({reason}): put back the file that was there, or move it away and the agent makes a new one, to which the other nodes seal the fleet's key"
+        "{path} is not a node key ({reason}); restore the original file, or move it away so that \
+         the agent generates a new key and fetches the fleet key from other nodes"
     )]
     NoKey { path: PathBuf, reason: &'static str },
     /// Others than its owner can read the file.
-    #[error("{path} can be read by others (mode {mode:03o}): chmod 600 it")]
+    #[error("{path} is accessible to other users (mode {mode:03o}); run chmod 600 on it")]
     Exposed { path: PathBuf, mode: u32 },
     /// A text that is of another form.
-    #[error("{what} cannot be read: {reason}")]
+    #[error("cannot parse {what}: {reason}")]
     Malformed {
         what: &'static str,
         reason: &'static str,
     },
     /// It was sealed to another key, or changed since.
-    #[error("{what} is not sealed to this key, or was changed since")]
+    #[error("cannot decrypt {what}: it was encrypted for another key, or has been modified")]
     Refused { what: &'static str },
     /// The key is not here.
-    #[error("it is sealed under fleet key {id}, which this node does not have yet")]
+    #[error("the data is encrypted with fleet key {id}, which this node does not have yet")]
     UnknownKey { id: KeyId },
     /// The cryptography failed, which it does for want of memory or random numbers only.
-    #[error("the cryptography failed: {0}")]
+    #[error("cryptographic operation failed: {0}")]
     Failed(&'static str),
 }
 

@@ -43,14 +43,14 @@ impl FromStr for Recipient {
 
     fn from_str(text: &str) -> Result<Self, SealingError> {
         let malformed = |reason| SealingError::Malformed {
-            what: "a node's public key",
+            what: "the node's public key",
             reason,
         };
         let bytes = STANDARD
             .decode(text)
-            .map_err(|_| malformed("it is no base64"))?;
+            .map_err(|_| malformed("invalid base64"))?;
         let bytes = bytes.try_into();
-        Ok(Self(bytes.map_err(|_| malformed("it has not 32 bytes"))?))
+        Ok(Self(bytes.map_err(|_| malformed("expected 32 bytes"))?))
     }
 }
 
@@ -74,12 +74,12 @@ impl NodeKey {
     /// # Errors
     /// For want of random numbers.
     pub fn generate() -> Result<Self, SealingError> {
-        let failed = |_| SealingError::Failed("no key pair could be made");
+        let failed = |_| SealingError::Failed("cannot generate a key pair");
         let key = PrivateKey::generate(&X25519).map_err(failed)?;
         let seed: Curve25519SeedBin<'_> = key.as_be_bytes().map_err(failed)?;
         let mut secret = Zeroizing::new([0; LEN]);
         secret.copy_from_slice(seed.as_ref());
-        Self::of(secret).ok_or(SealingError::Failed("no key pair could be made"))
+        Self::of(secret).ok_or(SealingError::Failed("cannot generate a key pair"))
     }
 
     /// Reads the key in the file `path`, or makes one there if there is no such file.
@@ -121,15 +121,15 @@ impl NodeKey {
         let written = text
             .trim_end()
             .strip_prefix(HEADING)
-            .ok_or_else(|| no_key("it does not begin as one does"))?;
+            .ok_or_else(|| no_key("missing prefix"))?;
         let bytes = STANDARD.decode(written).map(Zeroizing::new);
-        let bytes = bytes.map_err(|_| no_key("it is no base64"))?;
+        let bytes = bytes.map_err(|_| no_key("invalid base64"))?;
         let mut secret = Zeroizing::new([0; LEN]);
         if bytes.len() != LEN {
-            return Err(no_key("it has not 32 bytes"));
+            return Err(no_key("expected 32 bytes"));
         }
         secret.copy_from_slice(&bytes);
-        Self::of(secret).ok_or_else(|| no_key("it is no X25519 key"))
+        Self::of(secret).ok_or_else(|| no_key("not an X25519 key"))
     }
 
     fn of(secret: Zeroizing<[u8; LEN]>) -> Option<Self> {

@@ -79,13 +79,13 @@ impl SealedText {
     pub fn parse(text: &str) -> Result<Self, SealingError> {
         let written: Written<Self> =
             serde_json::from_str(text).map_err(|_| SealingError::Malformed {
-                what: "a sealed text",
-                reason: "it is not the JSON of one",
+                what: "the encrypted document",
+                reason: "invalid JSON envelope",
             })?;
         if written.version != Self::VERSION {
             return Err(SealingError::Malformed {
-                what: "a sealed text",
-                reason: "it is of a version that is not known here",
+                what: "the encrypted document",
+                reason: "unsupported version",
             });
         }
         Ok(written.sealed)
@@ -144,16 +144,16 @@ impl SealedText {
         fleet: &FleetName,
     ) -> Result<Zeroizing<String>, SealingError> {
         let malformed = |reason| SealingError::Malformed {
-            what: "a sealed text",
+            what: "the encrypted document",
             reason,
         };
         let decoded = |text| STANDARD.decode(text);
-        let nonce = decoded(&self.nonce).map_err(|_| malformed("its nonce is no base64"))?;
+        let nonce = decoded(&self.nonce).map_err(|_| malformed("the nonce is not base64"))?;
         let nonce = nonce.try_into();
-        let nonce = nonce.map_err(|_| malformed("its nonce has not 12 bytes"))?;
-        let text = decoded(&self.text).map_err(|_| malformed("its text is no base64"))?;
+        let nonce = nonce.map_err(|_| malformed("the nonce is not 12 bytes long"))?;
+        let text = decoded(&self.text).map_err(|_| malformed("the ciphertext is not base64"))?;
         let opened = key.decrypt(nonce, text, &context(fleet, &self.key))?;
-        let opened = std::str::from_utf8(&opened).map_err(|_| malformed("it is no UTF-8"))?;
+        let opened = std::str::from_utf8(&opened).map_err(|_| malformed("the plaintext is not UTF-8"))?;
         Ok(Zeroizing::new(opened.to_owned()))
     }
 }
