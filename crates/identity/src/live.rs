@@ -1,4 +1,4 @@
-//! Credentials as they are in use, shared by all connections that were set up with them.
+//! The mutable state behind [`crate::Credentials`], which all of its listeners and connections share.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -26,18 +26,18 @@ use crate::revocation::known::Revocations;
 use crate::trust::Trust;
 use crate::verify::{Refusal, refuse};
 
-/// Certificate, key and authorities, which belong together.
+/// A verified certificate, its key and the trusted root CAs.
 #[derive(Debug)]
 pub(crate) struct Material {
     pub(crate) facts: CertificateFacts,
     pub(crate) authorities: Vec<CertificateDer<'static>>,
     pub(crate) roots: Arc<RootCertStore>,
     pub(crate) certified: Arc<CertifiedKey>,
-    /// Holds certificates to our authorities alone, to their validity, and to the client's use.
+    /// Verifies a client certificate's chain, validity period and key usage against the root CAs only.
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// The credentials that handshakes use. They outlive the [`crate::Credentials`] that it was made with where a connection needs it.
+/// The credentials that handshakes use. Connections keep them alive after the [`crate::Credentials`] is dropped.
 #[derive(Debug)]
 pub(crate) struct LiveCredentials {
     fleet: FleetName,
@@ -49,14 +49,14 @@ pub(crate) struct LiveCredentials {
 struct State {
     material: Arc<Material>,
     revocations: Arc<Revocations>,
-    /// Certificates of the fleet's issuers from elsewhere than our own chain, whether they count or not.
+    /// Candidate fleet-wide intermediate CAs from outside the local chain. They are not necessarily trusted.
     heard: Vec<CertificateDer<'static>>,
-    /// The signers that count, by all of these.
+    /// The trust anchors derived from the other fields.
     trust: Arc<Trust>,
 }
 
 impl State {
-    /// Looks anew at who counts. The lists of who does not are left out.
+    /// Recomputes the trust anchors, and drops the CRLs of CAs that are no longer trusted.
     fn judge(&mut self, fleet: &FleetName) {
         let (material, revocations) = (&self.material, &self.revocations);
         self.trust = Arc::new(Trust::new(fleet, material, &self.heard, revocations));
@@ -99,30 +99,30 @@ impl LiveCredentials {
         state.judge(&self.fleet);
     }
 
-    /// Takes `heard` for the issuers of the fleet, as far as they count, beside those of our own chain.
-    pub(crate) fn hear(&self, heard: Vec<CertificateDer<'static>>) {
+    /// Sets the fleet-wide intermediate CAs to consider in addition to those in the local chain.
+    pub(crate) fn hear(&self, intermediates: Vec<CertificateDer<'static>>) {
         let mut state = self.state.write();
-        if state.heard != heard {
-            state.heard = heard;
+        if state.heard != intermediates {
+            state.heard = intermediates;
             state.judge(&self.fleet);
         }
     }
 
-    /// Takes `list` if it is newer than what is there, or says more. Whether it was.
-    pub(crate) fn revoke(&self, list: RevocationList) -> bool {
+    /// Installs `crl` if it is newer than the installed CRLs or adds entries to them, and returns whether it did.
+    pub(crate) fn revoke(&self, crl: RevocationList) -> bool {
         {
             let mut state = self.state.write();
-            let Some(more) = state.revocations.with(list) else {
+            let Some(merged) = state.revocations.with(crl) else {
                 return false;
             };
-            state.revocations = Arc::new(more);
+            state.revocations = Arc::new(merged);
             state.judge(&self.fleet);
         }
         self.cut();
         true
     }
 
-    /// Takes the certificates of these nodes for revoked that go back to before the moment beside each.
+    /// Treats each of `nodes` as revoked, with the given time as its cutoff.
     pub(crate) fn shut_out(&self, nodes: BTreeMap<NodeId, Timestamp>) {
         {
             let mut state = self.state.write();
@@ -132,29 +132,28 @@ impl LiveCredentials {
         self.cut();
     }
 
-    /// Breaks the connections with those who are revoked.
     fn cut(&self) {
         let revocations = self.revocations();
         self.connections
             .cut(|certificate| revocations.is_revoked(certificate));
     }
 
-    /// Ties a connection to the certificates that its other side has shown, and to the fleet's issuer that stands behind them:
-    /// it breaks when one of them is revoked.
+    /// Returns a guard that closes a connection when a certificate in the peer's `chain`, or the fleet-wide
+    /// intermediate CA that signed one, is revoked.
     ///
-    /// A user's connection also closes when the certificate expires. A node's does not: it outlives many renewals, and closing it
-    /// would turn a failed renewal into the loss of the quorum.
+    /// A user's connection also closes when the certificate expires. A node's does not: it outlives many renewals, and
+    /// closing it would turn a failed renewal into the loss of the quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
         let mut guard = self.connections.open(self.trust().behind(chain));
         let remaining = chain.first().and_then(remaining_user_access);
         guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
-        // A list that came between the handshake and now is seen here, a later one by `revoke`.
+        // Catch a CRL that arrived since the handshake. `add_crl` handles later ones.
         let revocations = self.revocations();
         guard.cut_if(|certificate| revocations.is_revoked(certificate));
         guard
     }
 
-    /// The holder of a client's certificate, when it is one that counts.
+    /// Fully verifies a client certificate and returns its identity.
     pub(crate) fn check_client(
         &self,
         leaf: &CertificateDer<'_>,
@@ -168,8 +167,8 @@ impl LiveCredentials {
         self.member(leaf, intermediates).map_err(refuse)
     }
 
-    /// The holder of a certificate whose signatures and validity were checked, when that is somebody of our fleet, it is not
-    /// revoked, and who vouched for them may.
+    /// Returns the identity in a certificate whose signatures and validity period are already verified. Checks that it
+    /// belongs to this fleet, is not revoked, and comes from a CA that may certify it.
     pub(crate) fn member(
         &self,
         leaf: &CertificateDer<'_>,
@@ -186,16 +185,17 @@ impl LiveCredentials {
         }
         let revocations = self.revocations();
         let chain = std::iter::once(leaf).chain(intermediates);
-        let shown = certificate::revocables(chain).map_err(unusable)?;
-        if shown.iter().any(|one| revocations.is_revoked(one)) {
+        let presented = certificate::revocables(chain).map_err(unusable)?;
+        if presented.iter().any(|key| revocations.is_revoked(key)) {
             return Err(Refusal::Revoked);
         }
-        // The signature was made by whom the certificate names as its issuer. No issuer of a single node has the name of an
-        // authority, or of an issuer of the fleet: only an authority could have given it that.
-        let may_vouch = certificate::is_issued_by(leaf, &self.material().authorities)
+        // Comparing issuer names is enough here, because chain verification proved that the named issuer made the
+        // signature. A per-node intermediate CA never has the subject of a root or fleet-wide CA, since the root CA
+        // assigns subjects.
+        let may_certify_users = certificate::is_issued_by(leaf, &self.material().authorities)
             || issuer::is_of_fleet(leaf, &self.fleet);
         match identity.principal {
-            Principal::Person { .. } if !may_vouch => Err(Refusal::NotByAuthority {
+            Principal::Person { .. } if !may_certify_users => Err(Refusal::NotByAuthority {
                 found: identity.principal,
             }),
             _ => Ok(identity),
@@ -205,13 +205,13 @@ impl LiveCredentials {
 
 /// Returns the time until `leaf` expires, if it is a user's certificate.
 fn remaining_user_access(leaf: &CertificateDer<'_>) -> Option<Duration> {
-    let facts = certificate::facts(leaf).ok()?;
-    let is_user = facts.identity?.node_id().is_none();
-    let remaining = Duration::try_from(facts.not_after.duration_since(Timestamp::now()));
+    let details = certificate::facts(leaf).ok()?;
+    let is_user = details.identity?.node_id().is_none();
+    let remaining = Duration::try_from(details.not_after.duration_since(Timestamp::now()));
     is_user.then(|| remaining.unwrap_or_default())
 }
 
-/// Shows our certificate, whichever it is at the time.
+/// Resolves the current local certificate for each handshake.
 #[derive(Debug)]
 pub(crate) struct OwnCertificate(pub(crate) Arc<LiveCredentials>);
 
@@ -231,7 +231,7 @@ impl ResolvesClientCert for OwnCertificate {
     }
 }
 
-/// All open connections by the certificates that their other sides have shown, so that they can be broken.
+/// A registry of open connections and their peers' certificates, used to close connections on revocation.
 #[derive(Debug, Default)]
 pub(crate) struct OpenConnections {
     table: Mutex<Table>,
@@ -260,17 +260,17 @@ impl OpenConnections {
         }
     }
 
-    /// Breaks every connection one of whose certificates `is_meant`.
-    pub(crate) fn cut(&self, is_meant: impl Fn(&Revocable) -> bool) {
+    /// Closes every connection that has a certificate matching `predicate`.
+    pub(crate) fn cut(&self, predicate: impl Fn(&Revocable) -> bool) {
         for (certificates, token) in self.table.lock().open.values() {
-            if certificates.iter().any(&is_meant) {
+            if certificates.iter().any(&predicate) {
                 token.cancel();
             }
         }
     }
 }
 
-/// The guard of an open connection, by which it is broken.
+/// A connection's registration in [`OpenConnections`], which signals when the connection must close.
 #[derive(Debug)]
 pub(crate) struct RevocationGuard {
     id: u64,
@@ -283,14 +283,14 @@ pub(crate) struct RevocationGuard {
 }
 
 impl RevocationGuard {
-    /// Breaks this one if one of its certificates `is_meant`.
-    pub(crate) fn cut_if(&self, is_meant: impl Fn(&Revocable) -> bool) {
-        if self.certificates.iter().any(is_meant) {
+    /// Closes this connection if it has a certificate matching `predicate`.
+    pub(crate) fn cut_if(&self, predicate: impl Fn(&Revocable) -> bool) {
+        if self.certificates.iter().any(predicate) {
             self.token.cancel();
         }
     }
 
-    /// Ready with an error once the connection has been broken.
+    /// Resolves to an error once the connection must close.
     pub(crate) fn poll_cut(&mut self, context: &mut Context<'_>) -> Poll<std::io::Error> {
         if let Some(expiry) = &mut self.expiry
             && expiry.as_mut().poll(context).is_ready()
@@ -300,7 +300,7 @@ impl RevocationGuard {
         self.cut.as_mut().poll(context).map(|()| broken())
     }
 
-    /// An error if the connection has been broken.
+    /// Returns an error if the connection must close.
     pub(crate) fn check(&self) -> std::io::Result<()> {
         if self.token.is_cancelled() {
             Err(broken())

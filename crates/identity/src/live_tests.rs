@@ -1,4 +1,4 @@
-//! Certificates that are replaced and taken back while connections are open, in real handshakes on loopback.
+//! Tests of certificate renewal, revocation and expiry while connections are open, with real handshakes on loopback.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,24 +18,24 @@ use crate::verify::{Expected, Refusal};
 const NO_SERIALS: [Serial; 0] = [];
 
 async fn is_answered(client: &mut HealthClient<tonic::transport::Channel>) -> bool {
-    let answer = client.check(HealthCheckRequest::default()).await;
-    answer.is_ok()
+    let response = client.check(HealthCheckRequest::default()).await;
+    response.is_ok()
 }
 
-fn list(authority: &crate::Authority, before: Option<&RevocationList>, whom: &[Serial]) -> String {
-    let request = whom.to_vec().into();
-    authority
-        .revoke(before, &request, SystemTime::now())
+fn list(ca: &crate::Authority, previous: Option<&RevocationList>, serials: &[Serial]) -> String {
+    let request = serials.to_vec().into();
+    ca
+        .revoke(previous, &request, SystemTime::now())
         .unwrap()
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_shown_by_what_was_set_up_before() {
+async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     let shop = authority("shop");
     let server = issue(&shop, node("lb1"));
-    let serving = serve(&server).await;
+    let test_server = serve(&server).await;
     let client = issue(&shop, node("lb2"));
-    let target = serving.address.to_string();
+    let target = test_server.address.to_string();
     let lazy = connect_lazy(&client, &target, Expected::AnyNode).unwrap();
     let open = connect(&client, &target, Expected::AnyNode).await.unwrap();
 
@@ -43,40 +43,40 @@ async fn a_renewed_certificate_is_shown_by_what_was_set_up_before() {
     server.replace(&issue(&shop, node("lb1"))).unwrap();
     client.replace(&issue(&shop, node("lb2"))).unwrap();
     assert_ne!(server.facts().serial, old_server);
-    // Whoever still showed an old one would be refused now.
-    let old = list(&shop, None, &[old_server.clone(), old_client.clone()]);
+    // Revoke the old certificates, so that a side that still presents one is rejected.
+    let crl = list(&shop, None, &[old_server.clone(), old_client.clone()]);
     let fresh = issue(&shop, node("lb3"));
-    assert!(fresh.revoke(old.as_bytes()).unwrap());
+    assert!(fresh.revoke(crl.as_bytes()).unwrap());
     assert!(
         is_answered(&mut HealthClient::new(open.channel)).await,
         "open connections must stay open"
     );
     connect(&fresh, &target, Expected::AnyNode).await.unwrap();
 
-    assert!(server.revoke(old.as_bytes()).unwrap());
+    assert!(server.revoke(crl.as_bytes()).unwrap());
     assert!(is_answered(&mut HealthClient::new(lazy)).await);
     connect(&client, &target, Expected::AnyNode).await.unwrap();
 }
 
 #[test]
-fn the_certificate_of_somebody_else_takes_no_place() {
+fn replacement_with_another_identity_is_rejected() {
     let shop = authority("shop");
-    let own = issue(&shop, node("lb1"));
-    let serial = own.facts().serial;
-    let error = own.replace(&issue(&shop, node("lb2"))).unwrap_err();
+    let local = issue(&shop, node("lb1"));
+    let serial = local.facts().serial;
+    let error = local.replace(&issue(&shop, node("lb2"))).unwrap_err();
     assert!(error.to_string().contains("node lb2"), "{error}");
-    assert_eq!(own.facts().serial, serial);
+    assert_eq!(local.facts().serial, serial);
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_is_refused_by_either_side_and_both_say_why() {
+async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
     let shop = authority("shop");
     let (fresh, revoked) = (issue(&shop, node("lb1")), issue(&shop, node("lb2")));
-    let taken_back = list(&shop, None, &[revoked.facts().serial]);
-    assert!(fresh.revoke(taken_back.as_bytes()).unwrap());
+    let crl = list(&shop, None, &[revoked.facts().serial]);
+    assert!(fresh.revoke(crl.as_bytes()).unwrap());
 
-    let serving = serve(&revoked).await;
-    let target = serving.address.to_string();
+    let test_server = serve(&revoked).await;
+    let target = test_server.address.to_string();
     let error = connect(&fresh, &target, Expected::AnyNode)
         .await
         .unwrap_err();
@@ -90,31 +90,31 @@ async fn a_revoked_certificate_is_refused_by_either_side_and_both_say_why() {
         ),
         "{error}"
     );
-    let serving = serve(&fresh).await;
-    let target = serving.address.to_string();
+    let test_server = serve(&fresh).await;
+    let target = test_server.address.to_string();
     let error = connect(&revoked, &target, Expected::AnyNode)
         .await
         .unwrap_err();
     assert_revoked(&error);
-    assert_eq!(serving.counts.accepted(), 0);
+    assert_eq!(test_server.counts.accepted(), 0);
     assert!(error.to_string().contains("has been revoked"), "{error}");
 }
 
 #[tokio::test]
-async fn open_connections_of_the_revoked_break_on_both_sides_and_no_others() {
+async fn revocation_closes_only_the_revoked_peers_connections() {
     let shop = authority("shop");
     let server = issue(&shop, node("lb1"));
-    let serving = serve(&server).await;
-    let target = serving.address.to_string();
-    let (leaving, staying) = (issue(&shop, node("lb2")), issue(&shop, node("lb3")));
+    let test_server = serve(&server).await;
+    let target = test_server.address.to_string();
+    let (revoked, valid) = (issue(&shop, node("lb2")), issue(&shop, node("lb3")));
     let mut clients = Vec::new();
-    for client in [&leaving, &staying] {
+    for client in [&revoked, &valid] {
         let connected = connect(client, &target, Expected::AnyNode).await.unwrap();
         clients.push(HealthClient::new(connected.channel));
     }
     assert!(is_answered(&mut clients[0]).await && is_answered(&mut clients[1]).await);
 
-    let first = list(&shop, None, &[leaving.facts().serial]);
+    let first = list(&shop, None, &[revoked.facts().serial]);
     assert!(server.revoke(first.as_bytes()).unwrap());
     assert!(
         !is_answered(&mut clients[0]).await,
@@ -122,80 +122,80 @@ async fn open_connections_of_the_revoked_break_on_both_sides_and_no_others() {
     );
     assert!(is_answered(&mut clients[1]).await);
 
-    // Now the one who stays learns that the server itself is not to be trusted any more.
-    let known = server.revocations();
-    let known = known.lists().next().unwrap();
-    let second = list(&shop, Some(known), &[server.facts().serial]);
-    assert!(staying.revoke(second.as_bytes()).unwrap());
+    // The remaining client now learns that the server is revoked.
+    let revocations = server.revocations();
+    let previous = revocations.lists().next().unwrap();
+    let second = list(&shop, Some(previous), &[server.facts().serial]);
+    assert!(valid.revoke(second.as_bytes()).unwrap());
     assert!(!is_answered(&mut clients[1]).await);
 }
 
 #[test]
-fn lists_are_believed_if_signed_and_taken_if_newer() {
+fn crl_is_installed_only_if_signed_and_newer() {
     let (shop, other) = (authority("shop"), authority("shop"));
-    let own = issue(&shop, node("lb1"));
-    let [one, two] = [issue(&shop, node("lb2")), issue(&shop, node("lb3"))];
-    let first = list(&shop, None, &[one.facts().serial]);
+    let local = issue(&shop, node("lb1"));
+    let [lb2, lb3] = [issue(&shop, node("lb2")), issue(&shop, node("lb3"))];
+    let first = list(&shop, None, &[lb2.facts().serial]);
     assert_eq!(
-        own.revoke(list(&other, None, &NO_SERIALS).as_bytes()),
+        local.revoke(list(&other, None, &NO_SERIALS).as_bytes()),
         Err(RevocationError::NotSigned)
     );
-    assert_eq!(own.revoke(b"nonsense"), Err(RevocationError::NotAList));
-    assert_eq!(own.revoke(b""), Err(RevocationError::NotAList));
+    assert_eq!(local.revoke(b"nonsense"), Err(RevocationError::NotAList));
+    assert_eq!(local.revoke(b""), Err(RevocationError::NotAList));
     assert_eq!(
-        own.revoke(shop.certificate_pem().as_bytes()),
+        local.revoke(shop.certificate_pem().as_bytes()),
         Err(RevocationError::NotAList)
     );
     let mut forged = pem_of(&first);
     *forged.last_mut().unwrap() ^= 1;
-    assert_eq!(own.revoke(&forged), Err(RevocationError::NotSigned));
+    assert_eq!(local.revoke(&forged), Err(RevocationError::NotSigned));
 
-    assert_eq!(own.revoke(first.as_bytes()), Ok(true));
-    assert_eq!(own.revoke(first.as_bytes()), Ok(false), "a duplicate CRL");
-    let known = own.revocations().lists().next().unwrap().clone();
-    let second = list(&shop, Some(&known), &[two.facts().serial]);
-    assert_eq!(own.revoke(second.as_bytes()), Ok(true));
-    assert_eq!(own.revoke(first.as_bytes()), Ok(false), "an older CRL");
-    let revocations = own.revocations();
+    assert_eq!(local.revoke(first.as_bytes()), Ok(true));
+    assert_eq!(local.revoke(first.as_bytes()), Ok(false), "a duplicate CRL");
+    let previous = local.revocations().lists().next().unwrap().clone();
+    let second = list(&shop, Some(&previous), &[lb3.facts().serial]);
+    assert_eq!(local.revoke(second.as_bytes()), Ok(true));
+    assert_eq!(local.revoke(first.as_bytes()), Ok(false), "an older CRL");
+    let revocations = local.revocations();
     assert!(
-        revocations.is_revoked(&one.facts().revocable()),
+        revocations.is_revoked(&lb2.facts().revocable()),
         "earlier revocations must remain"
     );
-    assert!(revocations.is_revoked(&two.facts().revocable()));
-    assert!(!revocations.is_revoked(&own.facts().revocable()));
+    assert!(revocations.is_revoked(&lb3.facts().revocable()));
+    assert!(!revocations.is_revoked(&local.facts().revocable()));
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
 }
 
-fn pem_of(list: &str) -> Vec<u8> {
+fn pem_of(pem: &str) -> Vec<u8> {
     use rustls::pki_types::CertificateRevocationListDer;
     use rustls::pki_types::pem::PemObject as _;
-    let der = CertificateRevocationListDer::from_pem_slice(list.as_bytes()).unwrap();
+    let der = CertificateRevocationListDer::from_pem_slice(pem.as_bytes()).unwrap();
     der.as_ref().to_vec()
 }
 
 #[test]
-fn a_person_is_vouched_for_while_their_certificate_counts() {
+fn user_certificate_verifies_until_expired_or_revoked() {
     let shop = authority("shop");
-    let own = issue(&shop, node("lb1"));
+    let local = issue(&shop, node("lb1"));
     let der = |credentials: &Credentials| credentials.shared().material().certified.cert[0].clone();
-    let person = issue(&shop, ada());
+    let user = issue(&shop, ada());
     assert_eq!(
-        own.vouch_for_person(&der(&person)).unwrap().principal,
+        local.vouch_for_person(&der(&user)).unwrap().principal,
         ada()
     );
-    let old = issue_at(
+    let expired = issue_at(
         &shop,
         ada(),
         SystemTime::now() - Duration::from_secs(400 * 86_400),
     );
-    assert_eq!(own.vouch_for_person(&der(&old)), Err(Refusal::Expired));
-    let revoked = list(&shop, None, &[person.facts().serial]);
-    own.revoke(revoked.as_bytes()).unwrap();
-    assert_eq!(own.vouch_for_person(&der(&person)), Err(Refusal::Revoked));
+    assert_eq!(local.vouch_for_person(&der(&expired)), Err(Refusal::Expired));
+    let crl = list(&shop, None, &[user.facts().serial]);
+    local.revoke(crl.as_bytes()).unwrap();
+    assert_eq!(local.vouch_for_person(&der(&user)), Err(Refusal::Revoked));
 }
 
 #[test]
-fn serial_numbers_are_read_as_people_write_them() {
+fn serial_numbers_parse_with_colons_and_mixed_case() {
     let serial: Serial = "0a:Ff:00:01".parse().unwrap();
     assert_eq!(serial.to_string(), "0aff0001");
     assert_eq!(serial, Serial::new(&[0, 0, 0x0a, 0xff, 0, 1]));
@@ -212,9 +212,9 @@ fn serial_numbers_are_read_as_people_write_them() {
 #[tokio::test]
 async fn stream_of_a_user_closes_when_the_certificate_expires() {
     let shop = authority("shop");
-    let serving = serve_with(&issue(&shop, node("lb1")), Ok).await;
+    let test_server = serve_with(&issue(&shop, node("lb1")), Ok).await;
     let issued_at = SystemTime::now() - CERTIFICATE_VALIDITY + Duration::from_secs(4);
-    let target = serving.address.to_string();
+    let target = test_server.address.to_string();
     let mut streams = Vec::new();
     for principal in [ada(), node("lb2")] {
         let credentials = issue_at(&shop, principal, issued_at);
@@ -237,9 +237,9 @@ fn temporary_certificate_is_never_renewed() {
         ..IssueRequest::new(ada())
     };
     let issued = authority("shop").issue(&request).unwrap();
-    let facts = crate::certificate::describe(&issued.certificate_pem).unwrap();
+    let details = crate::certificate::describe(&issued.certificate_pem).unwrap();
     // Released agents accept only `node` and `person` here.
-    assert_eq!(facts.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
-    assert_eq!(facts.identity.as_ref().unwrap().principal, ada());
-    assert!(IssueRequest::like(&facts, CERTIFICATE_VALIDITY).is_err());
+    assert_eq!(details.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
+    assert_eq!(details.identity.as_ref().unwrap().principal, ada());
+    assert!(IssueRequest::like(&details, CERTIFICATE_VALIDITY).is_err());
 }

@@ -1,11 +1,11 @@
-//! Nodes and people, and how a certificate names them.
+//! Node and user identities, and their encoding in certificates.
 //!
-//! The written form is a SPIFFE id (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` or
-//! `spiffe://<fleet>/person/<role>/<name>`. It is parsed strictly: no port, no user, no query, no empty or further
-//! segments.
+//! An identity is encoded as a SPIFFE ID (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` or
+//! `spiffe://<fleet>/person/<role>/<name>`. Parsing is strict: it rejects a port, user info, a query, and empty or
+//! extra segments.
 //!
-//! A temporary certificate, which must never be renewed, has `temporary` in place of `person`. Agents before 0.4.0 would ignore an
-//! extension and renew the certificate, but they reject this form.
+//! A temporary certificate, which must never be renewed, has `temporary` in place of `person`. Agents before 0.4.0
+//! would ignore an extension and renew the certificate, but they reject this form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,22 +16,22 @@ use hafleet_model::{FleetName, NodeId};
 /// The first path segment of the SPIFFE ID in a temporary certificate.
 const TEMPORARY: &str = "temporary";
 
-/// The role of a person, from least rights to most.
+/// A user's role, ordered from least to most privileged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Reads.
+    /// Has read-only access.
     Viewer,
-    /// Reads, and changes what is done by hand: server states, drains.
+    /// Can also make operational changes, such as server states and drains.
     Operator,
-    /// Everything.
+    /// Has full access.
     Admin,
 }
 
 impl Role {
-    /// All of them, from least to most.
+    /// All roles, from least to most privileged.
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 
-    /// The word for it in certificates and status.
+    /// Returns the name used in certificates and status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
@@ -51,31 +51,31 @@ impl FromStr for Role {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        let known = Self::ALL.into_iter().find(|role| role.as_str() == text);
-        known.ok_or_else(|| IdentityError::UnknownRole {
+        let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
+        role.ok_or_else(|| IdentityError::UnknownRole {
             found: shorten(text),
         })
     }
 }
 
-/// The name of a person or of a program that acts for people: 1 to 63 of A-Z, a-z, 0-9, '.', '_' and '-', beginning
-/// with a letter or a digit.
+/// The name of a user, who can be a human or automation: 1 to 63 characters from A-Z, a-z, 0-9, '.', '_' and '-',
+/// starting with a letter or digit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersonName(String);
 
 impl PersonName {
-    /// Accepts `text` as a name.
+    /// Validates `text` as a user name.
     ///
     /// # Errors
-    /// When it is empty, too long, or has a character that a SPIFFE path segment cannot hold.
+    /// Fails if it is empty or too long, or contains a character that is not allowed in a SPIFFE path segment.
     pub fn new(text: impl Into<String>) -> Result<Self, IdentityError> {
         let text = text.into();
-        let begins_well = text
+        let has_valid_start = text
             .chars()
             .next()
             .is_some_and(|c| c.is_ascii_alphanumeric());
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        if begins_well && text.len() <= MAX_NAME_LEN && text.chars().all(is_allowed) {
+        if has_valid_start && text.len() <= MAX_NAME_LEN && text.chars().all(is_allowed) {
             return Ok(Self(text));
         }
         Err(IdentityError::BadPersonName {
@@ -83,7 +83,6 @@ impl PersonName {
         })
     }
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -103,16 +102,13 @@ impl fmt::Display for PersonName {
     }
 }
 
-/// A node or a person of a fleet. Displayed as authors are shown: `node lb1`, `ada (admin)`.
+/// A node or user, displayed as in the author of a change: `node lb1`, `ada (admin)`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
-    /// An agent.
     Node(NodeId),
-    /// A person, or a program that acts for people.
+    /// A human, or automation such as a CI job.
     Person {
-        /// Their name.
         name: PersonName,
-        /// Their role.
         role: Role,
     },
 }
@@ -126,31 +122,26 @@ impl fmt::Display for Principal {
     }
 }
 
-/// A node or a person, with the fleet.
+/// A node or user of a specific fleet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
-    /// The fleet whose authority vouches for them.
     pub fleet: FleetName,
-    /// The node or the person.
     pub principal: Principal,
 }
 
-/// A text that names nobody.
+/// An invalid SPIFFE ID, role or name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum IdentityError {
-    /// Not of the written form.
     #[error(
         "{found:?} is not an identity; expected spiffe://FLEET/node/ID or spiffe://FLEET/person/ROLE/NAME"
     )]
     BadForm { found: String },
-    /// The fleet or node is not a name.
+    /// The fleet name or node ID is invalid.
     #[error(transparent)]
     BadName(#[from] hafleet_model::NameError),
-    /// No such role.
     #[error("unknown role {found:?}; expected viewer, operator or admin")]
     UnknownRole { found: String },
-    /// Not a person's name.
     #[error(
         "invalid user name {found:?}; use 1 to {MAX_NAME_LEN} characters from A-Z, a-z, 0-9, '.', \
          '_' and '-', starting with a letter or digit"
@@ -159,7 +150,6 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// The agent `id` of `fleet`.
     pub fn node(fleet: FleetName, id: NodeId) -> Self {
         Self {
             fleet,
@@ -167,7 +157,7 @@ impl Identity {
         }
     }
 
-    /// The node that this is, unless it is a person.
+    /// Returns the node ID, or `None` for a user.
     pub fn node_id(&self) -> Option<&NodeId> {
         match &self.principal {
             Principal::Node(id) => Some(id),
@@ -175,7 +165,7 @@ impl Identity {
         }
     }
 
-    /// The SPIFFE id, as it stands in certificates.
+    /// Returns the SPIFFE ID for a regular certificate.
     pub fn to_uri(&self) -> String {
         match &self.principal {
             Principal::Node(id) => format!("spiffe://{}/node/{id}", self.fleet),
@@ -185,7 +175,7 @@ impl Identity {
         }
     }
 
-    /// Returns the SPIFFE ID for a temporary certificate. Only users have those.
+    /// Returns the SPIFFE ID for a temporary certificate, or `None` for a node.
     pub(crate) fn to_temporary_uri(&self) -> Option<String> {
         let Principal::Person { name, role } = &self.principal else {
             return None;
@@ -198,24 +188,24 @@ impl Identity {
         uri.split('/').nth(3) == Some(TEMPORARY)
     }
 
-    /// Reads a SPIFFE id.
+    /// Parses a SPIFFE ID.
     ///
     /// # Errors
-    /// When it is not one of the written forms, or a part of it is not allowed.
+    /// Fails if `uri` has an unknown form or an invalid segment.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
-        let refused = || IdentityError::BadForm {
+        let malformed = || IdentityError::BadForm {
             found: shorten(uri),
         };
-        let rest = uri.strip_prefix("spiffe://").ok_or_else(refused)?;
+        let rest = uri.strip_prefix("spiffe://").ok_or_else(malformed)?;
         let mut parts = rest.split('/');
-        let fleet = FleetName::new(parts.next().ok_or_else(refused)?)?;
+        let fleet = FleetName::new(parts.next().ok_or_else(malformed)?)?;
         let principal = match (parts.next(), parts.next(), parts.next(), parts.next()) {
             (Some("node"), Some(id), None, None) => Principal::Node(NodeId::new(id)?),
             (Some("person" | TEMPORARY), Some(role), Some(name), None) => Principal::Person {
                 role: role.parse()?,
                 name: PersonName::new(name)?,
             },
-            _ => return Err(refused()),
+            _ => return Err(malformed()),
         };
         Ok(Self { fleet, principal })
     }
@@ -236,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identities_read_back_as_written() {
+    fn spiffe_ids_round_trip() {
         for uri in [
             "spiffe://shop/node/i-0123",
             "spiffe://shop-eu.1/person/admin/ada",
@@ -247,8 +237,8 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
-        let refused = [
+    fn malformed_spiffe_ids_are_rejected() {
+        let malformed = [
             "",
             "shop/node/a",
             "http://shop/node/a",
@@ -272,18 +262,18 @@ mod tests {
             "spiffe://shop/person/admin/a%20b",
             "spiffe://shop/person/admin/..",
         ];
-        for uri in refused {
+        for uri in malformed {
             assert!(Identity::from_uri(uri).is_err(), "{uri}");
         }
     }
 
     #[test]
-    fn roles_are_ordered_from_least_to_most() {
+    fn roles_are_ordered_by_privilege() {
         assert!(Role::Viewer < Role::Operator && Role::Operator < Role::Admin);
     }
 
     #[test]
-    fn authors_are_shown_by_name() {
+    fn principals_display_their_name() {
         let ada = Identity::from_uri("spiffe://shop/person/admin/ada").unwrap();
         assert_eq!(ada.principal.to_string(), "ada (admin)");
         let node = Identity::from_uri("spiffe://shop/node/lb1").unwrap();

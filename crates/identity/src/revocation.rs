@@ -1,13 +1,11 @@
-//! Lists of certificates that an authority has taken back (RFC 5280 section 5).
+//! Certificate revocation lists (CRLs, RFC 5280 section 5).
 //!
-//! A list is believed because an authority of ours has signed it, wherever it comes from. It names certificates by their
-//! serial numbers and, in an [extension](crate::extension) of our own, holders with a moment: all certificates that go back to
-//! before it are revoked, also those that nobody has noted. Its `nextUpdate` is not looked at: a list that nobody has renewed
-//! is still right about those whom it names, and the fleet must not stop because a person forgot it.
+//! A CRL is accepted from any source if a trusted CA signed it. It revokes individual certificates by serial number. In
+//! a private [extension](crate::extension) it also revokes a [`Holder`] with a *cutoff* time: every certificate that
+//! the holder has held since before the cutoff is revoked, even if its serial number was never recorded.
 //!
-//! - [`holder`]: holders of certificates, by whom these are revoked.
-//! - [`known`]: all lists that somebody holds, as one.
-//! - [`making`]: the next list of an authority or an issuer.
+//! `nextUpdate` is ignored: the entries of a stale CRL are still correct, and the fleet must not stop because an
+//! operator forgot to reissue it.
 
 pub mod holder;
 pub mod known;
@@ -30,27 +28,26 @@ use crate::certificate::{Serial, to_pem};
 use crate::extension::{Extension, read_time, write_time};
 pub use holder::Holder;
 
-/// The label of a list in PEM.
 pub(crate) const PEM_LABEL: &str = "X509 CRL";
-/// The longest list, in bytes: room for some hundred thousand certificates.
+/// The maximum size of a CRL in bytes, which is enough for a few hundred thousand certificates.
 pub const MAX_LIST_LEN: usize = 8 * 1024 * 1024;
 
-/// Which authority: the beginning of its public key's SHA-256, in hexadecimal. Authorities of one fleet share their name.
+/// A CA's ID: a hexadecimal prefix of the SHA-256 digest of its public key. The subject is not unique, because a
+/// fleet's CAs share it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AuthorityId(String);
 
 impl AuthorityId {
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Of each of these certificates that can be read.
-    pub(crate) fn all(authorities: &[CertificateDer<'_>]) -> Vec<Self> {
-        let parsed = authorities
+    /// Returns the IDs of `cas`, skipping malformed certificates.
+    pub(crate) fn all(cas: &[CertificateDer<'_>]) -> Vec<Self> {
+        let parsed = cas
             .iter()
             .filter_map(|der| X509Certificate::from_der(der.as_ref()).ok());
-        parsed.map(|(_, authority)| Self::of(&authority)).collect()
+        parsed.map(|(_, ca)| Self::of(&ca)).collect()
     }
 
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
@@ -67,45 +64,38 @@ impl fmt::Display for AuthorityId {
     }
 }
 
-/// Why a list does not count.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RevocationError {
-    /// Not a list.
     #[error(
         "not a certificate revocation list (PEM section X509 CRL); create one with `hafleet pki revoke`"
     )]
     NotAList,
-    /// Nobody whom we trust has signed it.
     #[error("the certificate revocation list is not signed by a CA of this fleet")]
     NotSigned,
-    /// It has no number to order it by.
     #[error(
         "the certificate revocation list has no valid CRL number; create it with `hafleet pki revoke`"
     )]
     NoNumber,
-    /// Its holders cannot be read.
+    /// The revoked-holders extension is malformed.
     #[error(
         "the certificate revocation list has malformed node and user entries; create it with `hafleet pki revoke`"
     )]
     BadHolders,
-    /// Too long.
     #[error("the certificate revocation list is {found} bytes long; the limit is {MAX_LIST_LEN}")]
     TooLong {
-        /// Its length in bytes.
         found: usize,
     },
 }
 
-/// A certificate that was taken back.
+/// A CRL entry for one certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revoked {
-    /// Its serial number.
     pub serial: Serial,
-    /// Since when.
+    /// The revocation time.
     pub at: Timestamp,
 }
 
-/// A list whose signature was verified.
+/// A CRL with a verified signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevocationList {
     authority: AuthorityId,
@@ -117,33 +107,33 @@ pub struct RevocationList {
 }
 
 impl RevocationList {
-    /// Reads a list, PEM or DER, that one of `authorities` has signed.
+    /// Parses a PEM or DER CRL and verifies that one of `cas` signed it.
     ///
     /// # Errors
-    /// When it cannot be read or none of them has.
+    /// Fails if the CRL is malformed or too long, or has another signer.
     pub fn verified(
-        list: &[u8],
-        authorities: &[CertificateDer<'_>],
+        crl: &[u8],
+        cas: &[CertificateDer<'_>],
     ) -> Result<Self, RevocationError> {
-        if list.len() > MAX_LIST_LEN {
-            return Err(RevocationError::TooLong { found: list.len() });
+        if crl.len() > MAX_LIST_LEN {
+            return Err(RevocationError::TooLong { found: crl.len() });
         }
-        let der = match CertificateRevocationListDer::from_pem_slice(list) {
+        let der = match CertificateRevocationListDer::from_pem_slice(crl) {
             Ok(der) => der.as_ref().to_vec(),
-            Err(_) => list.to_vec(),
+            Err(_) => crl.to_vec(),
         };
         let (rest, parsed) =
             CertificateRevocationList::from_der(&der).map_err(|_| RevocationError::NotAList)?;
         if !rest.is_empty() {
             return Err(RevocationError::NotAList);
         }
-        let signed_by = |authority: &CertificateDer<'_>| {
-            let (_, authority) = X509Certificate::from_der(authority.as_ref()).ok()?;
-            let signed = parsed.verify_signature(authority.public_key());
-            signed.ok().map(|()| AuthorityId::of(&authority))
+        let signed_by = |ca: &CertificateDer<'_>| {
+            let (_, ca) = X509Certificate::from_der(ca.as_ref()).ok()?;
+            let signed = parsed.verify_signature(ca.public_key());
+            signed.ok().map(|()| AuthorityId::of(&ca))
         };
-        let authority = authorities.iter().find_map(signed_by);
-        let authority = authority.ok_or(RevocationError::NotSigned)?;
+        let signer = cas.iter().find_map(signed_by);
+        let signer = signer.ok_or(RevocationError::NotSigned)?;
         let number = parsed
             .crl_number()
             .and_then(|number| u64::try_from(number).ok());
@@ -154,7 +144,7 @@ impl RevocationList {
         let holders = Extension::RevokedHolders.value(parsed.extensions());
         let holders = holders.map_or(Ok(BTreeMap::new()), read_holders);
         Ok(Self {
-            authority,
+            authority: signer,
             number: number.ok_or(RevocationError::NoNumber)?,
             revoked: revoked.collect(),
             holders: holders.map_err(|_| RevocationError::BadHolders)?,
@@ -163,7 +153,7 @@ impl RevocationList {
         })
     }
 
-    /// The part that counts if an issuer of the fleet has signed it: people, and neither nodes nor issuers.
+    /// Keeps only the user entries. A fleet-wide intermediate CA cannot revoke nodes, CAs or serial numbers.
     pub(crate) fn of_people(mut self) -> Self {
         self.revoked.clear();
         self.holders
@@ -171,85 +161,83 @@ impl RevocationList {
         self
     }
 
-    /// The authority that has signed it.
     pub fn authority(&self) -> &AuthorityId {
         &self.authority
     }
 
-    /// Of two lists of one authority, the one with the higher number counts.
+    /// Returns the CRL number, which orders the CRLs of one CA.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The certificates that it takes back.
+    /// Returns the certificates that are revoked by serial number.
     pub fn revoked(&self) -> &[Revoked] {
         &self.revoked
     }
 
-    /// The holders of whom all certificates are taken back that go back to before a moment, and that moment.
+    /// Returns the revoked holders and their cutoffs.
     pub fn holders(&self) -> &BTreeMap<Holder, Timestamp> {
         &self.holders
     }
 
-    /// Whether it takes back all that `other` does.
+    /// Returns whether this CRL revokes everything that `other` revokes.
     pub fn covers(&self, other: &Self) -> bool {
-        let own: BTreeSet<_> = self.revoked.iter().map(|revoked| &revoked.serial).collect();
+        let own_serials: BTreeSet<_> = self.revoked.iter().map(|revoked| &revoked.serial).collect();
         let mut serials = other.revoked.iter().map(|revoked| &revoked.serial);
         let mut holders = other.holders.iter();
-        serials.all(|serial| own.contains(serial))
-            && holders.all(|(holder, before)| self.holders.get(holder) >= Some(before))
+        serials.all(|serial| own_serials.contains(serial))
+            && holders.all(|(holder, cutoff)| self.holders.get(holder) >= Some(cutoff))
     }
 
-    /// Of [`RevocationList::der`].
+    /// Returns the digest of [`RevocationList::der`].
     pub fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// As it was signed.
+    /// Returns the original signed encoding.
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// The same as PEM (RFC 7468).
+    /// Returns the CRL as PEM (RFC 7468).
     pub fn to_pem(&self) -> String {
         to_pem(PEM_LABEL, &self.der)
     }
 }
 
-/// The lists in a file that may have several, PEM one after the other; or one, DER.
+/// Splits a file into DER CRLs. The file contains either concatenated PEM CRLs or a single DER CRL.
 pub fn split(file: &[u8]) -> Vec<Vec<u8>> {
-    let lists = CertificateRevocationListDer::pem_slice_iter(file);
-    let lists: Vec<_> = lists
-        .filter_map(|list| Some(list.ok()?.as_ref().to_vec()))
+    let crls = CertificateRevocationListDer::pem_slice_iter(file);
+    let crls: Vec<_> = crls
+        .filter_map(|crl| Some(crl.ok()?.as_ref().to_vec()))
         .collect();
-    if lists.is_empty() {
+    if crls.is_empty() {
         return vec![file.to_vec()];
     }
-    lists
+    crls
 }
 
-/// Writes the extension by which a list names holders: a sequence of pairs, each the holder (`UTF8String`) and the moment
-/// (`GeneralizedTime`).
+/// Writes the revoked-holders extension: a sequence of (holder as `UTF8String`, cutoff as `GeneralizedTime`) pairs.
 pub(crate) fn write_holders(holders: &BTreeMap<Holder, Timestamp>, writer: DERWriter<'_>) {
     writer.write_sequence(|writer| {
-        for (holder, before) in holders {
+        for (holder, cutoff) in holders {
             writer.next().write_sequence(|writer| {
                 writer.next().write_utf8_string(&holder.to_path());
-                write_time(*before, writer.next());
+                write_time(*cutoff, writer.next());
             });
         }
     });
 }
 
-/// Reads what [`write_holders`] writes. Kinds of holders that are not known here are left out: a later version may have more.
+/// Parses the output of [`write_holders`]. Skips unknown kinds of holder, which a later version may add.
 fn read_holders(der: &[u8]) -> ASN1Result<BTreeMap<Holder, Timestamp>> {
     let mut holders = BTreeMap::new();
     yasna::parse_der(der, |reader| {
         reader.read_sequence_of(|pair| {
             pair.read_sequence(|parts| {
                 let holder = Holder::from_path(&parts.next().read_utf8string()?);
-                let before = read_time(parts.next())?;
-                holders.extend(holder.map(|holder| (holder, before)));
+                let cutoff = read_time(parts.next())?;
+                holders.extend(holder.map(|holder| (holder, cutoff)));
                 Ok(())
             })
         })

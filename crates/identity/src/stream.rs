@@ -1,4 +1,4 @@
-//! The one way in which a connection is wrapped: with what is known of its other side, and with what ends it early.
+//! The wrapper around every connection, which carries the peer's identity and enforces revocation and timeouts.
 
 use std::io;
 use std::pin::Pin;
@@ -12,19 +12,20 @@ use tonic::transport::server::Connected;
 use crate::admission::Place;
 use crate::live::RevocationGuard;
 
-/// A connection over `S`, to `P`.
+/// A connection over the transport `S`, with information `P` about its peer.
 #[derive(Debug)]
 pub struct PeerStream<S, P> {
     stream: S,
     peer: P,
+    /// Bytes that were already read from `stream`, and are returned before any others.
     first: Vec<u8>,
     guard: Option<RevocationGuard>,
     limit: Option<TimeLimit>,
-    /// Free again when the connection is gone.
+    /// Released when the connection is dropped.
     _place: Option<Place>,
 }
 
-/// The time within which so many bytes have to come.
+/// A deadline for receiving a minimum number of bytes.
 #[derive(Debug)]
 struct TimeLimit {
     deadline: Pin<Box<Sleep>>,
@@ -43,14 +44,14 @@ impl<S, P> PeerStream<S, P> {
         }
     }
 
-    /// The same, broken when a certificate is revoked to which it is tied.
+    /// Makes reads and writes fail once `guard` signals that the peer's certificate is revoked or has expired.
     pub(crate) fn guarded(self, guard: Option<RevocationGuard>) -> Self {
         Self { guard, ..self }
     }
 
-    /// The same, broken when its first `bytes` have not come within `time`.
-    pub(crate) fn limited(self, time: Duration, bytes: usize) -> Self {
-        let deadline = Box::pin(tokio::time::sleep(time));
+    /// Makes reads fail unless the first `bytes` bytes arrive within `timeout`.
+    pub(crate) fn limited(self, timeout: Duration, bytes: usize) -> Self {
+        let deadline = Box::pin(tokio::time::sleep(timeout));
         let limit = Some(TimeLimit {
             deadline,
             lacking: bytes,
@@ -58,20 +59,19 @@ impl<S, P> PeerStream<S, P> {
         Self { limit, ..self }
     }
 
-    /// The same with what counts it as open.
-    pub(crate) fn placed(self, place: Place) -> Self {
+    /// Holds `permit` for as long as the connection is open.
+    pub(crate) fn placed(self, permit: Place) -> Self {
         Self {
-            _place: Some(place),
+            _place: Some(permit),
             ..self
         }
     }
 
-    /// The same, where `first` was read already, and is read again from here.
-    pub(crate) fn unread(self, first: Vec<u8>) -> Self {
-        Self { first, ..self }
+    /// Pushes back bytes that were already read, so that the next reads return them.
+    pub(crate) fn unread(self, buffered: Vec<u8>) -> Self {
+        Self { first: buffered, ..self }
     }
 
-    /// The other end.
     pub fn peer(&self) -> &P {
         &self.peer
     }
@@ -92,9 +92,9 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let cut = this.guard.as_mut().map(|guard| guard.poll_cut(context));
-        if let Some(Poll::Ready(cut)) = cut {
-            return Poll::Ready(Err(cut));
+        let closed = this.guard.as_mut().map(|guard| guard.poll_cut(context));
+        if let Some(Poll::Ready(error)) = closed {
+            return Poll::Ready(Err(error));
         }
         if !this.first.is_empty() {
             let count = this.first.len().min(buffer.remaining());
@@ -102,18 +102,18 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
-        let read = Pin::new(&mut this.stream).poll_read(context, buffer);
+        let result = Pin::new(&mut this.stream).poll_read(context, buffer);
         let Some(limit) = &mut this.limit else {
-            return read;
+            return result;
         };
         limit.lacking = limit.lacking.saturating_sub(buffer.filled().len() - before);
         if limit.lacking == 0 {
             this.limit = None;
         } else if limit.deadline.as_mut().poll(context).is_ready() {
-            let slow = io::Error::new(io::ErrorKind::TimedOut, "the peer timed out");
-            return Poll::Ready(Err(slow));
+            let error = io::Error::new(io::ErrorKind::TimedOut, "the peer timed out");
+            return Poll::Ready(Err(error));
         }
-        read
+        result
     }
 }
 

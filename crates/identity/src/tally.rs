@@ -1,32 +1,31 @@
-//! A counter for events of which there may be thousands a second: the log tells of them now and then.
+//! A counter that rate-limits the logging of events that can occur thousands of times per second.
 
 use std::time::{Duration, Instant};
 
-/// How often a line in the log tells of them.
+/// The minimum interval between log messages.
 const TELL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many there were since the start.
+/// The total number of events, and when they were last logged.
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
     count: u64,
-    /// When that was last told, and how many there were then.
+    /// The time of the last log message and the count at that time.
     told: Option<(Instant, u64)>,
 }
 
 impl Tally {
-    /// Counts one more at `now`. When it is time to tell, gives how many there are, and how many of them since it was last
-    /// told: at the first, and then no sooner than 10 s after the last time.
+    /// Counts an event. If a log message is due, returns the total count and the count since the last message. A
+    /// message is due at the first event and then at most every 10 s.
     pub fn one_more(&mut self, now: Instant) -> Option<(u64, u64)> {
         self.count += 1;
-        let before = match self.told {
+        let previous_count = match self.told {
             Some((at, _)) if now.duration_since(at) < TELL_INTERVAL => return None,
-            told => told.map_or(0, |(_, before)| before),
+            last_logged => last_logged.map_or(0, |(_, previous_count)| previous_count),
         };
         self.told = Some((now, self.count));
-        Some((self.count, self.count - before))
+        Some((self.count, self.count - previous_count))
     }
 
-    /// How many there were.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -37,13 +36,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_are_told_once_in_ten_seconds_and_all_are_counted() {
-        let (mut tally, start) = (Tally::default(), Instant::now());
+    fn all_events_are_counted_but_logged_every_ten_seconds() {
+        let (mut counter, start) = (Tally::default(), Instant::now());
         let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
-        let told: Vec<_> = (0..250)
-            .filter_map(|tenths| tally.one_more(at(tenths)))
+        let logged: Vec<_> = (0..250)
+            .filter_map(|tenths| counter.one_more(at(tenths)))
             .collect();
-        assert_eq!(told, [(1, 1), (101, 100), (201, 100)]);
-        assert_eq!(tally.count(), 250);
+        assert_eq!(logged, [(1, 1), (101, 100), (201, 100)]);
+        assert_eq!(counter.count(), 250);
     }
 }

@@ -1,7 +1,7 @@
-//! Join tokens: what a new node needs in order to ask for its certificate.
+//! Join tokens, with which a new node requests its first certificate.
 //!
-//! A token says where an issuer is, by which authority to know it, and holds a secret that the issuer knows. It is one line
-//! of text, and as secret as a key for as long as it is good.
+//! A token is one line of text. It contains the address of the node that created it, the digest of the root CA, and a
+//! secret that this node verifies. Until it expires, it is as sensitive as a private key.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,41 +14,36 @@ use hafleet_model::{Digest, FleetName, NodeId};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// The beginning of every token.
 const PREFIX: &str = "hafleet-join-1.";
-/// The longest text that is read as a token.
+/// The maximum length of an encoded token, in bytes.
 const MAX_LEN: usize = 4096;
 const SECRET_LEN: usize = 32;
 
-/// A text that is no token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Not of the written form. What was there is not shown: it may be a part of a token.
+    /// The message omits the input, which may contain part of a secret.
     #[error(
         "not a join token; expected one line that starts with {PREFIX}, as printed by `hafleet pki token create`"
     )]
     BadForm,
-    /// The machine gives no random numbers.
     #[error("the system random number generator failed")]
     NoRandomness,
 }
 
-/// A join token.
+/// A decoded join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// By which the issuer knows it; not secret.
+    /// The public ID under which the creating node stores the token.
     pub id: String,
-    /// That the holder may ask.
+    /// Authorises the certificate request.
     pub secret: Confidential,
-    /// The fleet.
     pub fleet: FleetName,
-    /// For this node; any that the fleet does not know yet if none is named.
+    /// The node that may join. `None` allows any node that the fleet does not know yet.
     pub node: Option<NodeId>,
-    /// SHA-256 of the certificate (DER) of the authority that the issuer is to be known by.
+    /// The SHA-256 digest of the root CA certificate (DER) that authenticates the join listener.
     pub authority: Digest,
-    /// Where the issuer takes requests.
+    /// The address of the creating node's join listener.
     pub issuer: SocketAddr,
-    /// Until when it is good.
     pub expires_at: Timestamp,
 }
 
@@ -66,10 +61,10 @@ struct Written {
 }
 
 impl JoinToken {
-    /// A new id and a new secret.
+    /// Generates a random token ID and secret.
     ///
     /// # Errors
-    /// When the machine gives no random numbers.
+    /// Fails if the system random number generator fails.
     pub fn make_secret() -> Result<(String, Confidential), TokenError> {
         let random = |length| {
             let mut bytes = vec![0; length];
@@ -80,9 +75,9 @@ impl JoinToken {
         Ok((id, Confidential::new(random(SECRET_LEN)?)))
     }
 
-    /// The whole token as text. It holds the secret.
+    /// Encodes the token, including its secret.
     pub fn to_text(&self) -> Confidential {
-        let written = Written {
+        let payload = Written {
             id: self.id.clone(),
             secret: self.secret.expose().to_owned(),
             fleet: self.fleet.clone(),
@@ -91,8 +86,8 @@ impl JoinToken {
             issuer: self.issuer,
             expires_at: self.expires_at.as_second(),
         };
-        // All its parts have a written form.
-        let json = serde_json::to_vec(&written).unwrap_or_default();
+        // Serialising the payload cannot fail.
+        let json = serde_json::to_vec(&payload).unwrap_or_default();
         Confidential::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(json)))
     }
 }
@@ -109,22 +104,22 @@ impl FromStr for JoinToken {
         let json = URL_SAFE_NO_PAD
             .decode(body)
             .map_err(|_| TokenError::BadForm)?;
-        let written: Written = serde_json::from_slice(&json).map_err(|_| TokenError::BadForm)?;
+        let payload: Written = serde_json::from_slice(&json).map_err(|_| TokenError::BadForm)?;
         Ok(Self {
-            id: written.id,
-            secret: Confidential::new(written.secret),
-            fleet: written.fleet,
-            node: written.node,
-            authority: written.authority.parse().map_err(|_| TokenError::BadForm)?,
-            issuer: written.issuer,
-            expires_at: Timestamp::from_second(written.expires_at)
+            id: payload.id,
+            secret: Confidential::new(payload.secret),
+            fleet: payload.fleet,
+            node: payload.node,
+            authority: payload.authority.parse().map_err(|_| TokenError::BadForm)?,
+            issuer: payload.issuer,
+            expires_at: Timestamp::from_second(payload.expires_at)
                 .map_err(|_| TokenError::BadForm)?,
         })
     }
 }
 
 impl fmt::Display for JoinToken {
-    /// Without its secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node.as_ref().map_or("any new node", NodeId::as_str);
         write!(f, "token {} for {node} of fleet {}", self.id, self.fleet)
@@ -149,46 +144,46 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back_as_written_and_is_one_line_without_blanks() {
+    fn token_round_trips_and_has_no_whitespace() {
         let token = token();
         let text = token.to_text();
         assert!(!text.expose().contains(char::is_whitespace));
-        let read: JoinToken = format!("  {}\n", text.expose()).parse().unwrap();
-        assert_eq!(read, token);
-        let anybodys = JoinToken {
+        let parsed: JoinToken = format!("  {}\n", text.expose()).parse().unwrap();
+        assert_eq!(parsed, token);
+        let for_any_node = JoinToken {
             node: None,
             ..token
         };
         assert_eq!(
-            anybodys.to_text().expose().parse::<JoinToken>(),
-            Ok(anybodys)
+            for_any_node.to_text().expose().parse::<JoinToken>(),
+            Ok(for_any_node)
         );
     }
 
     #[test]
-    fn a_token_is_shown_without_its_secret() {
+    fn display_and_debug_omit_the_secret() {
         let token = token();
-        for shown in [
+        for output in [
             token.to_string(),
             format!("{token:?}"),
             format!("{:?}", token.to_text()),
         ] {
-            assert!(!shown.contains(token.secret.expose()), "{shown}");
-            assert!(!shown.contains(PREFIX), "{shown}");
+            assert!(!output.contains(token.secret.expose()), "{output}");
+            assert!(!output.contains(PREFIX), "{output}");
         }
     }
 
     #[test]
-    fn other_texts_are_refused_and_not_repeated() {
-        let good = token().to_text();
-        let good = good.expose();
+    fn malformed_tokens_are_rejected() {
+        let valid = token().to_text();
+        let valid = valid.expose();
         for text in [
             "",
             PREFIX,
             "x",
-            &good[1..],
-            &good[..good.len() - 3],
-            &format!("{good}.x"),
+            &valid[1..],
+            &valid[..valid.len() - 3],
+            &format!("{valid}.x"),
         ] {
             let error = text.parse::<JoinToken>().unwrap_err();
             assert_eq!(error, TokenError::BadForm, "{text}");

@@ -1,8 +1,8 @@
-//! Signers that count: the authorities of `ca.pem`, and the fleet's issuers below them.
+//! The trust anchors: the root CAs in `ca.pem`, and the fleet-wide intermediate CAs that they signed.
 //!
-//! An issuer of the whole fleet is told by its subject, which an authority gives to nothing else. It is a trust anchor as
-//! authorities are, so that who is certified by it need not show its certificate: calls are handed on with the caller's alone.
-//! It ceases to be one when an authority takes it back.
+//! A fleet-wide intermediate CA is recognised by its subject, which the root CA assigns to nothing else. It is a trust
+//! anchor of its own, so its certificates verify without a chain. Forwarded calls need this, because they carry only
+//! the caller's leaf certificate. It stops being a trust anchor when a root CA revokes it.
 
 use std::sync::Arc;
 
@@ -18,38 +18,39 @@ use crate::issuer;
 use crate::live::Material;
 use crate::revocation::known::Revocations;
 
-/// An issuer of the fleet that one of our authorities has signed.
+/// A fleet-wide intermediate CA that a trusted root CA signed.
 #[derive(Debug)]
 struct KnownIssuer {
     certificate: CertificateDer<'static>,
     revocable: Revocable,
 }
 
-/// Our authorities with the issuers that are known.
+/// The root CAs and the known fleet-wide intermediate CAs.
 #[derive(Debug)]
 pub(crate) struct Trust {
-    /// Those that count, and none that was taken back.
+    /// The intermediate CAs that are not revoked.
     issuers: Vec<CertificateDer<'static>>,
-    /// These, and those that were taken back.
+    /// All intermediate CAs, including revoked ones.
     known: Vec<KnownIssuer>,
     roots: Arc<RootCertStore>,
-    /// Holds certificates to `roots`, to their validity, and to the client's use.
+    /// Verifies a client certificate's chain, validity period and key usage against `roots`.
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl Trust {
-    /// In the authorities of `material`, and in the issuers of `fleet` among its own chain and `heard`, unless they are revoked.
+    /// Trusts the root CAs of `material`, and each unrevoked fleet-wide intermediate CA in `candidates` or in the local
+    /// certificate chain.
     pub(crate) fn new(
         fleet: &FleetName,
         material: &Material,
-        heard: &[CertificateDer<'static>],
+        candidates: &[CertificateDer<'static>],
         revocations: &Revocations,
     ) -> Self {
-        let own = material.certified.cert.iter().skip(1);
+        let local_chain = material.certified.cert.iter().skip(1);
         let mut known: Vec<KnownIssuer> = Vec::new();
-        for found in heard.iter().chain(own) {
-            let is_new = known.iter().all(|known| known.certificate != *found);
-            known.extend(KnownIssuer::read(fleet, found, &material.authorities).filter(|_| is_new));
+        for candidate in candidates.iter().chain(local_chain) {
+            let is_new = known.iter().all(|ca| ca.certificate != *candidate);
+            known.extend(KnownIssuer::read(fleet, candidate, &material.authorities).filter(|_| is_new));
         }
         let mut trust = Self {
             issuers: Vec::new(),
@@ -57,21 +58,20 @@ impl Trust {
             roots: Arc::clone(&material.roots),
             verifier: Arc::clone(&material.verifier),
         };
-        let counting = trust.known.iter();
-        let counting = counting.filter(|known| !revocations.is_revoked(&known.revocable));
-        let counting: Vec<_> = counting.map(|known| known.certificate.clone()).collect();
+        let unrevoked = trust.known.iter();
+        let unrevoked = unrevoked.filter(|ca| !revocations.is_revoked(&ca.revocable));
+        let unrevoked: Vec<_> = unrevoked.map(|ca| ca.certificate.clone()).collect();
         let mut roots = RootCertStore::clone(&material.roots);
-        // Each was read before.
-        let (added, _) = roots.add_parsable_certificates(counting.iter().cloned());
+        // These certificates have already been parsed successfully.
+        let (added, _) = roots.add_parsable_certificates(unrevoked.iter().cloned());
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         if let (true, Ok(verifier)) = (added > 0, verifier.build()) {
-            (trust.issuers, trust.roots, trust.verifier) = (counting, roots, verifier);
+            (trust.issuers, trust.roots, trust.verifier) = (unrevoked, roots, verifier);
         }
         trust
     }
 
-    /// The fleet's issuers that count.
     pub(crate) fn issuers(&self) -> &[CertificateDer<'static>] {
         &self.issuers
     }
@@ -84,33 +84,34 @@ impl Trust {
         &*self.verifier
     }
 
-    /// By what each certificate of `chain` can be taken back, and each issuer that has signed one of them without being there.
+    /// Returns the revocation keys of the certificates in `chain`, and of each known intermediate CA that signed one of
+    /// them but is not in the chain.
     pub(crate) fn behind(&self, chain: &[CertificateDer<'_>]) -> Vec<Revocable> {
-        let hidden = self.known.iter().filter(|known| {
-            let issuer = std::slice::from_ref(&known.certificate);
+        let omitted = self.known.iter().filter(|ca| {
+            let issuer = std::slice::from_ref(&ca.certificate);
             let mut chain = chain.iter();
-            !chain.clone().any(|shown| *shown == known.certificate)
-                && chain.any(|shown| certificate::is_signed_by_any(shown, issuer))
+            !chain.clone().any(|presented| *presented == ca.certificate)
+                && chain.any(|presented| certificate::is_signed_by_any(presented, issuer))
         });
-        let hidden = hidden.map(|known| known.revocable.clone());
-        // All of the chain were read in the handshake.
-        let shown = certificate::revocables(chain).unwrap_or_default();
-        shown.into_iter().chain(hidden).collect()
+        let omitted = omitted.map(|ca| ca.revocable.clone());
+        // The handshake has already parsed the whole chain.
+        let presented = certificate::revocables(chain).unwrap_or_default();
+        presented.into_iter().chain(omitted).collect()
     }
 }
 
 impl KnownIssuer {
-    /// The certificate `found`, if it is of an issuer of all of `fleet` by one of `authorities`.
+    /// Returns `None` unless `der` is a fleet-wide intermediate CA of `fleet` that one of `root_cas` signed.
     fn read(
         fleet: &FleetName,
-        found: &CertificateDer<'static>,
-        authorities: &[CertificateDer<'_>],
+        der: &CertificateDer<'static>,
+        root_cas: &[CertificateDer<'_>],
     ) -> Option<Self> {
-        let facts = certificate::facts(found).ok()?;
-        let is_one = facts.is_authority && facts.subject == issuer::subject_of_fleets(fleet);
-        (is_one && certificate::is_signed_by_any(found, authorities)).then(|| Self {
-            revocable: facts.revocable(),
-            certificate: found.clone(),
+        let details = certificate::facts(der).ok()?;
+        let is_fleet_ca = details.is_authority && details.subject == issuer::subject_of_fleets(fleet);
+        (is_fleet_ca && certificate::is_signed_by_any(der, root_cas)).then(|| Self {
+            revocable: details.revocable(),
+            certificate: der.clone(),
         })
     }
 }

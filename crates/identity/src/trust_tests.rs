@@ -1,4 +1,4 @@
-//! The fleet's issuer: whom it lets in, and that nobody is left of it once it is taken back.
+//! Tests of trusting and revoking the fleet-wide intermediate CA.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -19,8 +19,8 @@ use crate::verify::{Expected, Refusal};
 use crate::{ConnectError, connect};
 
 fn issuer(shop: &Authority) -> Issuer {
-    let made = shop.make_fleet_issuer(SystemTime::now()).unwrap();
-    let pem = [&*made.certificate_pem, &made.key_pem];
+    let issued = shop.make_fleet_issuer(SystemTime::now()).unwrap();
+    let pem = [&*issued.certificate_pem, &issued.key_pem];
     Issuer::from_pem(shop.fleet(), pem, ["issuer", "key"].map(Path::new)).unwrap()
 }
 
@@ -28,117 +28,118 @@ fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
-/// Whom `issuer` certifies, with its certificate behind their own or without.
+/// Returns credentials that `intermediate` signed. They present its certificate only if `sends_chain` is set.
 fn certified(
     shop: &Authority,
-    issuer: &Issuer,
-    whom: Principal,
-    shows_issuer: bool,
+    intermediate: &Issuer,
+    principal: Principal,
+    sends_chain: bool,
 ) -> Credentials {
     let key = KeyRequest::make().unwrap();
-    let request = IssueRequest::new(whom);
-    let chain = issuer.certify(key.request(), &request, SystemTime::now());
-    let (chain, issuers) = (chain.unwrap(), issuer.to_pem().certificate_pem);
-    let leaf = chain.strip_suffix(&*issuers).unwrap();
-    // Who does not show the issuer has it among the authorities, or it would not use the certificate itself.
-    let (ca, shown) = match shows_issuer {
+    let request = IssueRequest::new(principal);
+    let chain = intermediate.certify(key.request(), &request, SystemTime::now());
+    let (chain, intermediate_pem) = (chain.unwrap(), intermediate.to_pem().certificate_pem);
+    let leaf = chain.strip_suffix(&*intermediate_pem).unwrap();
+    // Without the chain, the client needs the intermediate CA in its CA file to load its own certificate.
+    let (ca, presented) = match sends_chain {
         true => (shop.certificate_pem().to_owned(), &*chain),
-        false => (format!("{}{issuers}", shop.certificate_pem()), leaf),
+        false => (format!("{}{intermediate_pem}", shop.certificate_pem()), leaf),
     };
-    let issued = key.certified(shown.to_owned());
-    let pem = [&ca, shown, &issued.key_pem].map(str::as_bytes);
+    let issued = key.certified(presented.to_owned());
+    let pem = [&ca, presented, &issued.key_pem].map(str::as_bytes);
     let files = IdentityFiles::from_directory(Path::new("test"));
     Credentials::from_pem(pem, &files, SystemTime::now()).unwrap()
 }
 
 #[tokio::test]
-async fn who_is_certified_by_the_fleets_issuer_is_let_in_and_out_with_it() {
+async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
     let shop = authority("shop");
-    let issuer = issuer(&shop);
-    for (whom, shows_issuer) in [
+    let intermediate = issuer(&shop);
+    for (principal, sends_chain) in [
         (node("lb2"), true),
         (node("lb2"), false),
         (ada(), true),
         (ada(), false),
     ] {
-        let what = format!("{whom}, sends chain: {shows_issuer}");
+        let case = format!("{principal}, sends chain: {sends_chain}");
         let server = issue(&shop, node("lb1"));
-        server.shared().hear(vec![issuer.certificate()]);
-        let serving = serve(&server).await;
-        let target = serving.address.to_string();
-        let client = certified(&shop, &issuer, whom, shows_issuer);
+        server.shared().hear(vec![intermediate.certificate()]);
+        let test_server = serve(&server).await;
+        let target = test_server.address.to_string();
+        let client = certified(&shop, &intermediate, principal, sends_chain);
         let open = connect(&client, &target, Expected::AnyNode).await.unwrap();
         let mut open = HealthClient::new(open.channel);
-        // People are told their names there, which is an answer too.
+        // The test server rejects users' requests with `PermissionDenied`, which still proves that the connection is
+        // open.
         let is_open = async |client: &mut HealthClient<_>| {
-            let answer = client.check(HealthCheckRequest::default()).await;
-            answer.map_or_else(
+            let response = client.check(HealthCheckRequest::default()).await;
+            response.map_or_else(
                 |status| status.code() == tonic::Code::PermissionDenied,
                 |_| true,
             )
         };
-        assert!(is_open(&mut open).await, "{what}");
+        assert!(is_open(&mut open).await, "{case}");
 
-        let serial = issuer.facts().serial.clone();
-        let list = shop.revoke(None, &vec![serial].into(), SystemTime::now());
-        assert!(server.revoke(list.unwrap().as_bytes()).unwrap());
-        assert!(!is_open(&mut open).await, "{what}");
-        let refused = connect(&client, &target, Expected::AnyNode).await;
+        let serial = intermediate.facts().serial.clone();
+        let crl = shop.revoke(None, &vec![serial].into(), SystemTime::now());
+        assert!(server.revoke(crl.unwrap().as_bytes()).unwrap());
+        assert!(!is_open(&mut open).await, "{case}");
+        let result = connect(&client, &target, Expected::AnyNode).await;
         assert!(
-            matches!(refused, Err(ConnectError::RefusedByThem { .. })),
-            "{what}: {refused:?}"
+            matches!(result, Err(ConnectError::RefusedByThem { .. })),
+            "{case}: {result:?}"
         );
-        // Nor does it come back by being named again.
+        // Setting the revoked CA again does not restore trust in it.
         server.shared().hear(Vec::new());
-        server.shared().hear(vec![issuer.certificate()]);
+        server.shared().hear(vec![intermediate.certificate()]);
         assert!(connect(&client, &target, Expected::AnyNode).await.is_err());
     }
 }
 
 #[tokio::test]
-async fn who_has_never_heard_of_the_issuer_takes_those_who_show_it() {
+async fn unknown_intermediate_ca_is_accepted_from_the_peers_chain() {
     let shop = authority("shop");
-    let issuer = issuer(&shop);
-    let serving = serve(&certified(&shop, &issuer, node("lb1"), true)).await;
-    let target = serving.address.to_string();
+    let intermediate = issuer(&shop);
+    let test_server = serve(&certified(&shop, &intermediate, node("lb1"), true)).await;
+    let target = test_server.address.to_string();
     let client = issue(&shop, ada());
     connect(&client, &target, Expected::AnyNode).await.unwrap();
 }
 
 #[test]
-fn a_person_is_vouched_for_without_the_issuers_certificate() {
+fn user_leaf_verifies_without_its_chain() {
     let shop = authority("shop");
-    let issuer = issuer(&shop);
-    let own = issue(&shop, node("lb1"));
-    let person = certified(&shop, &issuer, ada(), true);
-    let leaf = person.shared().material().certified.cert[0].clone();
-    assert_eq!(own.vouch_for_person(&leaf), Err(Refusal::OtherAuthority));
-    own.shared().hear(vec![issuer.certificate()]);
-    assert_eq!(own.vouch_for_person(&leaf).unwrap().principal, ada());
-    // Agents find it in their own chain, too.
-    let other = certified(&shop, &issuer, node("lb2"), true);
+    let intermediate = issuer(&shop);
+    let local = issue(&shop, node("lb1"));
+    let user = certified(&shop, &intermediate, ada(), true);
+    let leaf = user.shared().material().certified.cert[0].clone();
+    assert_eq!(local.vouch_for_person(&leaf), Err(Refusal::OtherAuthority));
+    local.shared().hear(vec![intermediate.certificate()]);
+    assert_eq!(local.vouch_for_person(&leaf).unwrap().principal, ada());
+    // An agent also trusts the intermediate CA in its own chain.
+    let other = certified(&shop, &intermediate, node("lb2"), true);
     assert_eq!(other.vouch_for_person(&leaf).unwrap().principal, ada());
     assert_eq!(
-        own.authority_marks(),
+        local.authority_marks(),
         issue(&shop, node("lb3")).authority_marks()
     );
 }
 
 #[test]
-fn a_key_stands_for_its_person_until_they_are_revoked() {
+fn token_owner_stays_valid_until_revoked() {
     let shop = authority("shop");
-    let own = issue(&shop, node("lb1"));
+    let local = issue(&shop, node("lb1"));
     let long_ago = SystemTime::now() - std::time::Duration::from_secs(900 * 86_400);
-    let old = shop.issue_at(&IssueRequest::new(ada()), long_ago).unwrap();
-    let refused = own.vouch_for_holder(&old.certificate_pem).unwrap_err();
-    assert!(refused.contains("expired"), "{refused}");
-    own.know_issuer(issuer(&shop));
-    let (identity, shown) = own.vouch_for_holder(&old.certificate_pem).unwrap();
+    let expired = shop.issue_at(&IssueRequest::new(ada()), long_ago).unwrap();
+    let error = local.vouch_for_holder(&expired.certificate_pem).unwrap_err();
+    assert!(error.contains("expired"), "{error}");
+    local.know_issuer(issuer(&shop));
+    let (identity, substitute) = local.vouch_for_holder(&expired.certificate_pem).unwrap();
     assert_eq!(identity.principal, ada());
-    // Others take what they are shown, and nobody takes the old one.
-    assert!(own.vouch_for_person(&shown).is_ok());
+    // The substitute passes normal verification, while the expired certificate does not.
+    assert!(local.vouch_for_person(&substitute).is_ok());
     assert_eq!(
-        own.vouch_for_person(&der(&old.certificate_pem)),
+        local.vouch_for_person(&der(&expired.certificate_pem)),
         Err(Refusal::Expired)
     );
 
@@ -146,62 +147,62 @@ fn a_key_stands_for_its_person_until_they_are_revoked() {
         holders: vec![Holder::from(&ada())],
         ..RevokeRequest::default()
     };
-    let list = shop.revoke(None, &request, SystemTime::now()).unwrap();
-    own.revoke(list.as_bytes()).unwrap();
-    assert!(own.vouch_for_holder(&old.certificate_pem).is_err());
-    assert_eq!(own.vouch_for_person(&shown), Err(Refusal::Revoked));
+    let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
+    local.revoke(crl.as_bytes()).unwrap();
+    assert!(local.vouch_for_holder(&expired.certificate_pem).is_err());
+    assert_eq!(local.vouch_for_person(&substitute), Err(Refusal::Revoked));
 }
 
 #[test]
-fn only_an_issuer_of_this_fleet_by_its_authority_counts() {
+fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
     let (shop, other) = (authority("shop"), authority("shop"));
-    let own = issue(&shop, node("lb1"));
+    let local = issue(&shop, node("lb1"));
     let lb1 = hafleet_model::NodeId::new("lb1").unwrap();
-    let of_node = shop.make_issuer(
+    let per_node_ca = shop.make_issuer(
         &lb1,
         std::time::Duration::from_secs(60),
         None,
         SystemTime::now(),
     );
-    let strangers = [
+    let untrusted = [
         other.make_fleet_issuer(SystemTime::now()).unwrap(),
-        of_node.unwrap(),
+        per_node_ca.unwrap(),
         other.issue(&IssueRequest::new(node("lb2"))).unwrap(),
     ];
-    own.shared().hear(
-        strangers
+    local.shared().hear(
+        untrusted
             .iter()
-            .map(|one| der(&one.certificate_pem))
+            .map(|issued| der(&issued.certificate_pem))
             .collect(),
     );
-    assert_eq!(own.authorities().len(), 1);
-    assert_eq!(own.shared().trust().issuers().len(), 0);
+    assert_eq!(local.authorities().len(), 1);
+    assert_eq!(local.shared().trust().issuers().len(), 0);
 }
 
 #[test]
-fn lists_by_the_issuer_take_back_people_and_nobody_else() {
+fn intermediate_ca_crl_revokes_only_users() {
     let shop = authority("shop");
-    let issuer = issuer(&shop);
-    let own = issue(&shop, node("lb1"));
-    let [eve, lb2] = [issue(&shop, ada()), issue(&shop, node("lb2"))].map(|one| one.facts());
+    let intermediate = issuer(&shop);
+    let local = issue(&shop, node("lb1"));
+    let [user, lb2] = [issue(&shop, ada()), issue(&shop, node("lb2"))].map(|credentials| credentials.facts());
     let request = RevokeRequest {
         serials: vec![lb2.serial.clone()],
         holders: vec![Holder::from(&ada()), Holder::from(&node("lb2"))],
     };
-    let list = issuer.revoke(&[], &request, SystemTime::now()).unwrap();
+    let crl = intermediate.revoke(&[], &request, SystemTime::now()).unwrap();
     assert!(
-        own.revoke(list.as_bytes()).is_err(),
+        local.revoke(crl.as_bytes()).is_err(),
         "a CRL from an unknown intermediate CA must be rejected"
     );
-    own.shared().hear(vec![issuer.certificate()]);
-    assert!(own.revoke(list.as_bytes()).unwrap());
-    assert!(own.revocations().is_revoked(&eve.revocable()));
-    assert!(!own.revocations().is_revoked(&lb2.revocable()));
+    local.shared().hear(vec![intermediate.certificate()]);
+    assert!(local.revoke(crl.as_bytes()).unwrap());
+    assert!(local.revocations().is_revoked(&user.revocable()));
+    assert!(!local.revocations().is_revoked(&lb2.revocable()));
 
-    // They cease to count with it.
-    let taken_back = vec![issuer.facts().serial.clone()].into();
-    let taken_back = shop.revoke(None, &taken_back, SystemTime::now()).unwrap();
-    assert!(own.revoke(taken_back.as_bytes()).unwrap());
-    assert!(!own.revocations().is_revoked(&eve.revocable()));
-    assert!(own.revocations().is_revoked(&issuer.facts().revocable()));
+    // Revoking the intermediate CA also drops its CRLs.
+    let ca_request = vec![intermediate.facts().serial.clone()].into();
+    let root_crl = shop.revoke(None, &ca_request, SystemTime::now()).unwrap();
+    assert!(local.revoke(root_crl.as_bytes()).unwrap());
+    assert!(!local.revocations().is_revoked(&user.revocable()));
+    assert!(local.revocations().is_revoked(&intermediate.facts().revocable()));
 }

@@ -1,8 +1,14 @@
-//! The rules of the handshake, with a message for each refusal.
+//! Certificate verification during the TLS handshake.
 //!
-//! Both sides hold the other to the same things, in this order: the certificate is one of our authority's, valid
-//! now and for this use; its SPIFFE id names our fleet; it is not revoked; and the issuer of a single node between it and
-//! the authority has vouched for a node, no person. A connecting agent further insists on a node, or on one given node. Host names are not looked at: addresses of load balancers change, identities do not.
+//! Both sides check, in this order, that the peer's certificate:
+//!
+//! 1. chains to a trusted CA, is currently valid and has the right key usage;
+//! 2. has a SPIFFE ID that names this fleet;
+//! 3. is not revoked;
+//! 4. is not a user certificate from a per-node intermediate CA.
+//!
+//! A client also requires the server to be a node, or one specific node. Host names are not checked, because a load
+//! balancer's address can change while its identity does not.
 
 use std::sync::Arc;
 
@@ -21,60 +27,51 @@ use crate::credentials::provider;
 use crate::live::LiveCredentials;
 use crate::principal::Principal;
 
-/// The node that a client wants to find at the other end.
+/// The node that a client requires the server to be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expected {
-    /// Any node of the fleet.
     AnyNode,
-    /// This node.
     Node(NodeId),
 }
 
-/// Why a certificate, ours or theirs, was refused.
+/// The reason why either side rejected a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum Refusal {
-    /// Signed by another authority.
     #[error("the certificate was issued by another CA")]
     OtherAuthority,
-    /// Of our authority, but it names another fleet.
+    /// A trusted CA signed the certificate, but its SPIFFE ID names another fleet.
     #[error("the certificate belongs to another fleet, {found}")]
     OtherFleet { found: FleetName },
-    /// Names nobody, or is not understood.
+    /// The certificate is malformed, or has no identity or the wrong key usage.
     #[error("the certificate is not usable: {reason}")]
     Unusable { reason: String },
-    /// A person's, where a node's is needed.
     #[error("the certificate belongs to user {found}, but only a node can act as a server")]
     NotANode { found: Principal },
-    /// Another node's than the expected.
     #[error("the certificate belongs to node {found}, but {expected} was expected")]
     OtherNode {
         found: NodeId,
-        /// The node that was to be reached.
         expected: NodeId,
     },
-    /// Expired, or not valid yet.
     #[error("the certificate has expired or is not valid yet")]
     Expired,
-    /// Its authority has taken it back.
     #[error("the certificate has been revoked")]
     Revoked,
-    /// The issuer of a node vouched for a person.
     #[error("the certificate of user {found} was issued by a per-node intermediate CA, which can certify only nodes")]
     NotByAuthority { found: Principal },
-    /// None was shown.
     #[error("no certificate was presented")]
     Missing,
-    /// The other side refused our certificate without a reason that TLS can carry: it names another fleet, or nobody.
+    /// The peer rejected the local certificate for a reason that has no specific TLS alert: it names another fleet or
+    /// has no identity.
     #[error("the certificate was not accepted; it probably belongs to another fleet")]
     NotAccepted,
-    /// Not about certificates.
+    /// A TLS failure that is unrelated to certificates.
     #[error("TLS failed: {reason}")]
     Protocol { reason: String },
 }
 
 impl Refusal {
-    /// The remedy, for the owner of the certificate.
+    /// Returns advice for the owner of the rejected certificate.
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Expired => {
@@ -89,7 +86,7 @@ impl Refusal {
         }
     }
 
-    /// The reason of a failed handshake, seen from the side that saw it fail.
+    /// Classifies a handshake error, which is either a local verification failure or an alert from the peer.
     pub(crate) fn of(error: &rustls::Error) -> Self {
         match error {
             rustls::Error::InvalidCertificate(error) => Self::of_certificate(error),
@@ -104,7 +101,7 @@ impl Refusal {
     fn of_certificate(error: &TlsCertificateError) -> Self {
         match error {
             TlsCertificateError::Other(OtherError(inner)) => match inner.downcast_ref::<Self>() {
-                Some(refusal) => refusal.clone(),
+                Some(rejection) => rejection.clone(),
                 None => Self::Unusable {
                     reason: inner.to_string(),
                 },
@@ -123,7 +120,7 @@ impl Refusal {
         }
     }
 
-    /// The alerts by which rustls and OpenSSL say what they hold against our certificate (RFC 8446 section 6.2).
+    /// Classifies the alerts that rustls and OpenSSL send when they reject a certificate (RFC 8446 section 6.2).
     fn of_alert(alert: AlertDescription) -> Self {
         match alert {
             AlertDescription::UnknownCA | AlertDescription::DecryptError => Self::OtherAuthority,
@@ -140,16 +137,16 @@ impl Refusal {
     }
 }
 
-pub(crate) fn refuse(refusal: Refusal) -> rustls::Error {
-    let error = match refusal {
-        // These have an alert of their own, so that the other side learns the reason too.
+pub(crate) fn refuse(rejection: Refusal) -> rustls::Error {
+    let error = match rejection {
+        // Revocation has its own TLS alert, so the peer also learns the reason.
         Refusal::Revoked => TlsCertificateError::Revoked,
-        refusal => TlsCertificateError::Other(OtherError(Arc::new(refusal))),
+        rejection => TlsCertificateError::Other(OtherError(Arc::new(rejection))),
     };
     rustls::Error::InvalidCertificate(error)
 }
 
-/// How signatures of handshakes are checked, for any verifier.
+/// Implements the handshake signature methods that all of this crate's verifiers share.
 macro_rules! signature_checks {
     () => {
         fn verify_tls12_signature(
@@ -179,7 +176,7 @@ macro_rules! signature_checks {
 }
 pub(crate) use signature_checks;
 
-/// Holds those who connect to the rules.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct ClientRules {
     shared: Arc<LiveCredentials>,
@@ -187,18 +184,18 @@ pub(crate) struct ClientRules {
 }
 
 impl ClientRules {
-    /// Nobody gets in without a certificate.
-    pub(crate) fn new(shared: Arc<LiveCredentials>) -> Self {
+    /// Creates a verifier that requires a client certificate.
+    pub(crate) fn new(live: Arc<LiveCredentials>) -> Self {
         Self {
-            shared,
+            shared: live,
             is_needed: true,
         }
     }
 
-    /// A certificate that is shown has to count; who shows none gets in.
-    pub(crate) fn for_visitors(shared: Arc<LiveCredentials>) -> Self {
+    /// Creates a verifier that accepts clients without a certificate, but verifies any that is presented.
+    pub(crate) fn for_visitors(live: Arc<LiveCredentials>) -> Self {
         Self {
-            shared,
+            shared: live,
             is_needed: false,
         }
     }
@@ -210,8 +207,8 @@ impl ClientCertVerifier for ClientRules {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // No hints: a client with a certificate of another authority would answer them with none at all, and
-        // would be told that it showed none rather than what is wrong with the one it has.
+        // Send no hints. A client whose certificate matches no hint would send no certificate, and would then get a
+        // "certificate required" alert instead of the real reason.
         &[]
     }
 
@@ -228,7 +225,7 @@ impl ClientCertVerifier for ClientRules {
     signature_checks!();
 }
 
-/// Holds those we connect to to the rules.
+/// Verifies server certificates.
 #[derive(Debug)]
 pub(crate) struct ServerRules {
     shared: Arc<LiveCredentials>,
@@ -240,8 +237,8 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
 }
 
 impl ServerRules {
-    pub(crate) fn new(shared: Arc<LiveCredentials>, expected: Expected) -> Self {
-        Self { shared, expected }
+    pub(crate) fn new(live: Arc<LiveCredentials>, expected: Expected) -> Self {
+        Self { shared: live, expected }
     }
 
     fn check_identity(
@@ -283,7 +280,7 @@ impl ServerCertVerifier for ServerRules {
             algorithms,
         );
         match chain {
-            // A person's certificate fails here for its use. Whom it names says more.
+            // A user certificate lacks the server key usage. Checking its identity produces a more helpful error.
             Err(rustls::Error::InvalidCertificate(
                 TlsCertificateError::InvalidPurpose
                 | TlsCertificateError::InvalidPurposeContext { .. },

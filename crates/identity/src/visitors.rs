@@ -1,6 +1,7 @@
-//! Connections for HTTP/1.1 of callers who may show a certificate of the fleet, and need not: on loopback without TLS,
-//! else with it. Whoever shows one is held to the same rules as on the agents' own port; who shows none is somebody of
-//! whom only the address is known, and what they may is for others to say.
+//! The listener for HTTP/1.1 clients, which uses TLS with an optional client certificate, or plain TCP on loopback.
+//!
+//! A presented certificate is verified as on the agent port. A client without one is anonymous, and the HTTP service
+//! decides what it may do.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,38 +18,36 @@ use crate::credentials::Credentials;
 use crate::live::LiveCredentials;
 use crate::stream::PeerStream;
 
-/// The other end of a connection, as far as the connection tells.
+/// The client of an HTTP connection, as far as the transport identifies it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Visitor {
-    /// The other end.
     pub remote: SocketAddr,
-    /// The holder of the certificate that was shown; none when none was.
+    /// The holder of the client certificate, if one was presented.
     pub caller: Option<Caller>,
-    /// The id of the user of this machine who has connected; none where nobody asked for it, or it is not known.
+    /// The UID of a local client. `None` if it was not looked up or is unknown.
     pub user: Option<u32>,
 }
 
-/// Tells the id of the user whose process is at the other end of a connection over loopback, if it can be told. May block.
+/// A function that returns the UID of the process at the other end of a loopback connection, if known. It may block.
 pub type WhichUser = Arc<dyn Fn(&TcpStream) -> Option<u32> + Send + Sync>;
 
-/// A connection of a visitor, with TLS or without.
+/// A plain or TLS connection from an HTTP client.
 pub type VisitorStream = PeerStream<Either<TcpStream, Box<TlsStream<TcpStream>>>, Visitor>;
 
-/// Connections of visitors.
 pub type Visitors = Listening<VisitorStream>;
 
 impl Visitors {
-    /// Accepts on `listener`, over TLS in the name of `credentials` where there are any. Without, it is for loopback: what is said
-    /// is read by whoever listens in. Of who comes over loopback `user` is asked, once and before anything is read. Needs a
+    /// Accepts connections on `listener`, over TLS if `credentials` is set. Plain connections can be eavesdropped on,
+    /// so use them only on loopback. For a loopback client, calls `uid_lookup` once before reading anything. Requires a
     /// tokio runtime.
     ///
     /// # Errors
-    /// When rustls refuses the certificate or key.
+    /// Fails if rustls rejects the certificate or key.
     pub fn listen(
         listener: TcpListener,
         credentials: Option<&Credentials>,
         limits: ConnectionLimits,
-        user: Option<WhichUser>,
+        uid_lookup: Option<WhichUser>,
     ) -> Result<Self, IncomingError> {
         let tls = match credentials {
             Some(credentials) => {
@@ -57,57 +56,57 @@ impl Visitors {
             }
             None => None,
         };
-        Self::start(listener, limits, move |stream, remote, place| {
-            let user = user.clone().filter(|_| remote.ip().is_loopback());
-            let_in(tls.clone(), user, stream, remote, place)
+        Self::start(listener, limits, move |stream, remote, permit| {
+            let uid_lookup = uid_lookup.clone().filter(|_| remote.ip().is_loopback());
+            let_in(tls.clone(), uid_lookup, stream, remote, permit)
         })
     }
 }
 
 async fn let_in(
     tls: Option<(TlsAcceptor, Arc<LiveCredentials>)>,
-    user: Option<WhichUser>,
+    uid_lookup: Option<WhichUser>,
     stream: TcpStream,
     remote: SocketAddr,
-    place: Place,
+    permit: Place,
 ) -> Result<VisitorStream, HandshakeError> {
-    let (stream, user) = match user {
-        Some(ask) => asked(ask, stream).await.map_err(HandshakeError::Broken)?,
+    let (stream, uid) = match uid_lookup {
+        Some(lookup) => asked(lookup, stream).await.map_err(HandshakeError::Broken)?,
         None => (stream, None),
     };
-    let visitor = |caller| Visitor {
+    let peer = |caller| Visitor {
         remote,
         caller,
-        user,
+        user: uid,
     };
-    let Some((acceptor, shared)) = tls else {
-        let stream = PeerStream::new(Either::Left(stream), visitor(None));
-        return Ok(stream.placed(place.belongs_to_nobody()));
+    let Some((acceptor, live)) = tls else {
+        let stream = PeerStream::new(Either::Left(stream), peer(None));
+        return Ok(stream.placed(permit.belongs_to_nobody()));
     };
     let stream = shake_hands(&acceptor, stream).await?;
     let caller = caller(&stream, remote)?;
-    let place = match &caller {
-        Some(caller) => place
+    let permit = match &caller {
+        Some(caller) => permit
             .belongs_to(&caller.identity)
             .map_err(HandshakeError::TurnedAway)?,
-        None => place.belongs_to_nobody(),
+        None => permit.belongs_to_nobody(),
     };
-    let guard = shared.guard(stream.get_ref().1.peer_certificates().unwrap_or_default());
-    let stream = PeerStream::new(Either::Right(Box::new(stream)), visitor(caller));
-    Ok(stream.guarded(Some(guard)).placed(place))
+    let guard = live.guard(stream.get_ref().1.peer_certificates().unwrap_or_default());
+    let stream = PeerStream::new(Either::Right(Box::new(stream)), peer(caller));
+    Ok(stream.guarded(Some(guard)).placed(permit))
 }
 
-/// The stream again, and the user who has connected.
-async fn asked(ask: WhichUser, stream: TcpStream) -> io::Result<(TcpStream, Option<u32>)> {
+/// Runs `lookup` on a blocking thread, and returns the stream with the client's UID.
+async fn asked(lookup: WhichUser, stream: TcpStream) -> io::Result<(TcpStream, Option<u32>)> {
     #[expect(
         clippy::disallowed_methods,
         reason = "the kernel responds immediately, and `Admission` bounds the number of concurrent lookups"
     )]
-    let asked = tokio::task::spawn_blocking(move || {
-        let user = ask(&stream);
-        (stream, user)
+    let task = tokio::task::spawn_blocking(move || {
+        let uid = lookup(&stream);
+        (stream, uid)
     });
-    Ok(asked.await?)
+    Ok(task.await?)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! TLS to servers that are no part of any fleet, such as the statistics page of a plain HAProxy.
+//! TLS connections to servers outside the fleet, such as the stats page of a standalone HAProxy.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,50 +15,46 @@ use tokio_rustls::client::TlsStream;
 use crate::credentials::provider;
 use crate::verify::signature_checks;
 
-/// Why a server outside of any fleet cannot be trusted.
+/// A failure to load CAs for, or connect to, an external server.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum WebError {
-    /// The file of authorities cannot be read.
     #[error("{}: {reason}", path.display())]
     Authority { path: PathBuf, reason: String },
-    /// Nobody is trusted.
     #[error("no trusted CA certificates found; specify a CA file")]
     Nobody,
-    /// The server's name cannot be in a certificate.
     #[error("{host:?} is not a valid TLS server name")]
     Name {
         host: String,
         source: InvalidDnsNameError,
     },
-    /// The handshake failed.
     #[error("TLS handshake failed: {0}")]
     Handshake(#[from] io::Error),
 }
 
-/// Authorities that count outside of any fleet.
+/// A TLS client configuration with the CAs that are trusted for external servers.
 #[derive(Clone)]
 pub struct WebTrust(Arc<ClientConfig>);
 
 impl WebTrust {
-    /// Trusts the authorities in `file` (PEM), or those of the machine.
+    /// Trusts the CAs in the PEM `file`, or the system's CAs if there is no file.
     ///
     /// # Errors
-    /// When the file cannot be read, or nobody would be trusted.
+    /// Fails if the file is unreadable or no CA is found.
     pub fn load(file: Option<&Path>) -> Result<Self, WebError> {
         let mut roots = RootCertStore::empty();
         match file {
             Some(path) => {
-                let wrong = |reason: String| WebError::Authority {
+                let invalid = |reason: String| WebError::Authority {
                     path: path.to_owned(),
                     reason,
                 };
-                let read = CertificateDer::pem_file_iter(path);
-                for certificate in read.map_err(|error| wrong(error.to_string()))? {
-                    let certificate = certificate.map_err(|error| wrong(error.to_string()))?;
+                let certificates = CertificateDer::pem_file_iter(path);
+                for certificate in certificates.map_err(|error| invalid(error.to_string()))? {
+                    let certificate = certificate.map_err(|error| invalid(error.to_string()))?;
                     roots
                         .add(certificate)
-                        .map_err(|error| wrong(error.to_string()))?;
+                        .map_err(|error| invalid(error.to_string()))?;
                 }
             }
             None => {
@@ -68,10 +64,10 @@ impl WebTrust {
         Self::trusting(roots)
     }
 
-    /// Trusts the authorities in `pem`, which came from `origin`.
+    /// Trusts the CAs in `pem`. `origin` names their source in error messages.
     ///
     /// # Errors
-    /// When there are none, or they cannot be read.
+    /// Fails if `pem` is malformed or contains no CA.
     pub fn of(pem: &str, origin: &str) -> Result<Self, WebError> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -94,16 +90,16 @@ impl WebTrust {
         Ok(Self(Arc::new(config.with_no_client_auth())))
     }
 
-    /// The same for clients that make connections by themselves.
+    /// Returns the configuration, for clients that open their own connections.
     pub fn config(&self) -> ClientConfig {
         ClientConfig::clone(&self.0)
     }
 
-    /// Trusts whoever answers, as health checks from outside do. For questions that carry no secret, and whose answer says no more
-    /// than that somebody serves.
+    /// Trusts any server, as external health checks do. Use this only for probes that send no secret and only test
+    /// whether a server responds.
     ///
     /// # Errors
-    /// When rustls has no TLS.
+    /// Fails if rustls supports none of its default protocol versions.
     pub fn anybody() -> Result<Self, rustls::Error> {
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
@@ -113,10 +109,10 @@ impl WebTrust {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Speaks TLS over `stream` with the server that is called `host`.
+    /// Performs a TLS handshake over `stream` with the server named `host`.
     ///
     /// # Errors
-    /// When it cannot prove that it is.
+    /// Fails if `host` is invalid or the server cannot be authenticated.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -133,7 +129,7 @@ impl WebTrust {
     }
 }
 
-/// Takes every certificate whose key the server has.
+/// Accepts any certificate, provided that the server has its private key.
 #[derive(Debug)]
 pub(crate) struct Anybody;
 

@@ -1,38 +1,36 @@
-//! Files that are no text: PKCS #12 (`.pfx`, `.p12`), as Windows and Java export a certificate with its key, and DER.
+//! Conversion of binary certificate files to PEM: DER, and the PKCS #12 archives (`.pfx`, `.p12`) that Windows and Java
+//! export.
 
 use p12_keystore::Pkcs12Archive;
 
 use crate::certificate::to_pem;
 
-/// Why a file that is no text gives no certificate.
+/// A failure to convert a binary certificate file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BinaryError {
-    /// A PKCS #12 file for which no password was given.
     #[error("the file is password-protected; write the password to a file and pass it with --password-file")]
     NoPassword,
-    /// A PKCS #12 file that does not open.
     #[error("cannot decrypt the file: the password is wrong or the file is corrupt")]
     Locked,
-    /// Anything else.
     #[error("the file is not PEM, PKCS #12 or a DER certificate; export it as PEM")]
     Unknown,
 }
 
-/// The kind of a file of ASN.1, by its first element.
+/// The format of an ASN.1 file, detected from its first element.
 #[derive(Debug, PartialEq, Eq)]
 enum Kind {
-    /// PFX (RFC 7292, section 4), whose version is 3.
+    /// A PFX structure starts with its version, 3 (RFC 7292, section 4).
     Pkcs12,
-    /// A certificate begins with a sequence (RFC 5280, section 4.1).
+    /// A certificate starts with a sequence (RFC 5280, section 4.1).
     Certificate,
-    /// A key begins with its version, 0 or 1 (RFC 5208, section 5; RFC 8017, appendix A.1.2; RFC 5915, section 3).
+    /// A key starts with its version, 0 or 1 (RFC 5208, section 5; RFC 8017, appendix A.1.2; RFC 5915, section 3).
     Key,
 }
 
-/// The text of a file with certificates and keys, which may be PEM already.
+/// Converts a file of certificates and keys to PEM. Text is returned unchanged.
 ///
 /// # Errors
-/// When it is no text and cannot be read; never with a part of a key in it.
+/// Fails if a binary file cannot be decoded or decrypted. The error never contains key material.
 pub fn pem_of(bytes: Vec<u8>, password: Option<&str>) -> Result<String, BinaryError> {
     match kind(&bytes) {
         Some(Kind::Pkcs12) => pkcs12(&bytes, password),
@@ -66,7 +64,7 @@ fn kind(bytes: &[u8]) -> Option<Kind> {
     }
 }
 
-/// The content of the sequence in `bytes` (X.690, sections 8.1.2 and 8.1.3); PKCS #12 may leave its length open.
+/// Returns the content of the outer sequence (X.690, sections 8.1.2 and 8.1.3). PKCS #12 may use an indefinite length.
 fn content(bytes: &[u8]) -> Option<&[u8]> {
     let [0x30, length, rest @ ..] = bytes else {
         return None;
@@ -77,7 +75,8 @@ fn content(bytes: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// PKCS #8 has the algorithm behind the version, PKCS #1 a number, SEC1 the key itself.
+/// Returns the PEM label of a DER key. The version is followed by the algorithm in PKCS #8, an integer in PKCS #1, and
+/// the key itself in SEC1.
 fn key_label(bytes: &[u8]) -> &'static str {
     match content(bytes).and_then(|content| content.get(3)) {
         Some(0x30) => "PRIVATE KEY",

@@ -5,7 +5,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use super::*;
 
-/// A certificate with its key, both as PEM, and what it needs to sign others.
+/// A PEM certificate and key that can also sign other certificates.
 struct Made {
     certificate: String,
     key: String,
@@ -41,7 +41,7 @@ fn make(name: &str, days: (i64, i64), signer: Option<&Made>) -> Made {
     }
 }
 
-/// A root, what it signed, and what that signed.
+/// Returns a leaf, an intermediate CA and a root CA, in that order.
 fn three() -> [Made; 3] {
     let root = make("root", (-1, 90), None);
     let middle = make("middle", (-1, 90), Some(&root));
@@ -56,7 +56,7 @@ fn refusal(texts: &[&str]) -> BundleError {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn any_order_becomes_the_right_one(
+    fn any_input_order_is_normalised(
         order in Just(vec![0, 1, 2, 3]).prop_shuffle(),
         is_one_file in any::<bool>(),
     ) {
@@ -74,20 +74,20 @@ proptest! {
         prop_assert_eq!(chain, ["CN=middle", "CN=root"]);
         let wanted: String = [1, 2, 3, 0].iter().map(|at| parts[*at].as_str()).collect();
         prop_assert_eq!(bundle.pem().expose(), wanted.replace('\r', ""));
-        // What was put in order is left as it is.
+        // Reading an already ordered bundle changes nothing.
         prop_assert_eq!(Bundle::read([bundle.pem().expose()]).unwrap(), bundle);
     }
 
     #[test]
-    fn no_text_makes_it_panic(text in "(-----(BEGIN|END) (PRIVATE KEY|CERTIFICATE|X)-----\n|[a-z=A+/]{0,70}\n|MII\n){0,8}") {
+    fn malformed_pem_never_panics(text in "(-----(BEGIN|END) (PRIVATE KEY|CERTIFICATE|X)-----\n|[a-z=A+/]{0,70}\n|MII\n){0,8}") {
         let _ = Bundle::read([text.as_str()]);
     }
 }
 
 #[test]
-fn facts_are_those_that_people_and_haproxy_compare() {
-    let made = make("www", (-1, 90), None);
-    let bundle = Bundle::read([made.certificate.as_str(), &made.key]).unwrap();
+fn leaf_has_names_fingerprints_and_key_type() {
+    let generated = make("www", (-1, 90), None);
+    let bundle = Bundle::read([generated.certificate.as_str(), &generated.key]).unwrap();
     let leaf = bundle.leaf();
     assert_eq!(leaf.names, ["www.example.com"]);
     assert_eq!((leaf.sha1.len(), leaf.sha256.len()), (40, 64));
@@ -96,22 +96,22 @@ fn facts_are_those_that_people_and_haproxy_compare() {
 }
 
 #[test]
-fn parts_that_do_not_belong_together_are_refused() {
+fn mismatched_parts_are_rejected() {
     let [leaf, middle, root] = three();
     let (www, key) = (leaf.certificate.as_str(), leaf.key.as_str());
     let other = make("other", (-1, 90), None);
-    let wrong = refusal(&[www, &other.key]);
+    let wrong_key = refusal(&[www, &other.key]);
     assert_eq!(
-        wrong,
+        wrong_key,
         BundleError::WrongKey {
             subjects: "CN=www".into()
         }
     );
-    let strangers = BundleError::Strangers {
+    let unrelated = BundleError::Strangers {
         subjects: "CN=other".into(),
     };
-    assert_eq!(refusal(&[www, key, &other.certificate]), strangers);
-    // What stands between is missing.
+    assert_eq!(refusal(&[www, key, &other.certificate]), unrelated);
+    // The intermediate CA is missing.
     let gap = BundleError::Strangers {
         subjects: "CN=root".into(),
     };
@@ -123,12 +123,12 @@ fn parts_that_do_not_belong_together_are_refused() {
         refusal(&[www, key, &other.key]),
         BundleError::ManyKeys { count: 2 }
     );
-    // The same file twice is no harm.
+    // Duplicate files are accepted.
     assert!(Bundle::read([www, key, www, key, &middle.certificate]).is_ok());
 }
 
 #[test]
-fn an_authority_of_the_same_name_and_another_key_is_no_signer() {
+fn ca_with_same_name_but_other_key_is_unrelated() {
     let old = make("root", (-1, 90), None);
     let new = make("root", (-1, 90), None);
     let leaf = make("www", (-1, 90), Some(&new));
@@ -137,20 +137,20 @@ fn an_authority_of_the_same_name_and_another_key_is_no_signer() {
 }
 
 #[test]
-fn what_is_cut_or_encrypted_or_of_no_use_is_named() {
-    let made = make("www", (-1, 90), None);
-    let (www, key) = (made.certificate.as_str(), made.key.as_str());
+fn truncated_encrypted_and_unexpected_sections_are_reported() {
+    let generated = make("www", (-1, 90), None);
+    let (www, key) = (generated.certificate.as_str(), generated.key.as_str());
     let half = &key[..key.len() / 2];
     assert_eq!(refusal(&[www, half]), BundleError::CutShort);
-    let bent = key.replacen("MI", "%%", 1);
+    let corrupt = key.replacen("MI", "%%", 1);
     assert!(matches!(
-        refusal(&[www, &bent]),
+        refusal(&[www, &corrupt]),
         BundleError::Malformed { .. }
     ));
     let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
     assert_eq!(refusal(&[www, &encrypted]), BundleError::EncryptedKey);
-    let old = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMIIB\n-----END RSA PRIVATE KEY-----\n";
-    assert_eq!(refusal(&[www, old]), BundleError::EncryptedKey);
+    let legacy_encrypted = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMIIB\n-----END RSA PRIVATE KEY-----\n";
+    assert_eq!(refusal(&[www, legacy_encrypted]), BundleError::EncryptedKey);
     let request = www.replace("CERTIFICATE", "CERTIFICATE REQUEST");
     assert!(
         refusal(&[&request])
@@ -160,7 +160,7 @@ fn what_is_cut_or_encrypted_or_of_no_use_is_named() {
 }
 
 #[test]
-fn the_certificate_has_to_be_valid_and_its_chain_should() {
+fn expired_leaf_is_an_error_and_expired_chain_a_warning() {
     let read = |signer: &Made, leaf: &Made| {
         Bundle::read([leaf.certificate.as_str(), &leaf.key, &signer.certificate]).unwrap()
     };
@@ -173,34 +173,34 @@ fn the_certificate_has_to_be_valid_and_its_chain_should() {
         "{warnings:?}"
     );
     let root = make("root", (-1, 90), None);
-    for (days, word) in [((1, 90), "not valid before"), ((-9, -1), "expired")] {
+    for (days, expected) in [((1, 90), "not valid before"), ((-9, -1), "expired")] {
         let bundle = read(&root, &make("www", days, Some(&root)));
         let error = bundle.check_time(Timestamp::now()).unwrap_err();
-        assert!(error.to_string().contains(word), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[test]
-fn an_authority_that_is_there_twice_stands_in_the_chain_once() {
+fn cross_signed_ca_appears_in_the_chain_once() {
     let old = make("old root", (-1, 90), None);
     let root = make("root", (-1, 90), None);
     let leaf = make("www", (-1, 90), Some(&root));
-    // The same authority, signed by the older one, for a shorter time.
-    let mut crossed = params("root", (-1, 9));
-    crossed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let crossed = crossed.signed_by(root.issuer.key(), &old.issuer).unwrap();
-    let crossed = crossed.pem();
-    let parts = [&leaf.certificate, &crossed, &root.certificate, &leaf.key];
+    // The same CA, cross-signed by the older root with a shorter lifetime.
+    let mut cross_signed = params("root", (-1, 9));
+    cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let cross_signed = cross_signed.signed_by(root.issuer.key(), &old.issuer).unwrap();
+    let cross_signed = cross_signed.pem();
+    let parts = [&leaf.certificate, &cross_signed, &root.certificate, &leaf.key];
     let bundle = Bundle::read(parts.map(String::as_str)).unwrap();
-    let wanted = [&leaf.certificate, &root.certificate, &leaf.key];
+    let expected = [&leaf.certificate, &root.certificate, &leaf.key];
     assert_eq!(
         bundle.pem().expose(),
-        wanted.map(String::as_str).concat().replace('\r', "")
+        expected.map(String::as_str).concat().replace('\r', "")
     );
-    let left_out = bundle.left_out();
+    let omitted = bundle.left_out();
     assert!(
-        left_out.len() == 1 && left_out[0].contains("CN=root issued by CN=old root"),
-        "{left_out:?}"
+        omitted.len() == 1 && omitted[0].contains("CN=root issued by CN=old root"),
+        "{omitted:?}"
     );
     assert!(
         Bundle::read([bundle.pem().expose()])
@@ -211,11 +211,11 @@ fn an_authority_that_is_there_twice_stands_in_the_chain_once() {
 }
 
 #[test]
-fn parameters_go_along_and_a_byte_order_mark_does_not() {
-    let made = make("www", (-1, 90), None);
+fn dh_parameters_are_kept_and_byte_order_mark_is_dropped() {
+    let generated = make("www", (-1, 90), None);
     let parameters = "-----BEGIN DH PARAMETERS-----\nMIIBCAKCAQEA\n-----END DH PARAMETERS-----\n";
-    let marked = format!("\u{feff}{}", made.certificate);
-    let bundle = Bundle::read([marked.as_str(), parameters, &made.key]).unwrap();
+    let with_bom = format!("\u{feff}{}", generated.certificate);
+    let bundle = Bundle::read([with_bom.as_str(), parameters, &generated.key]).unwrap();
     let pem = bundle.pem().expose();
     assert!(
         pem.starts_with("-----BEGIN") && pem.ends_with(parameters),
@@ -224,7 +224,7 @@ fn parameters_go_along_and_a_byte_order_mark_does_not() {
 }
 
 #[test]
-fn a_missing_chain_is_a_warning() {
+fn missing_chain_is_a_warning() {
     let [leaf, ..] = three();
     let bundle = Bundle::read([leaf.certificate.as_str(), &leaf.key]).unwrap();
     assert!(
@@ -235,38 +235,38 @@ fn a_missing_chain_is_a_warning() {
 }
 
 #[test]
-fn no_key_is_shown() {
-    let made = make("www", (-1, 90), None);
-    let bundle = Bundle::read([made.certificate.as_str(), &made.key]).unwrap();
-    let secret = made.key.lines().nth(1).unwrap();
+fn debug_output_omits_the_key() {
+    let generated = make("www", (-1, 90), None);
+    let bundle = Bundle::read([generated.certificate.as_str(), &generated.key]).unwrap();
+    let secret = generated.key.lines().nth(1).unwrap();
     assert!(bundle.pem().expose().contains(secret));
     assert!(!format!("{bundle:?}").contains(secret));
 }
 
 #[test]
-fn files_that_are_no_text_are_read_as_windows_and_java_write_them() {
+fn pkcs12_and_der_files_are_converted() {
     let dir = tempfile::tempdir().unwrap();
     let [leaf, middle, _] = three();
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("key.pem"), &leaf.key).unwrap();
     std::fs::write(path("leaf.pem"), &leaf.certificate).unwrap();
     std::fs::write(path("chain.pem"), &middle.certificate).unwrap();
-    let openssl = |words: &[&str]| {
+    let openssl = |args: &[&str]| {
         let output = std::process::Command::new("openssl")
-            .args(words)
+            .args(args)
             .output()
             .unwrap();
         assert!(
             output.status.success(),
-            "{words:?}: {}",
+            "{args:?}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         output.stdout
     };
     let (key, certificate, chain) = (path("key.pem"), path("leaf.pem"), path("chain.pem"));
-    let pfx = |password: &str, more: &[&str]| {
-        let out = format!("pass:{password}");
-        let words = [
+    let pfx = |password: &str, extra_args: &[&str]| {
+        let passout = format!("pass:{password}");
+        let args = [
             "pkcs12",
             "-export",
             "-inkey",
@@ -276,11 +276,11 @@ fn files_that_are_no_text_are_read_as_windows_and_java_write_them() {
             "-certfile",
             &chain,
             "-passout",
-            &out,
+            &passout,
         ];
-        openssl(&[&words, more].concat())
+        openssl(&[&args, extra_args].concat())
     };
-    let old = [
+    let legacy_ciphers = [
         "-keypbe",
         "PBE-SHA1-3DES",
         "-certpbe",
@@ -292,7 +292,7 @@ fn files_that_are_no_text_are_read_as_windows_and_java_write_them() {
         Bundle::read([leaf.key.as_str(), &leaf.certificate, &middle.certificate]).unwrap();
     for (bytes, password) in [
         (pfx("geheim ü", &[]), Some("geheim ü")),
-        (pfx("secret", &old), Some("secret")),
+        (pfx("secret", &legacy_ciphers), Some("secret")),
         (pfx("", &[]), None),
     ] {
         let pem = pem_of(bytes, password).unwrap();
@@ -308,7 +308,7 @@ fn files_that_are_no_text_are_read_as_windows_and_java_write_them() {
     );
 
     let der =
-        |words: &[&str]| pem_of(openssl(&[words, &["-outform", "DER"]].concat()), None).unwrap();
+        |args: &[&str]| pem_of(openssl(&[args, &["-outform", "DER"]].concat()), None).unwrap();
     let parts = [
         der(&["x509", "-in", &certificate]),
         der(&["x509", "-in", &chain]),
@@ -318,14 +318,14 @@ fn files_that_are_no_text_are_read_as_windows_and_java_write_them() {
         Bundle::read(parts.iter().map(String::as_str)).unwrap(),
         expected
     );
-    let old_key = der(&["ec", "-in", &key]);
-    let parts = [leaf.certificate.as_str(), &old_key];
-    assert!(Bundle::read(parts).is_ok(), "{old_key}");
+    let sec1_key = der(&["ec", "-in", &key]);
+    let parts = [leaf.certificate.as_str(), &sec1_key];
+    assert!(Bundle::read(parts).is_ok(), "{sec1_key}");
 }
 
 proptest! {
     #[test]
-    fn any_file_is_read_or_refused(head in prop::sample::select(vec![vec![], vec![0x30, 0x82, 0, 9, 2, 1, 3], vec![0x30, 0x80, 2, 1, 3], vec![0x30, 0x20, 2, 1, 0]]), rest in any::<Vec<u8>>()) {
+    fn arbitrary_bytes_never_panic(head in prop::sample::select(vec![vec![], vec![0x30, 0x82, 0, 9, 2, 1, 3], vec![0x30, 0x80, 2, 1, 3], vec![0x30, 0x20, 2, 1, 0]]), rest in any::<Vec<u8>>()) {
         let bytes = [head, rest].concat();
         if let Ok(text) = pem_of(bytes, Some("x")) {
             let _ = Bundle::read([text.as_str()]);

@@ -1,85 +1,85 @@
-//! The order of a chain: the certificate of the key first, then each issuer.
+//! Ordering of a certificate chain: the leaf first, then each issuer.
 
 use super::BundleError;
 use super::facts::{self, Links};
 use super::sections::Certificate;
 
-/// Certificates in the order in which clients want them (RFC 8446, section 4.4.2).
+/// Certificates in the order that TLS clients expect (RFC 8446, section 4.4.2).
 pub(super) struct Ordered<'c> {
     pub(super) leaf: &'c Certificate,
     pub(super) chain: Vec<&'c Certificate>,
-    /// Other certificates of authorities in the chain, with those that signed them.
+    /// Alternative (cross-signed) certificates of CAs in the chain, and their issuers.
     pub(super) twins: Vec<&'c Certificate>,
 }
 
-/// Orders `certificates` from the one that has `public_key`; all of them have to be of its chain. An authority may be there
-/// twice, as when an older one has signed it as well: the certificate that is valid for longer is taken.
+/// Builds the chain from the leaf that has `public_key`, and fails if a certificate is unrelated to it. If a CA appears
+/// twice, such as when an older CA cross-signed it, the chain uses the certificate that expires later.
 pub(super) fn order<'c>(
     certificates: &'c [Certificate],
     public_key: &[u8],
 ) -> Result<Ordered<'c>, BundleError> {
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     for certificate in certificates {
-        left.push((certificate, facts::links(&certificate.der)?));
+        remaining.push((certificate, facts::links(&certificate.der)?));
     }
-    let owners: Vec<_> = (0..left.len())
-        .filter(|at| left[*at].1.public_key == public_key)
+    let leaves: Vec<_> = (0..remaining.len())
+        .filter(|index| remaining[*index].1.public_key == public_key)
         .collect();
-    let at = match owners.as_slice() {
+    let index = match leaves.as_slice() {
         [] => {
-            let subjects = subjects(&left)?;
+            let subjects = subjects(&remaining)?;
             return Err(BundleError::WrongKey { subjects });
         }
-        [at] => *at,
+        [index] => *index,
         many => return Err(BundleError::ManyLeaves { count: many.len() }),
     };
-    let (leaf, mut links) = left.remove(at);
+    let (leaf, mut links) = remaining.remove(index);
     let mut chain = Vec::new();
-    let mut authorities = Vec::new();
+    let mut cas = Vec::new();
     loop {
-        let signers = (0..left.len()).filter(|at| {
-            let signer = &left[*at].1;
+        let signers = (0..remaining.len()).filter(|index| {
+            let signer = &remaining[*index].1;
             is_signer(signer, &links) && !signer.is_same_authority(&links)
         });
-        let Some(at) = signers.max_by_key(|at| (left[*at].1.not_after, usize::MAX - at)) else {
+        let Some(index) = signers.max_by_key(|index| (remaining[*index].1.not_after, usize::MAX - index)) else {
             break;
         };
-        let (signer, signer_links) = left.remove(at);
+        let (signer, signer_links) = remaining.remove(index);
         chain.push(signer);
-        authorities.push(signer_links.clone());
+        cas.push(signer_links.clone());
         links = signer_links;
     }
-    let mut twins = Vec::new();
-    while let Some(at) = left.iter().position(|(_, other)| {
-        let mut known = authorities.iter();
-        known.any(|known| other.is_same_authority(known) || is_signer(other, known))
+    let mut redundant = Vec::new();
+    while let Some(index) = remaining.iter().position(|(_, other)| {
+        let mut chain_cas = cas.iter();
+        chain_cas.any(|ca| other.is_same_authority(ca) || is_signer(other, ca))
     }) {
-        let (twin, twin_links) = left.remove(at);
-        twins.push(twin);
-        authorities.push(twin_links);
+        let (duplicate, duplicate_links) = remaining.remove(index);
+        redundant.push(duplicate);
+        cas.push(duplicate_links);
     }
-    if left.is_empty() {
-        return Ok(Ordered { leaf, chain, twins });
+    if remaining.is_empty() {
+        return Ok(Ordered { leaf, chain, twins: redundant });
     }
-    let subjects = subjects(&left)?;
+    let subjects = subjects(&remaining)?;
     Err(BundleError::Strangers { subjects })
 }
 
-/// Whether `signer` signed the certificate of `links`, as both say themselves. Names alone do not tell apart the old
-/// and the new certificate of one authority, so that key identifiers have to agree where both have them.
+/// Returns whether `signer` issued the certificate of `links`, without verifying the signature. Names alone cannot
+/// distinguish a CA's old and new keys, so the key identifiers must also match if both are present.
 fn is_signer(signer: &Links, links: &Links) -> bool {
-    let is_named = signer.subject == links.issuer;
-    let is_keyed = match (&signer.key_id, &links.issuer_key_id) {
-        (Some(id), Some(wanted)) => id == wanted,
+    let name_matches = signer.subject == links.issuer;
+    let key_matches = match (&signer.key_id, &links.issuer_key_id) {
+        (Some(id), Some(expected)) => id == expected,
         _ => true,
     };
-    is_named && is_keyed
+    name_matches && key_matches
 }
 
-fn subjects(of: &[(&Certificate, Links)]) -> Result<String, BundleError> {
+fn subjects(certificates: &[(&Certificate, Links)]) -> Result<String, BundleError> {
     let subject = |(certificate, _): &(&Certificate, Links)| {
-        facts::facts(&certificate.der).map(|facts| facts.subject)
+        facts::facts(&certificate.der).map(|details| details.subject)
     };
-    let subjects: Vec<_> = of.iter().map(subject).collect::<Result<_, _>>()?;
+    let subjects: Vec<_> = certificates.iter().map(subject).collect::<Result<_, _>>()?;
     Ok(subjects.join("; "))
 }

@@ -1,4 +1,4 @@
-//! Facts of a certificate of the traffic, for people.
+//! Parsing of the certificates in a bundle.
 
 use aws_lc_rs::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use data_encoding::HEXLOWER;
@@ -11,34 +11,31 @@ use x509_parser::public_key::PublicKey;
 
 use super::BundleError;
 
-/// One certificate.
+/// The parsed contents of one certificate in a [`super::Bundle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrafficCertificate {
-    /// Its subject, as text: `CN=www.example.com`.
+    /// The subject's distinguished name, such as `CN=www.example.com`.
     pub subject: String,
-    /// Its issuer.
     pub issuer: String,
-    /// The names that it is good for, written `www.example.com`, `192.0.2.1`, or as the parser writes other kinds.
+    /// The subject alternative names, such as `www.example.com` or `192.0.2.1`. Other kinds use the parser's notation.
     pub names: Vec<String>,
-    /// Valid from.
     pub not_before: Timestamp,
-    /// Valid until.
     pub not_after: Timestamp,
-    /// Its serial number in hexadecimal.
+    /// The serial number in hexadecimal.
     pub serial: String,
-    /// Its SHA-256 in hexadecimal: by this people compare it with what a client was shown.
+    /// The SHA-256 fingerprint in hexadecimal, which users compare with the certificate that a client received.
     pub sha256: String,
-    /// Its SHA-1 in hexadecimal: by this HAProxy says which one it serves (`show ssl cert`). It protects nothing.
+    /// The SHA-1 fingerprint in hexadecimal, by which HAProxy reports the certificate that it serves (`show ssl cert`).
+    /// It is not used for security.
     pub sha1: String,
-    /// The kind of its key, such as `RSA 2048` or `ECDSA 256`.
+    /// The key type and size, such as `RSA 2048` or `ECDSA 256`.
     pub key: String,
-    /// Whether it may sign others.
     pub is_authority: bool,
-    /// Whether it says that it signed itself.
+    /// Whether the subject and the issuer are the same.
     pub is_self_issued: bool,
 }
 
-/// The facts by which certificates are put in order.
+/// The fields that link a certificate to its issuer.
 #[derive(Clone)]
 pub(super) struct Links {
     pub(super) subject: Vec<u8>,
@@ -46,18 +43,17 @@ pub(super) struct Links {
     pub(super) key_id: Option<Vec<u8>>,
     pub(super) issuer_key_id: Option<Vec<u8>>,
     pub(super) public_key: Vec<u8>,
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub(super) not_after: i64,
 }
 
 impl Links {
-    /// Whether both are certificates of one authority: of one name and one key.
+    /// Returns whether both certificates have the same subject and public key.
     pub(super) fn is_same_authority(&self, other: &Self) -> bool {
         (&self.subject, &self.public_key) == (&other.subject, &other.public_key)
     }
 }
 
-/// Takes a certificate apart.
 pub(super) fn facts(der: &CertificateDer<'_>) -> Result<TrafficCertificate, BundleError> {
     let certificate = parse(der)?;
     let validity = certificate.validity();
@@ -81,7 +77,6 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<TrafficCertificate, Bund
     })
 }
 
-/// How a certificate is tied to others.
 pub(super) fn links(der: &CertificateDer<'_>) -> Result<Links, BundleError> {
     let certificate = parse(der)?;
     let mut links = Links {
@@ -119,7 +114,7 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else {
         return Vec::new();
     };
-    let written = |name: &GeneralName<'_>| match name {
+    let format_name = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(host) => (*host).to_owned(),
         GeneralName::URI(uri) => (*uri).to_owned(),
         GeneralName::IPAddress(bytes) => {
@@ -130,7 +125,7 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
         }
         other => other.to_string(),
     };
-    extension.value.general_names.iter().map(written).collect()
+    extension.value.general_names.iter().map(format_name).collect()
 }
 
 fn kind_of_key(certificate: &X509Certificate<'_>) -> String {

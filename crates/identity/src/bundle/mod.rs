@@ -1,9 +1,9 @@
-//! A certificate of the traffic: what clients of the load balancers are shown, with its chain and its key.
+//! The certificates that HAProxy serves to its clients, each with its chain and private key.
 //!
-//! People give it as files in any number and order. [`Bundle::read`] finds out which certificate is whose, and puts them
-//! in the order that HAProxy wants: the certificate, each signer after what it signed, the key. It refuses what HAProxy
-//! would refuse later, or what clients would: parts that do not belong together. It has nothing to do with who is in the
-//! fleet; for that see [`crate::certificate`].
+//! Users supply any number of files in any order. [`Bundle::read`] sorts their contents into the order that HAProxy
+//! requires: the leaf, each issuer after the certificate that it signed, then the key. It rejects mismatched parts that
+//! HAProxy or its clients would reject later. For the certificates that identify nodes and users, see
+//! [`crate::certificate`].
 
 mod binary;
 mod chain;
@@ -24,67 +24,54 @@ use sections::Key;
 pub use binary::{BinaryError, pem_of};
 pub use facts::TrafficCertificate;
 
-/// Why files are not a certificate with its key. No error has a part of a key in it.
+/// The reason why files do not form a valid bundle. Messages never contain key material.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum BundleError {
-    /// A section that has no end, or an end that has no beginning.
+    /// A BEGIN line without a matching END line, or the reverse.
     #[error("a PEM section is truncated; copy the complete files again")]
     CutShort,
-    /// A section that is not what its label says.
     #[error("cannot decode the PEM section {label}; copy the complete file again")]
     Malformed { label: String },
-    /// A section that is of no use here.
     #[error(
         "unexpected PEM section {label}; provide only the certificate, its chain and its key"
     )]
     UnknownSection { label: String },
-    /// A key that only somebody with its password can read.
     #[error(
         "the private key is encrypted, and HAProxy cannot prompt for a password; decrypt it with \
          `openssl pkey -in KEY -out PLAIN`"
     )]
     EncryptedKey,
-    /// No certificate.
     #[error("no certificate found; expected a CERTIFICATE section in PEM format")]
     NoCertificate,
-    /// No key.
     #[error(
         "no private key found; expected a PRIVATE KEY section in PEM format, from the certificate's key file"
     )]
     NoKey,
-    /// More keys than one.
     #[error("found {count} private keys; provide only the one that matches the certificate")]
     ManyKeys { count: usize },
-    /// A key of a kind that nothing here can use.
     #[error(
         "unsupported private key; use RSA with at least 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
     )]
     UnusableKey,
-    /// No certificate has this key.
     #[error(
         "the private key matches none of the certificates ({subjects}); provide the certificate's own key"
     )]
     WrongKey { subjects: String },
-    /// Several certificates have this key.
     #[error("the private key matches {count} certificates; provide only one, such as the newest")]
     ManyLeaves { count: usize },
-    /// Certificates that have nothing to do with the others.
     #[error(
         "these certificates are not part of the chain: {subjects}. Remove them, or add the missing \
          intermediate certificates"
     )]
     Strangers { subjects: String },
-    /// Not X.509.
     #[error("not an X.509 certificate: {reason}")]
     NotX509 { reason: String },
-    /// Too old.
     #[error("{subject} expired at {not_after}; obtain a new certificate")]
     Expired {
         subject: String,
         not_after: Timestamp,
     },
-    /// Too young.
     #[error("{subject} is not valid before {not_before}; check the clock, or wait until then")]
     NotYetValid {
         subject: String,
@@ -92,22 +79,21 @@ pub enum BundleError {
     },
 }
 
-/// A certificate, its chain and its key, which belong together.
+/// A certificate with its ordered chain and matching private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bundle {
     leaf: TrafficCertificate,
     chain: Vec<TrafficCertificate>,
-    /// Certificates that were given and are of no use: further certificates of authorities in the chain.
+    /// Supplied certificates that the chain does not need, such as cross-signed duplicates of its CAs.
     twins: Vec<TrafficCertificate>,
     pem: Confidential,
 }
 
 impl Bundle {
-    /// Finds a certificate, its chain and its key in PEM texts, in whatever order they are.
+    /// Assembles a bundle from PEM texts in any order. Use [`Self::check_validity`] to check the validity period.
     ///
     /// # Errors
-    /// What is missing, too much, or does not belong to the rest. Whether they are valid now is left to
-    /// [`Self::check_time`].
+    /// Fails if a part is missing, malformed, ambiguous or unrelated to the others.
     pub fn read<'t>(texts: impl IntoIterator<Item = &'t str>) -> Result<Self, BundleError> {
         let sections = sections::read(texts.into_iter())?;
         if sections.certificates.is_empty() {
@@ -120,7 +106,7 @@ impl Bundle {
         };
         let public_key = public_key(key)?;
         let ordered = chain::order(&sections.certificates, &public_key)?;
-        let Ordered { leaf, chain, twins } = ordered;
+        let Ordered { leaf, chain, twins: redundant } = ordered;
         let mut pem = leaf.pem.clone();
         chain.iter().for_each(|signer| pem.push_str(&signer.pem));
         pem.push_str(&key.pem);
@@ -128,24 +114,24 @@ impl Bundle {
             .parameters
             .iter()
             .for_each(|text| pem.push_str(text));
-        let facts = |certificates: Vec<&sections::Certificate>| {
+        let parse_all = |certificates: Vec<&sections::Certificate>| {
             let certificates = certificates.into_iter();
-            let facts = certificates.map(|certificate| facts::facts(&certificate.der));
-            facts.collect::<Result<Vec<_>, _>>()
+            let parsed = certificates.map(|certificate| facts::facts(&certificate.der));
+            parsed.collect::<Result<Vec<_>, _>>()
         };
         Ok(Self {
             leaf: facts::facts(&leaf.der)?,
-            chain: facts(chain)?,
-            twins: facts(twins)?,
+            chain: parse_all(chain)?,
+            twins: parse_all(redundant)?,
             pem: Confidential::new(pem),
         })
     }
 
-    /// Whether the certificate is valid at `now`. Of its chain, [`Self::warnings`] tell: clients may know a newer one of the
-    /// same authority.
+    /// Checks that the leaf is valid at `now`. An expired chain certificate only appears in [`Self::warnings`], because
+    /// clients may have a newer certificate of the same CA.
     ///
     /// # Errors
-    /// When it has expired or is not valid yet.
+    /// Fails if the leaf has expired or is not valid yet.
     pub fn check_time(&self, now: Timestamp) -> Result<(), BundleError> {
         let certificate = &self.leaf;
         let subject = certificate.subject.clone();
@@ -163,17 +149,17 @@ impl Bundle {
         Ok(())
     }
 
-    /// Parts that were left out, a line each for people.
+    /// Returns a message for each supplied certificate that was omitted from the chain.
     pub fn left_out(&self) -> Vec<String> {
-        let twins = self.twins.iter();
-        let words = twins.map(|twin| {
-            let (subject, issuer) = (&twin.subject, &twin.issuer);
+        let redundant = self.twins.iter();
+        let messages = redundant.map(|certificate| {
+            let (subject, issuer) = (&certificate.subject, &certificate.issuer);
             format!("omitted the certificate for {subject} issued by {issuer}: the chain is complete without it")
         });
-        words.collect()
+        messages.collect()
     }
 
-    /// Warnings as of `now`, though it can be used.
+    /// Returns the problems at time `now` that do not prevent HAProxy from using the bundle.
     pub fn warnings(&self, now: Timestamp) -> Vec<String> {
         let mut warnings = Vec::new();
         for signer in self.chain.iter().filter(|signer| signer.not_after <= now) {
@@ -195,23 +181,22 @@ impl Bundle {
         warnings
     }
 
-    /// The certificate that clients are shown.
     pub fn leaf(&self) -> &TrafficCertificate {
         &self.leaf
     }
 
-    /// Its signers, each after what it signed.
+    /// Returns the CA certificates, starting with the leaf's issuer.
     pub fn chain(&self) -> &[TrafficCertificate] {
         &self.chain
     }
 
-    /// All of it, as HAProxy loads it.
+    /// Returns the complete PEM file for HAProxy, including the private key.
     pub fn pem(&self) -> &Confidential {
         &self.pem
     }
 }
 
-/// The public half of a private key, as certificates have it (SubjectPublicKeyInfo).
+/// Returns the public key of `key` as a DER `SubjectPublicKeyInfo`.
 fn public_key(key: &Key) -> Result<Vec<u8>, BundleError> {
     let provider = aws_lc_rs::default_provider();
     let signer: Arc<dyn SigningKey> = provider

@@ -1,42 +1,41 @@
-//! The sections of PEM texts (RFC 7468), told apart by their labels.
+//! Splitting of PEM text (RFC 7468) into certificates, keys and parameters.
 
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::BundleError;
 
-/// Characters in a line of PEM.
 const LINE: usize = 64;
 
-/// The sections of PEM texts, in their order.
+/// The sections of PEM texts, grouped by type and in input order.
 pub(super) struct Sections {
     pub(super) certificates: Vec<Certificate>,
     pub(super) keys: Vec<Key>,
-    /// Parameters of a Diffie-Hellman exchange, which HAProxy reads from the same file.
+    /// Diffie-Hellman parameters, which HAProxy reads from the same file.
     pub(super) parameters: Vec<String>,
 }
 
-/// A certificate, as it was written and as it is used.
+/// A certificate in both encodings.
 pub(super) struct Certificate {
     pub(super) pem: String,
     pub(super) der: CertificateDer<'static>,
 }
 
-/// A private key, as it was written and as it is used.
+/// A private key in both encodings.
 pub(super) struct Key {
     pub(super) pem: String,
     pub(super) der: PrivateKeyDer<'static>,
 }
 
-/// One section, from BEGIN to END.
+/// The lines between a BEGIN line and its END line.
 struct Section {
     label: String,
     lines: Vec<String>,
 }
 
 impl Section {
-    /// The section under `label` as RFC 7468 (section 2) wants it written: 64 characters a line. OpenSSL does not read
-    /// much longer ones, and an empty line would end a PEM on HAProxy's runtime socket.
+    /// Encodes the section with `label` and 64 characters per line (RFC 7468, section 2). OpenSSL rejects much longer
+    /// lines, and an empty line would terminate a payload on HAProxy's runtime socket.
     fn pem(&self, label: &str) -> String {
         let body: Vec<_> = self.lines.concat().chars().collect();
         let mut pem = format!("-----BEGIN {label}-----\n");
@@ -48,27 +47,27 @@ impl Section {
         pem
     }
 
-    /// Whether it is encrypted in the way that came before PKCS #8 (RFC 1421, `Proc-Type`).
+    /// Returns whether the section is encrypted, either with PKCS #8 or in the legacy format (`Proc-Type`, RFC 1421).
     fn is_encrypted(&self) -> bool {
         self.label == "ENCRYPTED PRIVATE KEY"
             || self.lines.iter().any(|line| line.starts_with("Proc-Type:"))
     }
 }
 
-/// Takes `texts` apart. Words between sections are people's remarks and are left out.
+/// Parses `texts`, ignoring duplicate certificates and keys, and comments between sections.
 pub(super) fn read<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Sections, BundleError> {
-    let mut found = Sections {
+    let mut sections = Sections {
         certificates: Vec::new(),
         keys: Vec::new(),
         parameters: Vec::new(),
     };
     for section in split(texts)? {
-        take(&mut found, &section)?;
+        take(&mut sections, &section)?;
     }
-    Ok(found)
+    Ok(sections)
 }
 
-fn take(found: &mut Sections, section: &Section) -> Result<(), BundleError> {
+fn take(sections: &mut Sections, section: &Section) -> Result<(), BundleError> {
     if section.is_encrypted() {
         return Err(BundleError::EncryptedKey);
     }
@@ -79,23 +78,23 @@ fn take(found: &mut Sections, section: &Section) -> Result<(), BundleError> {
         "CERTIFICATE" | "X509 CERTIFICATE" => {
             let pem = section.pem("CERTIFICATE");
             let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| malformed())?;
-            if found.certificates.iter().all(|other| other.der != der) {
-                found.certificates.push(Certificate { pem, der });
+            if sections.certificates.iter().all(|other| other.der != der) {
+                sections.certificates.push(Certificate { pem, der });
             }
         }
         "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => {
             let pem = section.pem(&section.label);
             let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| malformed())?;
-            let is_new = found
+            let is_new = sections
                 .keys
                 .iter()
                 .all(|key| key.der.secret_der() != der.secret_der());
             if is_new {
-                found.keys.push(Key { pem, der });
+                sections.keys.push(Key { pem, der });
             }
         }
-        "DH PARAMETERS" => found.parameters.push(section.pem(&section.label)),
-        // Which curve it is stands in the key as well (RFC 5915, section 3).
+        "DH PARAMETERS" => sections.parameters.push(section.pem(&section.label)),
+        // The key itself also names its curve (RFC 5915, section 3).
         "EC PARAMETERS" => {}
         _ => {
             return Err(BundleError::UnknownSection {
@@ -110,12 +109,12 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
     let mut sections = Vec::new();
     for text in texts {
         let mut open: Option<Section> = None;
-        // Some editors put a byte order mark before everything.
+        // Some editors prepend a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         for line in text.lines().map(str::trim) {
-            let begun = label(line, "-----BEGIN ");
-            let ended = label(line, "-----END ");
-            match (&mut open, begun, ended) {
+            let begin_label = label(line, "-----BEGIN ");
+            let end_label = label(line, "-----END ");
+            match (&mut open, begin_label, end_label) {
                 (None, Some(label), _) => {
                     open = Some(Section {
                         label: label.to_owned(),
@@ -139,6 +138,6 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
     Ok(sections)
 }
 
-fn label<'l>(line: &'l str, before: &str) -> Option<&'l str> {
-    line.strip_prefix(before)?.strip_suffix("-----")
+fn label<'l>(line: &'l str, prefix: &str) -> Option<&'l str> {
+    line.strip_prefix(prefix)?.strip_suffix("-----")
 }

@@ -1,4 +1,4 @@
-//! Holders of certificates, by whom certificates are revoked.
+//! Certificate holders, whose certificates can be revoked together by name.
 
 use std::fmt;
 
@@ -6,14 +6,13 @@ use hafleet_model::NodeId;
 
 use crate::principal::{PersonName, Principal};
 
-/// A holder of certificates, whatever role and addresses these give.
+/// The owner of a certificate, independent of the role and addresses in it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holder {
-    /// An agent.
     Node(NodeId),
-    /// An agent's issuer ([`crate::Issuer`]): with it, all whom it has certified.
+    /// A node's per-node [`crate::IntermediateCa`]. Revoking it also revokes every node that it certified.
     Issuer(NodeId),
-    /// A person, or a program that acts for people, in any role.
+    /// A user, in any role.
     Person(PersonName),
 }
 
@@ -26,7 +25,8 @@ impl From<&Principal> for Holder {
     }
 }
 
-/// As people are told of them: `node lb3`, `the issuer of lb3`, `person eve`.
+/// Formats as `node lb3`, `the issuer of lb3` or `person eve`. These forms appear in the JSON output of `hafleet pki
+/// revoke`.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -38,7 +38,7 @@ impl fmt::Display for Holder {
 }
 
 impl Holder {
-    /// As lists have it: `node/lb3`, `issuer/lb3`, `person/eve`.
+    /// Returns the encoding used in CRLs: `node/lb3`, `issuer/lb3` or `person/eve`.
     pub fn to_path(&self) -> String {
         match self {
             Self::Node(id) => format!("node/{id}"),
@@ -47,7 +47,7 @@ impl Holder {
         }
     }
 
-    /// Reads what [`Holder::to_path`] writes.
+    /// Parses the output of [`Holder::to_path`].
     pub fn from_path(path: &str) -> Option<Self> {
         let (kind, name) = path.split_once('/')?;
         match kind {

@@ -1,8 +1,8 @@
-//! All lists of revoked certificates that somebody holds, as one.
+//! The union of all installed CRLs.
 //!
-//! Lists add up: what an authority has signed once stays revoked, whatever its later lists leave out. So neither two
-//! administrators who revoke at the same time, nor one with an old copy of the authority, nor an older command that knows no
-//! holders, can let anybody in again.
+//! Revocations accumulate: an entry stays in force even if its CA's later CRLs omit it. Access therefore cannot be
+//! restored accidentally by two admins who revoke concurrently, by an outdated copy of the CA directory, or by an older
+//! CLI that does not support holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,41 +14,42 @@ use rustls::pki_types::CertificateDer;
 use super::{AuthorityId, Holder, RevocationList};
 use crate::certificate::{Revocable, Serial};
 
-/// Of each authority the newest list, and those before it that say something which it does not.
+/// The newest CRL of each CA, plus any older CRLs with entries that it lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revocations {
     /// Newest first.
     lists: BTreeMap<AuthorityId, Vec<Arc<RevocationList>>>,
     serials: BTreeSet<Serial>,
     holders: BTreeMap<Holder, Timestamp>,
-    /// On no list: nodes that the fleet has removed, with the moment up to which their certificates do not count.
+    /// The cutoffs of nodes that the fleet has removed. These appear in no CRL.
     shut_out: BTreeMap<NodeId, Timestamp>,
 }
 
 impl Revocations {
-    /// Whether a certificate was taken back. Serial numbers are random and long: no two authorities of a fleet give the same.
+    /// Returns whether a certificate is revoked. Serial numbers are long and random, so they are unique across the
+    /// fleet's CAs.
     pub fn is_revoked(&self, certificate: &Revocable) -> bool {
         let holder = certificate.holder.as_ref();
-        let before = holder.and_then(|holder| self.revoked_before(holder));
+        let cutoff = holder.and_then(|holder| self.revoked_before(holder));
         self.serials.contains(&certificate.serial)
-            || before.is_some_and(|before| certificate.held_since < before)
+            || cutoff.is_some_and(|cutoff| certificate.held_since < cutoff)
     }
 
-    /// Before which moment the certificates of `holder` have to go back to be revoked; none when only single ones are.
+    /// Returns the cutoff of `holder`, or `None` if at most individual certificates of the holder are revoked.
     pub fn revoked_before(&self, holder: &Holder) -> Option<Timestamp> {
-        let shut_out = match holder {
+        let removed_at = match holder {
             Holder::Node(node) => self.shut_out.get(node),
             _ => None,
         };
-        self.holders.get(holder).max(shut_out).copied()
+        self.holders.get(holder).max(removed_at).copied()
     }
 
-    /// With these nodes shut out, and no others.
-    pub(crate) fn shutting_out(self, shut_out: BTreeMap<NodeId, Timestamp>) -> Self {
-        Self { shut_out, ..self }
+    /// Replaces the set of removed nodes.
+    pub(crate) fn shutting_out(self, removed_nodes: BTreeMap<NodeId, Timestamp>) -> Self {
+        Self { shut_out: removed_nodes, ..self }
     }
 
-    /// The latest of all moments up to which somebody's certificates are revoked; none when nobody's are.
+    /// Returns the latest cutoff of any holder or removed node.
     pub fn latest_moment(&self) -> Option<Timestamp> {
         self.holders
             .values()
@@ -57,78 +58,78 @@ impl Revocations {
             .max()
     }
 
-    /// The lists, one after the other, as a file beside an identity has them.
+    /// Returns the CRLs as concatenated PEM, the format of an identity's CRL file.
     pub fn to_pem(&self) -> String {
         self.lists().map(|list| list.to_pem()).collect()
     }
 
-    /// The lists, by authority, and the newest of each first.
+    /// Returns the CRLs grouped by CA, newest first within each group.
     pub fn lists(&self) -> impl Iterator<Item = &Arc<RevocationList>> {
         self.lists.values().flatten()
     }
 
-    /// The lists of `authority`, the newest first.
-    pub fn of(&self, authority: &str) -> &[Arc<RevocationList>] {
+    /// Returns the CRLs of the CA with `ca_id`, newest first.
+    pub fn of(&self, ca_id: &str) -> &[Arc<RevocationList>] {
         let mut lists = self.lists.iter();
-        let found = lists.find(|(id, _)| id.as_str() == authority);
-        found.map_or(&[][..], |(_, lists)| lists.as_slice())
+        let entry = lists.find(|(id, _)| id.as_str() == ca_id);
+        entry.map_or(&[][..], |(_, lists)| lists.as_slice())
     }
 
-    /// The number of each authority's newest list.
+    /// Returns the newest CRL number of each CA.
     pub fn numbers(&self) -> BTreeMap<String, u64> {
         let newest = self.lists.iter();
-        let newest = newest.filter_map(|(authority, lists)| Some((authority, lists.first()?)));
+        let newest = newest.filter_map(|(ca_id, lists)| Some((ca_id, lists.first()?)));
         newest
-            .map(|(authority, list)| (authority.to_string(), list.number()))
+            .map(|(ca_id, list)| (ca_id.to_string(), list.number()))
             .collect()
     }
 
-    /// A digest over the lists of each authority: who has the same has the same lists.
+    /// Returns one digest per CA, which is equal on two nodes if they have the same CRLs from that CA.
     pub fn digests(&self) -> BTreeMap<String, Digest> {
         let digest = |lists: &Vec<Arc<RevocationList>>| {
-            let all: String = lists.iter().map(|list| list.digest().to_string()).collect();
-            Digest::of(all.as_bytes())
+            let concatenated: String = lists.iter().map(|list| list.digest().to_string()).collect();
+            Digest::of(concatenated.as_bytes())
         };
         let lists = self.lists.iter();
         lists
-            .map(|(authority, lists)| (authority.to_string(), digest(lists)))
+            .map(|(ca_id, lists)| (ca_id.to_string(), digest(lists)))
             .collect()
     }
 
-    /// With `list`, if that is newer than what is here or says something that is not.
+    /// Returns a copy that includes `list`, or `None` if an installed CRL supersedes it.
     pub fn with(&self, list: RevocationList) -> Option<Self> {
-        let known = self.of(list.authority().as_str());
-        let is_behind = |known: &RevocationList, list: &RevocationList| {
-            known.number() >= list.number() && known.covers(list)
+        let installed = self.of(list.authority().as_str());
+        let supersedes = |newer: &RevocationList, older: &RevocationList| {
+            newer.number() >= older.number() && newer.covers(older)
         };
-        if known.iter().any(|known| is_behind(known, &list)) {
+        if installed.iter().any(|existing| supersedes(existing, &list)) {
             return None;
         }
         let mut lists = self.lists.clone();
-        let all = lists.entry(list.authority().clone()).or_default();
-        all.retain(|known| !is_behind(&list, known));
-        all.push(Arc::new(list));
-        all.sort_by_key(|list| std::cmp::Reverse((list.number(), list.digest())));
+        let ca_lists = lists.entry(list.authority().clone()).or_default();
+        ca_lists.retain(|existing| !supersedes(&list, existing));
+        ca_lists.push(Arc::new(list));
+        ca_lists.sort_by_key(|list| std::cmp::Reverse((list.number(), list.digest())));
         Some(Self::from(lists).shutting_out(self.shut_out.clone()))
     }
 
-    /// The lists that one of `authorities` has signed.
-    pub(crate) fn signed_by(&self, authorities: &[CertificateDer<'_>]) -> Self {
-        let ids = AuthorityId::all(authorities);
+    /// Returns a copy with only the CRLs that one of `cas` signed.
+    pub(crate) fn signed_by(&self, cas: &[CertificateDer<'_>]) -> Self {
+        let ids = AuthorityId::all(cas);
         let mut lists = self.lists.clone();
-        lists.retain(|authority, _| ids.contains(authority));
+        lists.retain(|ca_id, _| ids.contains(ca_id));
         Self::from(lists).shutting_out(self.shut_out.clone())
     }
 }
 
 impl From<BTreeMap<AuthorityId, Vec<Arc<RevocationList>>>> for Revocations {
     fn from(lists: BTreeMap<AuthorityId, Vec<Arc<RevocationList>>>) -> Self {
-        let all = || lists.values().flatten();
-        let revoked = all().flat_map(|list| list.revoked());
+        let all_lists = || lists.values().flatten();
+        let revoked = all_lists().flat_map(|list| list.revoked());
         let mut holders = BTreeMap::new();
-        for (holder, before) in all().flat_map(|list| list.holders()) {
-            let known = holders.entry(holder.clone()).or_insert(*before);
-            *known = (*known).max(*before);
+        for (holder, cutoff) in all_lists().flat_map(|list| list.holders()) {
+            let latest = holders.entry(holder.clone()).or_insert(*cutoff);
+            *latest = (*latest).max(*cutoff);
         }
         Self {
             serials: revoked.map(|revoked| revoked.serial.clone()).collect(),

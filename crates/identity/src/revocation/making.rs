@@ -1,4 +1,4 @@
-//! Making lists of revoked certificates.
+//! Creation and signing of CRLs.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -12,12 +12,12 @@ use crate::authority::{AUTHORITY_VALIDITY, AuthorityError, since_epoch};
 use crate::certificate::{Serial, to_pem};
 use crate::extension::{self, Extension};
 
-/// The additions to the next list of revoked certificates.
+/// The entries to add to the next CRL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevokeRequest {
-    /// These certificates.
+    /// Individual certificates to revoke.
     pub serials: Vec<Serial>,
-    /// All certificates of these holders that there are.
+    /// Holders whose existing certificates are all revoked.
     pub holders: Vec<Holder>,
 }
 
@@ -30,10 +30,10 @@ impl From<Vec<Serial>> for RevokeRequest {
     }
 }
 
-/// Signs the list that [`crate::Authority::revoke`] describes.
+/// Signs a CRL as described in [`crate::RootCa::revoke`].
 pub(crate) fn list<'a>(
     signer: &Issuer<'_, &KeyPair>,
-    earlier: impl IntoIterator<Item = &'a RevocationList>,
+    previous: impl IntoIterator<Item = &'a RevocationList>,
     request: &RevokeRequest,
     now: SystemTime,
 ) -> Result<String, AuthorityError> {
@@ -41,22 +41,22 @@ pub(crate) fn list<'a>(
     let mut serials = BTreeMap::new();
     let mut holders = BTreeMap::new();
     let mut number = 0;
-    for list in earlier {
-        number = number.max(list.number());
-        for entry in list.revoked() {
+    for crl in previous {
+        number = number.max(crl.number());
+        for entry in crl.revoked() {
             serials.entry(entry.serial.clone()).or_insert(entry.at);
         }
-        for (holder, before) in list.holders() {
-            let known = holders.entry(holder.clone()).or_insert(*before);
-            *known = (*known).max(*before);
+        for (holder, cutoff) in crl.holders() {
+            let latest = holders.entry(holder.clone()).or_insert(*cutoff);
+            *latest = (*latest).max(*cutoff);
         }
     }
     for serial in &request.serials {
         serials.entry(serial.clone()).or_insert(now);
     }
     for holder in &request.holders {
-        let known: &mut Timestamp = holders.entry(holder.clone()).or_insert(now);
-        *known = (*known).max(now);
+        let latest: &mut Timestamp = holders.entry(holder.clone()).or_insert(now);
+        *latest = (*latest).max(now);
     }
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let entry = |(serial, at): (Serial, Timestamp)| RevokedCertParams {
@@ -66,7 +66,7 @@ pub(crate) fn list<'a>(
         invalidity_date: None,
     };
     let now = epoch + since_epoch(now.into());
-    let list = CertificateRevocationListParams {
+    let crl = CertificateRevocationListParams {
         this_update: now,
         next_update: now + AUTHORITY_VALIDITY,
         crl_number: number.saturating_add(1).into(),
@@ -74,11 +74,11 @@ pub(crate) fn list<'a>(
         revoked_certs: serials.into_iter().map(entry).collect(),
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(signer)?;
+    let crl = crl.signed_by(signer)?;
     if holders.is_empty() {
-        return Ok(list.pem()?);
+        return Ok(crl.pem()?);
     }
     let write = |writer: DERWriter<'_>| write_holders(&holders, writer);
-    let list = extension::add(list.der(), Extension::RevokedHolders, write, signer.key())?;
-    Ok(to_pem(PEM_LABEL, &list))
+    let crl = extension::add(crl.der(), Extension::RevokedHolders, write, signer.key())?;
+    Ok(to_pem(PEM_LABEL, &crl))
 }

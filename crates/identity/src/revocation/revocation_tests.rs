@@ -1,4 +1,4 @@
-//! Revocation by name and time, and lists that add up.
+//! Tests of revocation by holder and cutoff, and of merging CRLs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -27,66 +27,67 @@ fn by_name(holder: Holder) -> RevokeRequest {
     }
 }
 
-/// What a certificate says that was made at `now`.
+/// Issues a certificate at time `now` and returns its details.
 fn made(shop: &Authority, request: &IssueRequest, now: SystemTime) -> CertificateFacts {
     let issued = shop.issue_at(request, now).unwrap();
     certificate::describe(&issued.certificate_pem).unwrap()
 }
 
 #[test]
-fn all_certificates_of_a_holder_are_revoked_up_to_a_moment_and_none_that_is_made_for_them_afterwards()
+fn holder_revocation_applies_only_before_the_cutoff()
  {
     let shop = authority("shop");
     let now = SystemTime::now();
-    let list = shop.revoke(None, &by_name(lb3()), now).unwrap();
-    let own = issue(&shop, node("lb1"));
-    assert!(own.revoke(list.as_bytes()).unwrap());
-    let revocations = own.revocations();
-    let is_revoked = |facts: &CertificateFacts| revocations.is_revoked(&facts.revocable());
+    let crl = shop.revoke(None, &by_name(lb3()), now).unwrap();
+    let local = issue(&shop, node("lb1"));
+    assert!(local.revoke(crl.as_bytes()).unwrap());
+    let revocations = local.revocations();
+    let is_revoked = |details: &CertificateFacts| revocations.is_revoked(&details.revocable());
 
-    let wanted = IssueRequest::new(node("lb3"));
-    for before in [Duration::ZERO, MINUTE, 300 * 24 * 60 * MINUTE] {
+    let request = IssueRequest::new(node("lb3"));
+    for age in [Duration::ZERO, MINUTE, 300 * 24 * 60 * MINUTE] {
         assert!(
-            is_revoked(&made(&shop, &wanted, now - before)),
-            "{before:?}"
+            is_revoked(&made(&shop, &request, now - age)),
+            "{age:?}"
         );
     }
-    // By the clock of an issuer that is ahead, or of one that had not heard of it yet.
-    assert!(is_revoked(&made(&shop, &wanted, now + 4 * MINUTE)));
-    assert!(!is_revoked(&made(&shop, &wanted, now + 6 * MINUTE)));
-    // Whoever knows the list makes one that counts, at once.
-    let before = revocations.revoked_before(&lb3());
-    assert!(before.is_some());
-    let anew = IssueRequest {
-        revoked_before: before,
-        ..wanted.clone()
+    // The issuing CA's clock is ahead, or it has not received the CRL yet.
+    assert!(is_revoked(&made(&shop, &request, now + 4 * MINUTE)));
+    assert!(!is_revoked(&made(&shop, &request, now + 6 * MINUTE)));
+    // A CA that has the CRL can immediately issue a valid certificate.
+    let cutoff = revocations.revoked_before(&lb3());
+    assert!(cutoff.is_some());
+    let reissued = IssueRequest {
+        revoked_before: cutoff,
+        ..request.clone()
     };
-    assert!(!is_revoked(&made(&shop, &anew, now)));
-    // Renewed by somebody who did not know the list, for whoever has the old key: however late, it goes back to that.
-    let old = made(&shop, &wanted, now - MINUTE);
+    assert!(!is_revoked(&made(&shop, &reissued, now)));
+    // A CA without the CRL may renew the old certificate. The renewal inherits `held_since`, so it is revoked however
+    // late it is.
+    let old = made(&shop, &request, now - MINUTE);
     let renewed = IssueRequest {
         held_since: Some(old.held_since),
-        ..wanted
+        ..request
     };
     let renewed = made(&shop, &renewed, now + 60 * MINUTE);
     assert_eq!(renewed.held_since, old.not_before);
     assert!(renewed.not_before > old.not_before && is_revoked(&renewed));
 
-    assert!(!is_revoked(&own.facts()));
+    assert!(!is_revoked(&local.facts()));
     assert!(!is_revoked(&issue(&shop, ada()).facts()));
 }
 
 #[test]
-fn a_person_is_revoked_in_every_role_and_a_node_of_that_name_is_not() {
+fn user_revocation_covers_all_roles_but_not_a_node_of_that_name() {
     let shop = authority("shop");
     let name = PersonName::new("lb3").unwrap();
     let request = by_name(Holder::Person(name.clone()));
-    let list = shop.revoke(None, &request, SystemTime::now()).unwrap();
-    let own = issue(&shop, node("lb1"));
-    own.revoke(list.as_bytes()).unwrap();
+    let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
+    let local = issue(&shop, node("lb1"));
+    local.revoke(crl.as_bytes()).unwrap();
     let is_revoked = |principal| {
         let certificate = issue(&shop, principal).facts().revocable();
-        own.revocations().is_revoked(&certificate)
+        local.revocations().is_revoked(&certificate)
     };
     for role in Role::ALL {
         let name = name.clone();
@@ -96,75 +97,75 @@ fn a_person_is_revoked_in_every_role_and_a_node_of_that_name_is_not() {
 }
 
 #[test]
-fn an_issuer_is_revoked_by_the_node_that_has_it() {
+fn per_node_ca_is_revoked_by_node_id() {
     let shop = authority("shop");
-    let issuer = |node, revoked_before| {
-        let made = shop.make_issuer(node, 60 * MINUTE, revoked_before, SystemTime::now());
-        let facts = certificate::describe(&made.unwrap().certificate_pem).unwrap();
-        facts.revocable()
+    let intermediate = |node, revoked_before| {
+        let issued = shop.make_issuer(node, 60 * MINUTE, revoked_before, SystemTime::now());
+        let details = certificate::describe(&issued.unwrap().certificate_pem).unwrap();
+        details.revocable()
     };
-    let [one, three] = ["lb1", "lb3"].map(|node| NodeId::new(node).unwrap());
-    let holder = Holder::Issuer(three.clone());
+    let [lb1_id, lb3_id] = ["lb1", "lb3"].map(|node| NodeId::new(node).unwrap());
+    let holder = Holder::Issuer(lb3_id.clone());
     let request = by_name(holder.clone());
-    let list = shop.revoke(None, &request, SystemTime::now()).unwrap();
-    let own = issue(&shop, node("lb1"));
-    own.revoke(list.as_bytes()).unwrap();
-    let revocations = own.revocations();
-    assert!(revocations.is_revoked(&issuer(&three, None)));
-    assert!(!revocations.is_revoked(&issuer(&three, revocations.revoked_before(&holder))));
-    assert!(!revocations.is_revoked(&issuer(&one, None)));
+    let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
+    let local = issue(&shop, node("lb1"));
+    local.revoke(crl.as_bytes()).unwrap();
+    let revocations = local.revocations();
+    assert!(revocations.is_revoked(&intermediate(&lb3_id, None)));
+    assert!(!revocations.is_revoked(&intermediate(&lb3_id, revocations.revoked_before(&holder))));
+    assert!(!revocations.is_revoked(&intermediate(&lb1_id, None)));
     let lb3 = issue(&shop, node("lb3")).facts().revocable();
     assert!(!revocations.is_revoked(&lb3));
 }
 
 #[test]
-fn lists_add_up_whoever_made_them_and_in_whichever_order_they_come() {
+fn crls_accumulate_in_any_order() {
     let shop = authority("shop");
-    let own = issue(&shop, node("lb1"));
+    let local = issue(&shop, node("lb1"));
     let serials = [1, 2].map(|number| Serial::new(&[number]));
-    let one = |number: usize| vec![serials[number].clone()].into();
-    let make = |earlier: &[RevocationList], request: &RevokeRequest| {
-        let list = shop.revoke(earlier, request, SystemTime::now()).unwrap();
-        shop.examine(list.as_bytes()).unwrap()
+    let revoke_serial = |number: usize| vec![serials[number].clone()].into();
+    let sign = |previous: &[RevocationList], request: &RevokeRequest| {
+        let crl = shop.revoke(previous, request, SystemTime::now()).unwrap();
+        shop.examine(crl.as_bytes()).unwrap()
     };
-    // Two who know nothing of each other, and one whose command knows no holders.
-    let (first, second) = (make(&[], &one(0)), make(&[], &by_name(lb3())));
+    // Two admins revoke independently, then a CLI without support for holders extends the first CRL.
+    let (first, second) = (sign(&[], &revoke_serial(0)), sign(&[], &by_name(lb3())));
     assert_eq!((first.number(), second.number()), (1, 1));
-    let third = make(std::slice::from_ref(&first), &one(1));
+    let third = sign(std::slice::from_ref(&first), &revoke_serial(1));
     assert!(third.covers(&first) && !third.covers(&second) && !first.covers(&third));
-    for list in [&third, &second] {
-        assert!(own.revoke(list.der()).unwrap());
+    for crl in [&third, &second] {
+        assert!(local.revoke(crl.der()).unwrap());
     }
-    assert!(!own.revoke(first.der()).unwrap(), "the CRL adds no entries");
-    let revocations = own.revocations();
+    assert!(!local.revoke(first.der()).unwrap(), "the CRL adds no entries");
+    let revocations = local.revocations();
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
     assert!(revocations.revoked_before(&lb3()).is_some());
 
-    // The next one that knows them all takes their place.
-    let all = make(&[third, second], &RevokeRequest::default());
-    assert_eq!((all.number(), all.revoked().len()), (3, 2));
-    assert!(own.revoke(all.der()).unwrap());
-    assert_eq!(own.revocations().lists().count(), 1);
-    assert!(own.revocations().revoked_before(&lb3()).is_some());
+    // A CRL that contains all entries supersedes the others.
+    let merged = sign(&[third, second], &RevokeRequest::default());
+    assert_eq!((merged.number(), merged.revoked().len()), (3, 2));
+    assert!(local.revoke(merged.der()).unwrap());
+    assert_eq!(local.revocations().lists().count(), 1);
+    assert!(local.revocations().revoked_before(&lb3()).is_some());
 }
 
 #[test]
-fn who_is_revoked_up_to_a_moment_to_come_cannot_have_a_certificate_yet() {
+fn future_cutoff_prevents_issuing() {
     let shop = authority("shop");
     let now = SystemTime::now();
-    let ahead = |by: Duration| IssueRequest {
-        revoked_before: Some(Timestamp::try_from(now + by).unwrap()),
+    let cutoff_in = |offset: Duration| IssueRequest {
+        revoked_before: Some(Timestamp::try_from(now + offset).unwrap()),
         ..IssueRequest::new(node("lb3"))
     };
-    assert!(shop.issue_at(&ahead(4 * MINUTE), now).is_ok());
-    let refused = shop.issue_at(&ahead(6 * MINUTE), now).unwrap_err();
-    assert!(refused.to_string().contains("clock"), "{refused}");
+    assert!(shop.issue_at(&cutoff_in(4 * MINUTE), now).is_ok());
+    let error = shop.issue_at(&cutoff_in(6 * MINUTE), now).unwrap_err();
+    assert!(error.to_string().contains("clock"), "{error}");
 }
 
-/// The rules of webpki, which know nothing of holders, as any other program's.
+/// webpki stands in for any other software that does not know hafleet's extensions.
 #[test]
-fn who_does_not_know_our_extensions_takes_the_list_and_the_certificates_all_the_same() {
+fn standard_verifier_ignores_private_extensions() {
     use rustls::server::WebPkiClientVerifier;
 
     let shop = authority("shop");
@@ -173,11 +174,11 @@ fn who_does_not_know_our_extensions_takes_the_list_and_the_certificates_all_the_
         serials: vec![revoked.facts().serial],
         holders: vec![lb3(), Holder::from(&node("lb1"))],
     };
-    let list = shop.revoke(None, &request, SystemTime::now()).unwrap();
-    let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes()).unwrap();
+    let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
+    let crl = CertificateRevocationListDer::from_pem_slice(crl.as_bytes()).unwrap();
     let roots = Arc::clone(&other.shared().material().roots);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .with_crls([list])
+        .with_crls([crl])
         .build()
         .unwrap();
     let verify = |leaf: &CertificateDer<'_>| {

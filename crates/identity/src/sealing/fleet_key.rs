@@ -1,4 +1,4 @@
-//! The key that a fleet's nodes share, and its form for one of them.
+//! The symmetric key that a fleet's nodes share, and its encrypted form for one node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,10 +21,10 @@ hafleet_model::serde_as_text!(KeyId);
 
 /// The length of a fleet key, in bytes.
 const LEN: usize = 32;
-/// The length of a key's id, in hexadecimal digits.
+/// The length of a key ID, in hexadecimal digits.
 const ID_LEN: usize = 16;
 
-/// By which a fleet key is known: the beginning of a digest, from which nothing of the key can be had.
+/// The ID of a fleet key: a digest prefix that reveals nothing about the key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(String);
 
@@ -49,7 +49,7 @@ impl FromStr for KeyId {
     }
 }
 
-/// A key that the nodes of a fleet share. It is cleared from memory when it is dropped.
+/// An AES-256-GCM key that the nodes of a fleet share. It is zeroed on drop.
 #[derive(Clone)]
 pub struct FleetKey(Zeroizing<[u8; LEN]>);
 
@@ -60,10 +60,10 @@ impl fmt::Debug for FleetKey {
 }
 
 impl FleetKey {
-    /// Makes a new one.
+    /// Generates a random key.
     ///
     /// # Errors
-    /// For want of random numbers.
+    /// Fails if the system random number generator fails.
     pub fn generate() -> Result<Self, SealingError> {
         let mut key = Zeroizing::new([0; LEN]);
         rand::fill(key.as_mut_slice())
@@ -71,18 +71,17 @@ impl FleetKey {
         Ok(Self(key))
     }
 
-    /// By which it is known.
     pub fn id(&self) -> KeyId {
-        let text = [b"hafleet fleet key\0".as_slice(), self.0.as_slice()].concat();
-        let hashed = digest(&SHA256, &Zeroizing::new(text));
+        let input = [b"hafleet fleet key\0".as_slice(), self.0.as_slice()].concat();
+        let hashed = digest(&SHA256, &Zeroizing::new(input));
         let digits = HEXLOWER.encode(hashed.as_ref());
         KeyId(digits.chars().take(ID_LEN).collect())
     }
 
-    /// The key for `recipient` alone.
+    /// Encrypts this key so that only `recipient` can decrypt it.
     ///
     /// # Errors
-    /// When `recipient` is no key that anything can be sealed to.
+    /// Fails if `recipient` is not a usable public key.
     pub fn seal_to(
         &self,
         recipient: &Recipient,
@@ -100,21 +99,21 @@ impl FleetKey {
         })
     }
 
-    /// Encrypts `text`: the nonce, and what it became. `context` is what the reader has to know of it as well.
+    /// Encrypts `plaintext` and returns the nonce and the ciphertext. `context` is authenticated as associated data.
     pub(super) fn encrypt(
         &self,
-        text: &[u8],
+        plaintext: &[u8],
         context: &[u8],
     ) -> Result<([u8; NONCE_LEN], Vec<u8>), SealingError> {
         let failed = |_| SealingError::Failed("cannot encrypt the data");
         let mut nonce = [0; NONCE_LEN];
         rand::fill(&mut nonce).map_err(failed)?;
-        // The sealed form takes the place of the text in memory.
-        let mut bytes = Vec::with_capacity(text.len() + AES_256_GCM.tag_len());
-        bytes.extend_from_slice(text);
-        let unique = Nonce::assume_unique_for_key(nonce);
+        // Reserve room for the tag, so that the ciphertext overwrites the plaintext without a reallocation.
+        let mut bytes = Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len());
+        bytes.extend_from_slice(plaintext);
+        let unique_nonce = Nonce::assume_unique_for_key(nonce);
         self.cipher()?
-            .seal_in_place_append_tag(unique, Aad::from(context), &mut bytes)
+            .seal_in_place_append_tag(unique_nonce, Aad::from(context), &mut bytes)
             .map_err(failed)?;
         Ok((nonce, bytes))
     }
@@ -125,13 +124,13 @@ impl FleetKey {
         bytes: Vec<u8>,
         context: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, SealingError> {
-        let refused = |_| SealingError::Refused { what: "the data" };
+        let undecryptable = |_| SealingError::Refused { what: "the data" };
         let mut bytes = Zeroizing::new(bytes);
         let nonce = Nonce::assume_unique_for_key(nonce);
         let len = self
             .cipher()?
             .open_in_place(nonce, Aad::from(context), bytes.as_mut_slice())
-            .map_err(refused)?
+            .map_err(undecryptable)?
             .len();
         bytes.truncate(len);
         Ok(bytes)
@@ -144,10 +143,10 @@ impl FleetKey {
     }
 }
 
-/// A [`FleetKey`] for one node alone.
+/// A [`FleetKey`] encrypted for one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedKey {
-    /// The sender's share of the secret, in base64.
+    /// The HPKE encapsulated secret, in base64.
     share: String,
     /// The encrypted key, in base64.
     key: String,
@@ -173,27 +172,27 @@ impl FromStr for SealedKey {
 }
 
 impl SealedKey {
-    /// Opens it with the key of the node that it is for.
+    /// Decrypts the fleet key with the recipient's private key.
     ///
     /// # Errors
-    /// When it is for another node or another fleet, or was changed.
-    pub fn open(&self, own: &NodeKey, fleet: &FleetName) -> Result<FleetKey, SealingError> {
+    /// Fails if the key was encrypted for another node or fleet, or was modified.
+    pub fn open(&self, node_key: &NodeKey, fleet: &FleetName) -> Result<FleetKey, SealingError> {
         let malformed = |_| SealingError::Malformed {
             what: "the encrypted fleet key",
             reason: "invalid base64",
         };
-        let refused = SealingError::Refused {
+        let undecryptable = SealingError::Refused {
             what: "the fleet key",
         };
         let share = EncapsulatedSecret(STANDARD.decode(&self.share).map_err(malformed)?);
         let sealed = STANDARD.decode(&self.key).map_err(malformed)?;
-        let private = HpkePrivateKey::from(own.secret().to_vec());
+        let private = HpkePrivateKey::from(node_key.secret().to_vec());
         let opened = SUITE.open(&share, &info(fleet), b"", &sealed, &private);
         let Ok(opened) = opened.map(Zeroizing::new) else {
-            return Err(refused);
+            return Err(undecryptable);
         };
         if opened.len() != LEN {
-            return Err(refused);
+            return Err(undecryptable);
         }
         let mut key = Zeroizing::new([0; LEN]);
         key.copy_from_slice(&opened);
@@ -201,7 +200,7 @@ impl SealedKey {
     }
 }
 
-/// The context of a sealed key: it opens in no other fleet, and as nothing else.
+/// Returns the HPKE `info`, which binds an encrypted key to this fleet and purpose.
 fn info(fleet: &FleetName) -> Vec<u8> {
     format!("hafleet fleet key 1\0{fleet}").into_bytes()
 }

@@ -1,7 +1,7 @@
-//! The fleet keys that a node has.
+//! A node's persistent store of fleet keys.
 //!
-//! They are kept in a file of JSON, `{"version":1,"keys":[{…}]}`, each sealed to the node's own key, so that a node
-//! that starts alone reads what it read before.
+//! The file is JSON, `{"version":1,"keys":[{…}]}`, with each key sealed to the node's own key. A node can therefore
+//! decrypt its secrets after a restart without contacting other nodes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,16 +15,16 @@ use zeroize::Zeroizing;
 
 use super::{FleetKey, KeyId, NodeKey, Recipient, SealedKey, SealedText, SealingError};
 
-/// How many keys are kept; of more the ones that were learned first go.
+/// The maximum number of stored keys. The oldest are evicted first.
 const MAX_KEYS: usize = 64;
 
-/// The fleet keys that a node has, and its own key. Changes are synced to the file before they count.
+/// A node's own key pair and its fleet keys. Changes are synced to disk before they take effect.
 #[derive(Debug)]
 pub struct Keyring {
     own: NodeKey,
     fleet: FleetName,
     path: PathBuf,
-    /// In the order in which they were learned.
+    /// Oldest first.
     keys: Vec<FleetKey>,
 }
 
@@ -35,22 +35,22 @@ struct Written {
 }
 
 impl Keyring {
-    /// The version of the file's form.
+    /// The version of the file format.
     const VERSION: u32 = 1;
 
-    /// Reads the file `path`, whose keys are sealed to `own`; without a file there are none. Those that cannot be opened
-    /// are left out: they were sealed to a key that this node had before, and others have them.
+    /// Loads the keyring from `path`, or starts an empty one if the file does not exist. Skips keys that `node_key`
+    /// cannot decrypt: they were sealed to a previous node key, and other nodes can supply them again.
     ///
     /// # Errors
-    /// When the file cannot be read, or is of another form.
-    pub fn open(own: NodeKey, fleet: FleetName, path: PathBuf) -> Result<Self, SealingError> {
+    /// Fails if the file is unreadable or malformed.
+    pub fn open(node_key: NodeKey, fleet: FleetName, path: PathBuf) -> Result<Self, SealingError> {
         let text = match fs::read_to_string(&path) {
             Ok(text) => Some(text),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(source) => return Err(SealingError::File { path, source }),
         };
         let mut keyring = Self {
-            own,
+            own: node_key,
             fleet,
             path,
             keys: Vec::new(),
@@ -66,20 +66,19 @@ impl Keyring {
         Ok(keyring)
     }
 
-    /// To whom others seal what is for this node.
+    /// Returns the public key to which other nodes seal data for this node.
     pub fn recipient(&self) -> Recipient {
         self.own.recipient()
     }
 
-    /// The key `id`, if this node has it.
     pub fn get(&self, id: &KeyId) -> Option<&FleetKey> {
         self.keys.iter().find(|key| key.id() == *id)
     }
 
-    /// Keeps `key`; whether it was new.
+    /// Stores `key` and returns whether it was new.
     ///
     /// # Errors
-    /// When the file cannot be written; the key is not kept then.
+    /// Fails if the file cannot be written, in which case the keyring is unchanged.
     pub fn learn(&mut self, key: FleetKey) -> Result<bool, SealingError> {
         if self.get(&key.id()).is_some() {
             return Ok(false);
@@ -93,10 +92,10 @@ impl Keyring {
         Ok(true)
     }
 
-    /// Opens what another node has sealed to this one, and keeps it if it is the key `expected`; whether it was.
+    /// Decrypts a key from another node and stores it if its ID is `expected`. Returns whether the ID matched.
     ///
     /// # Errors
-    /// When it cannot be opened or kept.
+    /// Fails if the key cannot be decrypted or stored.
     pub fn learn_sealed(
         &mut self,
         sealed: &SealedKey,
@@ -110,21 +109,22 @@ impl Keyring {
         Ok(true)
     }
 
-    /// The key `id` for another node.
+    /// Seals the key `id` to another node.
     ///
     /// # Errors
-    /// When this node does not have it, or `recipient` is no key.
+    /// Fails if this node does not have the key, or `recipient` is not a usable public key.
     pub fn share(&self, id: &KeyId, recipient: &Recipient) -> Result<SealedKey, SealingError> {
         let unknown = || SealingError::UnknownKey { id: id.clone() };
         let key = self.get(id).ok_or_else(unknown)?;
         key.seal_to(recipient, &self.fleet)
     }
 
-    /// The key of `sealed`: one that this node has, or the one that comes with it. That one is kept for when another
-    /// text under it does not name this node; that it cannot be is a remark, since it will come again.
+    /// Returns the fleet key for `sealed`, from the keyring or from the copy that `sealed` contains for this node. That
+    /// copy is stored for later texts that omit this node. A failure to store it is only logged, because the key will
+    /// arrive again.
     ///
     /// # Errors
-    /// [`SealingError::UnknownKey`] when it is not here and not sealed to this node, or why it cannot be opened.
+    /// Returns [`SealingError::UnknownKey`] if neither has the key, or another error if the copy cannot be decrypted.
     pub fn key_of(&mut self, sealed: &SealedText) -> Result<FleetKey, SealingError> {
         if let Some(key) = self.get(sealed.key()) {
             return Ok(key.clone());
@@ -138,10 +138,10 @@ impl Keyring {
         Ok(key)
     }
 
-    /// The text of `sealed`. It is cleared from memory when it is dropped.
+    /// Decrypts `sealed`. The plaintext is zeroed on drop.
     ///
     /// # Errors
-    /// As [`Self::key_of`], or when it was changed.
+    /// Fails like [`Self::resolve_key`], or if the ciphertext was modified.
     pub fn read(&mut self, sealed: &SealedText) -> Result<Zeroizing<String>, SealingError> {
         let key = self.key_of(sealed)?;
         sealed.open(&key, &self.fleet)
@@ -152,11 +152,11 @@ impl Keyring {
         for key in keys {
             sealed.push(key.seal_to(&self.own.recipient(), &self.fleet)?);
         }
-        let written = Written {
+        let stored = Written {
             version: Self::VERSION,
             keys: sealed,
         };
-        let text = serde_json::to_string(&written).unwrap_or_default();
+        let text = serde_json::to_string(&stored).unwrap_or_default();
         file::write(&self.path, text.as_bytes(), file::PRIVATE).map_err(|source| {
             SealingError::File {
                 path: self.path.clone(),
@@ -171,9 +171,9 @@ fn read(text: &str) -> Result<Vec<SealedKey>, SealingError> {
         what: "the fleet key file",
         reason,
     };
-    let by_version: BTreeMap<String, serde_json::Value> =
+    let fields: BTreeMap<String, serde_json::Value> =
         serde_json::from_str(text).map_err(|_| malformed("not a JSON object"))?;
-    let version = by_version
+    let version = fields
         .get("version")
         .and_then(serde_json::Value::as_u64);
     if version != Some(u64::from(Keyring::VERSION)) {
@@ -182,7 +182,7 @@ fn read(text: &str) -> Result<Vec<SealedKey>, SealingError> {
              fetch the keys from other nodes",
         ));
     }
-    let written: Written =
+    let stored: Written =
         serde_json::from_str(text).map_err(|_| malformed("malformed key entry"))?;
-    Ok(written.keys)
+    Ok(stored.keys)
 }

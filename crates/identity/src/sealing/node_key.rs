@@ -1,4 +1,4 @@
-//! The key pair of a node, to which others seal.
+//! A node's X25519 key pair, to which other nodes seal the fleet key.
 
 use hafleet_kit::file;
 use std::fmt;
@@ -16,17 +16,17 @@ use zeroize::Zeroizing;
 
 use super::SealingError;
 
-/// The words before the key in its file, so that nobody takes it for anything else.
+/// The prefix that identifies a node key file.
 const HEADING: &str = "hafleet-node-key-1 ";
-/// The length of either half of an X25519 key pair, in bytes (RFC 7748).
+/// The length of an X25519 public or private key, in bytes (RFC 7748).
 const LEN: usize = 32;
 
-/// The public half of a [`NodeKey`]: to whom something is sealed. As text it is base64.
+/// The public key of a [`NodeKey`], displayed as base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Recipient([u8; LEN]);
 
 impl Recipient {
-    /// The key as RFC 7748 has it.
+    /// Returns the key in the encoding of RFC 7748.
     pub fn as_bytes(&self) -> &[u8; LEN] {
         &self.0
     }
@@ -54,7 +54,7 @@ impl FromStr for Recipient {
     }
 }
 
-/// The key pair of a node. It never leaves the machine; its file is readable by the agent's user alone.
+/// A node's key pair. The private key never leaves the machine, and only the agent's user can read its file.
 pub struct NodeKey {
     secret: Zeroizing<[u8; LEN]>,
     recipient: Recipient,
@@ -69,10 +69,10 @@ impl fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Makes a new one.
+    /// Generates a random key pair.
     ///
     /// # Errors
-    /// For want of random numbers.
+    /// Fails if the system random number generator fails.
     pub fn generate() -> Result<Self, SealingError> {
         let failed = |_| SealingError::Failed("cannot generate a key pair");
         let key = PrivateKey::generate(&X25519).map_err(failed)?;
@@ -82,10 +82,10 @@ impl NodeKey {
         Self::of(secret).ok_or(SealingError::Failed("cannot generate a key pair"))
     }
 
-    /// Reads the key in the file `path`, or makes one there if there is no such file.
+    /// Loads the key from `path`, or generates and saves one if the file does not exist.
     ///
     /// # Errors
-    /// When the file cannot be read or made, others may read it, or it holds no key.
+    /// Fails if the file cannot be read or created, is accessible to other users, or is not a node key.
     pub fn load_or_create(path: &Path) -> Result<Self, SealingError> {
         let failed = |source| SealingError::File {
             path: path.to_owned(),
@@ -118,11 +118,11 @@ impl NodeKey {
             path: path(),
             reason,
         };
-        let written = text
+        let encoded = text
             .trim_end()
             .strip_prefix(HEADING)
             .ok_or_else(|| no_key("missing prefix"))?;
-        let bytes = STANDARD.decode(written).map(Zeroizing::new);
+        let bytes = STANDARD.decode(encoded).map(Zeroizing::new);
         let bytes = bytes.map_err(|_| no_key("invalid base64"))?;
         let mut secret = Zeroizing::new([0; LEN]);
         if bytes.len() != LEN {
@@ -139,7 +139,7 @@ impl NodeKey {
         Some(Self { secret, recipient })
     }
 
-    /// The public half.
+    /// Returns the public key.
     pub fn recipient(&self) -> Recipient {
         self.recipient
     }

@@ -1,4 +1,4 @@
-//! The written form of what is sealed: JSON with a version, the fleet key for each node, and the encrypted text.
+//! The serialised envelope: versioned JSON with the ciphertext and a sealed copy of the fleet key for each node.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::{FleetKey, KeyId, NodeKey, Recipient, SealedKey, SealingError};
 
-/// The nodes to which a text is sealed.
+/// The public keys of the nodes that can decrypt a text.
 pub type Addressees = BTreeMap<NodeId, Recipient>;
 
 /// A text that only the nodes of a fleet can read.
@@ -22,7 +22,7 @@ pub struct SealedText {
     text: String,
 }
 
-/// The fleet key for one node.
+/// The fleet key, sealed to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyOf {
     recipient: String,
@@ -30,7 +30,7 @@ struct KeyOf {
     sealed: SealedKey,
 }
 
-/// As it is written.
+/// The top-level JSON object.
 #[derive(Serialize, Deserialize)]
 struct Written<S> {
     version: u32,
@@ -38,28 +38,28 @@ struct Written<S> {
 }
 
 impl SealedText {
-    /// The version of the form. Those before it are of texts that are not sealed.
+    /// The format version. Lower versions denote unencrypted documents.
     pub const VERSION: u32 = 2;
 
-    /// Whether `text` is of this form: in all else it is for others to read.
+    /// Returns whether `text` has the sealed format's version. The caller parses any other version itself.
     pub fn is_sealed(text: &str) -> bool {
         version_of(text).is_ok_and(|version| version == Self::VERSION)
     }
 
-    /// Encrypts `text` under `key`, and seals the key to each of `addressees`.
+    /// Encrypts `text` with `key`, and seals the key to each of `recipients`.
     ///
     /// # Errors
-    /// When one of them is no key, or there are no random numbers.
+    /// Fails if a public key is unusable or the system random number generator fails.
     pub fn seal(
         text: &str,
         key: &FleetKey,
-        addressees: &Addressees,
+        recipients: &Addressees,
         fleet: &FleetName,
     ) -> Result<Self, SealingError> {
         let id = key.id();
         let (nonce, encrypted) = key.encrypt(text.as_bytes(), &context(fleet, &id))?;
         let mut nodes = BTreeMap::new();
-        for (node, recipient) in addressees {
+        for (node, recipient) in recipients {
             let sealed = key.seal_to(recipient, fleet)?;
             let recipient = recipient.to_string();
             nodes.insert(node.to_string(), KeyOf { recipient, sealed });
@@ -72,60 +72,60 @@ impl SealedText {
         })
     }
 
-    /// Reads the written form.
+    /// Parses the JSON envelope.
     ///
     /// # Errors
-    /// When it is of another form.
+    /// Fails if it is malformed or has another version.
     pub fn parse(text: &str) -> Result<Self, SealingError> {
-        let written: Written<Self> =
+        let envelope: Written<Self> =
             serde_json::from_str(text).map_err(|_| SealingError::Malformed {
                 what: "the encrypted document",
                 reason: "invalid JSON envelope",
             })?;
-        if written.version != Self::VERSION {
+        if envelope.version != Self::VERSION {
             return Err(SealingError::Malformed {
                 what: "the encrypted document",
                 reason: "unsupported version",
             });
         }
-        Ok(written.sealed)
+        Ok(envelope.sealed)
     }
 
-    /// The written form.
+    /// Serialises the JSON envelope.
     pub fn body(&self) -> String {
-        let written = Written {
+        let envelope = Written {
             version: Self::VERSION,
             sealed: self,
         };
-        // Texts and numbers under text keys: there is nothing in it that JSON could not hold.
-        serde_json::to_string(&written).unwrap_or_default()
+        // Serialising strings and numbers under string keys cannot fail.
+        serde_json::to_string(&envelope).unwrap_or_default()
     }
 
-    /// The fleet key that it is encrypted under.
+    /// Returns the ID of the fleet key that encrypted the text.
     pub fn key(&self) -> &KeyId {
         &self.key
     }
 
-    /// The nodes that it is sealed to.
+    /// Returns the IDs of the recipient nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().map(String::as_str)
     }
 
-    /// The fleet key, if it is sealed to `own`.
+    /// Decrypts the fleet key, or returns `None` if `node_key` is not among the recipients.
     ///
     /// # Errors
-    /// When what is sealed to it cannot be opened.
+    /// Fails if this node's copy of the key cannot be decrypted or has the wrong ID.
     pub fn key_for(
         &self,
-        own: &NodeKey,
+        node_key: &NodeKey,
         fleet: &FleetName,
     ) -> Result<Option<FleetKey>, SealingError> {
-        let recipient = own.recipient().to_string();
-        let mut found = self.nodes.values();
-        let Some(found) = found.find(|of| of.recipient == recipient) else {
+        let recipient = node_key.recipient().to_string();
+        let mut entries = self.nodes.values();
+        let Some(entry) = entries.find(|entry| entry.recipient == recipient) else {
             return Ok(None);
         };
-        let key = found.sealed.open(own, fleet)?;
+        let key = entry.sealed.open(node_key, fleet)?;
         match key.id() == self.key {
             true => Ok(Some(key)),
             false => Err(SealingError::Refused {
@@ -134,10 +134,10 @@ impl SealedText {
         }
     }
 
-    /// The text itself. It is cleared from memory when it is dropped.
+    /// Decrypts the text. The plaintext is zeroed on drop.
     ///
     /// # Errors
-    /// When `key` is not the one, or the text was changed.
+    /// Fails if `key` is wrong or the ciphertext was modified.
     pub fn open(
         &self,
         key: &FleetKey,
@@ -147,18 +147,18 @@ impl SealedText {
             what: "the encrypted document",
             reason,
         };
-        let decoded = |text| STANDARD.decode(text);
-        let nonce = decoded(&self.nonce).map_err(|_| malformed("the nonce is not base64"))?;
+        let decode = |encoded| STANDARD.decode(encoded);
+        let nonce = decode(&self.nonce).map_err(|_| malformed("the nonce is not base64"))?;
         let nonce = nonce.try_into();
         let nonce = nonce.map_err(|_| malformed("the nonce is not 12 bytes long"))?;
-        let text = decoded(&self.text).map_err(|_| malformed("the ciphertext is not base64"))?;
-        let opened = key.decrypt(nonce, text, &context(fleet, &self.key))?;
-        let opened = std::str::from_utf8(&opened).map_err(|_| malformed("the plaintext is not UTF-8"))?;
-        Ok(Zeroizing::new(opened.to_owned()))
+        let ciphertext = decode(&self.text).map_err(|_| malformed("the ciphertext is not base64"))?;
+        let plaintext = key.decrypt(nonce, ciphertext, &context(fleet, &self.key))?;
+        let plaintext = std::str::from_utf8(&plaintext).map_err(|_| malformed("the plaintext is not UTF-8"))?;
+        Ok(Zeroizing::new(plaintext.to_owned()))
     }
 }
 
-/// The context of a sealed text: it opens in no other fleet, and as nothing else.
+/// Returns the associated data, which binds a ciphertext to this fleet, key and purpose.
 fn context(fleet: &FleetName, key: &KeyId) -> Vec<u8> {
     format!("hafleet sealed text 2\0{fleet}\0{key}").into_bytes()
 }

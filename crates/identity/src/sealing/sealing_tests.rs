@@ -16,60 +16,60 @@ fn node(name: &str) -> NodeId {
 }
 
 fn addressees(keys: &[(&str, &NodeKey)]) -> Addressees {
-    let one = |(name, key): &(&str, &NodeKey)| (node(name), key.recipient());
-    keys.iter().map(one).collect()
+    let entry = |(name, key): &(&str, &NodeKey)| (node(name), key.recipient());
+    keys.iter().map(entry).collect()
 }
 
 fn keyring(directory: &std::path::Path) -> Keyring {
-    let own = NodeKey::load_or_create(&directory.join("node.key")).unwrap();
-    Keyring::open(own, fleet(), directory.join("fleet-keys.json")).unwrap()
+    let node_key = NodeKey::load_or_create(&directory.join("node.key")).unwrap();
+    Keyring::open(node_key, fleet(), directory.join("fleet-keys.json")).unwrap()
 }
 
 #[test]
-fn those_who_are_meant_read_it_and_nobody_else() {
-    let [one, two, other] = [(); 3].map(|()| NodeKey::generate().unwrap());
+fn only_recipients_can_decrypt() {
+    let [lb1_key, lb2_key, other] = [(); 3].map(|()| NodeKey::generate().unwrap());
     let key = FleetKey::generate().unwrap();
-    let to = addressees(&[("lb1", &one), ("lb2", &two)]);
-    let sealed = SealedText::seal(TEXT, &key, &to, &fleet()).unwrap();
+    let public_keys = addressees(&[("lb1", &lb1_key), ("lb2", &lb2_key)]);
+    let sealed = SealedText::seal(TEXT, &key, &public_keys, &fleet()).unwrap();
     let body = sealed.body();
     assert!(!body.contains("nobody else"), "{body}");
     assert!(SealedText::is_sealed(&body));
-    let read = SealedText::parse(&body).unwrap();
-    assert_eq!(read, sealed);
-    assert_eq!(read.nodes().collect::<Vec<_>>(), ["lb1", "lb2"]);
-    for own in [&one, &two] {
-        let found = read.key_for(own, &fleet()).unwrap().unwrap();
-        assert_eq!(found.id(), key.id());
-        assert_eq!(read.open(&found, &fleet()).unwrap().as_str(), TEXT);
+    let parsed = SealedText::parse(&body).unwrap();
+    assert_eq!(parsed, sealed);
+    assert_eq!(parsed.nodes().collect::<Vec<_>>(), ["lb1", "lb2"]);
+    for node_key in [&lb1_key, &lb2_key] {
+        let fleet_key = parsed.key_for(node_key, &fleet()).unwrap().unwrap();
+        assert_eq!(fleet_key.id(), key.id());
+        assert_eq!(parsed.open(&fleet_key, &fleet()).unwrap().as_str(), TEXT);
     }
-    assert!(read.key_for(&other, &fleet()).unwrap().is_none());
-    let elsewhere = FleetName::new("other").unwrap();
-    assert!(read.key_for(&one, &elsewhere).is_err());
-    assert!(read.open(&key, &elsewhere).is_err());
-    assert!(read.open(&FleetKey::generate().unwrap(), &fleet()).is_err());
+    assert!(parsed.key_for(&other, &fleet()).unwrap().is_none());
+    let other_fleet = FleetName::new("other").unwrap();
+    assert!(parsed.key_for(&lb1_key, &other_fleet).is_err());
+    assert!(parsed.open(&key, &other_fleet).is_err());
+    assert!(parsed.open(&FleetKey::generate().unwrap(), &fleet()).is_err());
 }
 
 #[test]
-fn what_was_changed_is_refused() {
-    let own = NodeKey::generate().unwrap();
+fn tampering_is_detected() {
+    let node_key = NodeKey::generate().unwrap();
     let key = FleetKey::generate().unwrap();
-    let sealed = SealedText::seal(TEXT, &key, &addressees(&[("lb1", &own)]), &fleet()).unwrap();
+    let sealed = SealedText::seal(TEXT, &key, &addressees(&[("lb1", &node_key)]), &fleet()).unwrap();
     let body = sealed.body();
     let mut opened = 0;
-    for at in 0..body.len() {
+    for index in 0..body.len() {
         let mut bytes = body.clone().into_bytes();
-        bytes[at] ^= 1;
+        bytes[index] ^= 1;
         let Ok(changed) = String::from_utf8(bytes) else {
             continue;
         };
         let Ok(changed) = SealedText::parse(&changed) else {
             continue;
         };
-        let Ok(Some(found)) = changed.key_for(&own, &fleet()) else {
+        let Ok(Some(fleet_key)) = changed.key_for(&node_key, &fleet()) else {
             continue;
         };
-        // What is left are the names of nodes, which people read and nothing rests upon.
-        if let Ok(text) = changed.open(&found, &fleet()) {
+        // Only the node names can change undetected. They are informational, and decryption does not use them.
+        if let Ok(text) = changed.open(&fleet_key, &fleet()) {
             assert_eq!(text.as_str(), TEXT);
             opened += 1;
         }
@@ -78,36 +78,36 @@ fn what_was_changed_is_refused() {
 }
 
 #[test]
-fn the_same_text_is_never_sealed_to_the_same_bytes() {
-    let own = NodeKey::generate().unwrap();
+fn encryption_is_randomised() {
+    let node_key = NodeKey::generate().unwrap();
     let key = FleetKey::generate().unwrap();
-    let seal = || SealedText::seal(TEXT, &key, &addressees(&[("lb1", &own)]), &fleet());
+    let seal = || SealedText::seal(TEXT, &key, &addressees(&[("lb1", &node_key)]), &fleet());
     assert_ne!(seal().unwrap().body(), seal().unwrap().body());
 }
 
 #[test]
-fn a_node_goes_on_with_the_keys_that_it_had() {
+fn keyring_persists_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let key = FleetKey::generate().unwrap();
     let mut ring = keyring(directory.path());
     assert!(ring.learn(key.clone()).unwrap());
     assert!(!ring.learn(key.clone()).unwrap());
-    let again = keyring(directory.path());
-    assert_eq!(again.recipient(), ring.recipient());
-    assert_eq!(again.get(&key.id()).unwrap().id(), key.id());
+    let reopened = keyring(directory.path());
+    assert_eq!(reopened.recipient(), ring.recipient());
+    assert_eq!(reopened.get(&key.id()).unwrap().id(), key.id());
     for file in ["node.key", "fleet-keys.json"] {
         let mode = fs::metadata(directory.path().join(file)).unwrap();
         assert_eq!(mode.permissions().mode() & 0o777, 0o600, "{file}");
     }
 
-    // With another key of its own it has nothing, and says so instead of ending.
+    // With a new node key, the keyring opens empty instead of failing.
     fs::remove_file(directory.path().join("node.key")).unwrap();
     let other = keyring(directory.path());
     assert!(other.get(&key.id()).is_none());
 }
 
 #[test]
-fn a_node_that_came_later_is_given_the_key() {
+fn fleet_key_can_be_shared_with_a_new_node() {
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut first, mut second) = (keyring(first.path()), keyring(second.path()));
     let key = FleetKey::generate().unwrap();
@@ -127,7 +127,7 @@ fn a_node_that_came_later_is_given_the_key() {
 }
 
 #[test]
-fn files_that_are_none_are_refused_with_the_way_on() {
+fn invalid_key_files_are_rejected_with_a_remedy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.key");
     for text in ["", "x", "hafleet-node-key-1 ", "hafleet-node-key-1 AAAA\n"] {
@@ -154,22 +154,22 @@ fn files_that_are_none_are_refused_with_the_way_on() {
     ] {
         let path = directory.path().join("keys");
         fs::write(&path, text).unwrap();
-        let own = NodeKey::generate().unwrap();
-        assert!(Keyring::open(own, fleet(), path).is_err(), "{text}");
+        let node_key = NodeKey::generate().unwrap();
+        assert!(Keyring::open(node_key, fleet(), path).is_err(), "{text}");
     }
 }
 
 #[test]
-fn no_key_is_in_debug_output() {
-    let own = NodeKey::generate().unwrap();
+fn debug_output_omits_keys() {
+    let node_key = NodeKey::generate().unwrap();
     let key = FleetKey::generate().unwrap();
-    let shown = format!("{own:?} {key:?}");
-    assert!(shown.contains(&key.id().to_string()), "{shown}");
-    assert!(shown.len() < 250, "{shown}");
+    let output = format!("{node_key:?} {key:?}");
+    assert!(output.contains(&key.id().to_string()), "{output}");
+    assert!(output.len() < 250, "{output}");
 }
 
 #[test]
-fn noise_is_refused() {
+fn malformed_input_is_rejected() {
     for text in ["", "{}", r#"{"version":2}"#, r#"{"version":2,"sealed":{}}"#] {
         assert!(SealedText::parse(text).is_err(), "{text}");
     }
