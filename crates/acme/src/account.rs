@@ -29,7 +29,7 @@ pub fn account_of(pem: &Confidential) -> Result<AcmeAccount, AcmeError> {
     let key = key
         .ok()
         .filter(|key| key.is_compatible(&PKCS_ECDSA_P256_SHA256));
-    let words = "the account's key has to be a private key with P-256, as PEM (PKCS #8)";
+    let words = "the account key must be a P-256 private key in PEM format (PKCS #8)";
     account_on(&key.ok_or_else(|| AcmeError::new(Kind::Own, words))?)
 }
 
@@ -50,7 +50,7 @@ fn jwk(key: &KeyPair) -> Result<String, AcmeError> {
     let Some(([4], point)) = key.public_key_raw().split_at_checked(1) else {
         return Err(AcmeError::new(
             Kind::Own,
-            "the account's key has another form",
+            "the account key is not an uncompressed P-256 point",
         ));
     };
     let (x, y) = point.split_at(point.len() / 2);
@@ -70,6 +70,6 @@ pub(crate) fn jwk_of(key: &Confidential) -> Result<serde_json::Value, AcmeError>
 /// `key`, which is as in `AcmeAccount::key`, as issuers' clients take it.
 pub(crate) fn key_of(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
-    let der = der.map_err(|_| AcmeError::new(Kind::Own, "the account's key cannot be read"))?;
+    let der = der.map_err(|_| AcmeError::new(Kind::Own, "cannot decode the account key"))?;
     Ok(der.into())
 }

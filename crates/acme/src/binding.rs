@@ -25,7 +25,7 @@ pub(crate) async fn register(
     let signer = Signer::of(&account.key)?;
     let hmac_key = URL_SAFE_NO_PAD.decode(binding.hmac_key.expose().trim_end_matches('='));
     let hmac_key = hmac_key
-        .map_err(|_| AcmeError::new(Kind::Own, "the issuer's HMAC key is not in base64url"))?;
+        .map_err(|_| AcmeError::new(Kind::Own, "the CA's HMAC key is not valid base64url"))?;
     let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &hmac_key);
     let bound = signed(
         &json!({"alg": "HS256", "kid": binding.key_id, "url": url}),
@@ -37,7 +37,7 @@ pub(crate) async fn register(
     let location = headers.get(LOCATION);
     let location = location.and_then(|location| location.to_str().ok());
     let location =
-        location.ok_or_else(|| AcmeError::new(Kind::Unreachable, "the issuer tells no account"))?;
+        location.ok_or_else(|| AcmeError::new(Kind::Unreachable, "the CA returned no account URL"))?;
     Ok(location.to_owned())
 }
 
@@ -51,7 +51,7 @@ pub(crate) async fn change_key(
     let url = directory.key_change.as_deref().ok_or_else(|| {
         AcmeError::new(
             Kind::Refused,
-            "the issuer does not give accounts another key",
+            "the CA does not support account key rollover",
         )
     })?;
     let (new, former) = (Signer::of(&account.key)?, Signer::of(former)?);

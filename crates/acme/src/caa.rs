@@ -108,7 +108,8 @@ fn judge(
     }
     let identity = asker.identities.first().map_or("", String::as_str);
     Err(format!(
-        "the CAA records of {owner} do not let this issuer certify it ({tag} {:?}): add `CAA 0 {tag} \"{identity}\"` there, or take another issuer",
+        "the CAA records of {owner} do not permit this CA ({tag} {:?}): add `CAA 0 {tag} \
+         \"{identity}\"` there, or use another CA",
         values.join(", ")
     ))
 }

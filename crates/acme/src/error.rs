@@ -12,7 +12,8 @@ use jiff::Timestamp;
 const MAX_WORDS: usize = 1_500;
 
 /// What is said of names that an issuer has paused. Its own words are for clients that do not know of it.
-const PAUSED: &str = "the issuer has paused these names, since orders have failed for long, and waits for a person: open its link, then order again";
+const PAUSED: &str = "the CA has paused issuance for these names after prolonged order failures: open its link to \
+     unpause them, then order again";
 
 /// What kind of failure it was, which says what may help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,10 +130,10 @@ impl From<Error> for AcmeError {
             Error::Crypto | Error::KeyRejected => Self::new(Kind::Own, error.to_string()),
             Error::Timeout(_) => Self::new(
                 Kind::Unreachable,
-                "the issuer did not come to an end with the order in time",
+                "timed out waiting for the CA to complete the order",
             ),
             Error::Unsupported(what) => {
-                Self::new(Kind::Refused, format!("the issuer does not know of {what}"))
+                Self::new(Kind::Refused, format!("the CA does not support {what}"))
             }
             Error::Other(error) => match error.downcast::<Self>() {
                 Ok(own) => *own,
@@ -140,7 +141,7 @@ impl From<Error> for AcmeError {
             },
             error => Self::new(
                 Kind::Unreachable,
-                format!("the issuer answers otherwise than one does: {error}"),
+                format!("invalid response from the CA: {error}"),
             ),
         }
     }

@@ -85,14 +85,14 @@ impl Issuer {
         contact: Option<&str>,
     ) -> Result<Self, AcmeError> {
         let uri: Uri = directory.parse().map_err(|error| {
-            AcmeError::new(Kind::Own, format!("{directory:?} is no address: {error}"))
+            AcmeError::new(Kind::Own, format!("{directory:?} is not a valid URL: {error}"))
         })?;
         let web = Web::new(&uri, trust);
         let (_, listed) = web.get(directory).await?;
         let listed: Directory = serde_json::from_slice(&listed).map_err(|_| {
             AcmeError::new(
                 Kind::Unreachable,
-                format!("{directory} is no issuer's directory"),
+                format!("{directory} is not an ACME directory"),
             )
         })?;
         let known = account.issuers.get(directory);
@@ -105,7 +105,7 @@ impl Issuer {
                     return Err(error);
                 }
                 // A leader that died has told it already, or the issuer has forgotten the account: then it gets a new one.
-                Err(error) => tracing::info!(directory, %error, "the account gets no new key"),
+                Err(error) => tracing::info!(directory, %error, "skipping the account key rollover"),
             }
         }
         let der = key_of(&account.key)?;
@@ -192,7 +192,7 @@ impl Issuer {
             .get(&format!("{address}/{}", mark_of(pem)?))
             .await?;
         let answer: RenewalInfo = serde_json::from_slice(&answer).map_err(|error| {
-            let words = format!("the issuer does not say when to renew: {error}");
+            let words = format!("invalid renewal information from the CA: {error}");
             AcmeError::new(Kind::Unreachable, words)
         })?;
         let now = Timestamp::now();

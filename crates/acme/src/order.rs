@@ -81,7 +81,7 @@ impl Issuer {
                 let refused = self.refusal(&mut order).await;
                 return Err(refused.unwrap_or_else(|| match state {
                     Err(error) => self.web.explained(error),
-                    Ok(_) => AcmeError::new(Kind::Refused, "the issuer gave the order up"),
+                    Ok(_) => AcmeError::new(Kind::Refused, "the CA marked the order as invalid"),
                 }));
             }
         }
@@ -94,7 +94,7 @@ impl Issuer {
             _ => Some(order.poll_certificate(&PATIENCE).await.map_err(explained)?),
         };
         let chain = chain.ok_or_else(|| {
-            AcmeError::new(Kind::Unreachable, "the issuer has made no certificate")
+            AcmeError::new(Kind::Unreachable, "the CA returned no certificate")
         })?;
         Ok(Confidential::new(format!(
             "{}\n{}",
@@ -129,7 +129,7 @@ impl Issuer {
                     if error.kind == Kind::Unreachable {
                         return Err(error);
                     }
-                    tracing::debug!(%error, "the issuer does not take the order as a renewal");
+                    tracing::debug!(%error, "the CA rejected the order as a renewal");
                 }
             }
         }
@@ -180,7 +180,7 @@ impl Issuer {
             let name = authorization.identifier().to_string();
             let asked = authorization.challenge(kind.clone());
             let mut asked = asked.ok_or_else(|| {
-                let words = format!("the issuer does not offer {kind:?} for {name}");
+                let words = format!("the CA does not offer {kind:?} for {name}");
                 AcmeError::new(Kind::Refused, words)
             })?;
             asked.set_ready().await.map_err(explained)?;

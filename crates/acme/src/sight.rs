@@ -30,8 +30,8 @@ pub enum Sight {
 impl fmt::Display for Sight {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ours => f.write_str("the names lead here"),
-            Self::Closed => f.write_str("nobody listens there"),
+            Self::Ours => f.write_str("the names reach this fleet"),
+            Self::Closed => f.write_str("the port is closed"),
             Self::Elsewhere(words) => f.write_str(words),
         }
     }
@@ -55,7 +55,7 @@ async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
     let found = tokio::time::timeout(DEADLINE, tokio::net::lookup_host((name, PORT)));
     let found: Vec<SocketAddr> = match found.await {
         Ok(Ok(found)) => found.collect(),
-        Ok(Err(error)) => return Err(format!("{name} has no address: {error}")),
+        Ok(Err(error)) => return Err(format!("cannot resolve {name}: {error}")),
         Err(_) => return Ok(true),
     };
     if found.is_empty() {
@@ -73,7 +73,7 @@ async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
             Err(_) => {}
             Ok(Err(error)) if place.is_ipv6() => {
                 return Err(format!(
-                    "{name} has the address {}, where nobody answers at port {PORT}, and issuers ask there first: {error}",
+                    "{name} resolves to {}, which is unreachable on port {PORT}, and CAs try IPv6 first: {error}",
                     place.ip()
                 ));
             }
@@ -83,7 +83,8 @@ async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
                 let line = answer.lines().next().unwrap_or_default();
                 let line: String = line.chars().take(80).collect();
                 return Err(format!(
-                    "{name} leads to {}, which is no HAProxy of this fleet, or has not this spec yet: it answers {:?}",
+                    "{name} resolves to {}, which is not an HAProxy of this fleet or does not have \
+                     this spec yet: it responded with {:?}",
                     place.ip(),
                     visible(&line, &[])
                 ));

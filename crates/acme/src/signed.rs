@@ -38,14 +38,14 @@ impl Signer {
         let pair =
             EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der.secret_pkcs8_der());
         Ok(Self {
-            key: pair.map_err(|_| own("the account's key cannot be used"))?,
+            key: pair.map_err(|_| own("the account key is invalid"))?,
             jwk: jwk_of(key)?,
         })
     }
 
     pub(crate) fn sign(&self, text: &[u8]) -> Result<Vec<u8>, AcmeError> {
         let signature = self.key.sign(&SystemRandom::new(), text);
-        let signature = signature.map_err(|_| own("the account's key does not sign"))?;
+        let signature = signature.map_err(|_| own("cannot sign with the account key"))?;
         Ok(signature.as_ref().to_vec())
     }
 
@@ -75,7 +75,7 @@ impl Signer {
         Err(match serde_json::from_slice::<Problem>(&body) {
             Ok(problem) => web.explained(instant_acme::Error::Api(problem)),
             Err(_) => {
-                let words = format!("the issuer answers {}", answer.status);
+                let words = format!("the CA responded with {}", answer.status);
                 AcmeError::new(Kind::Unreachable, words)
             }
         })
@@ -107,7 +107,7 @@ impl Signer {
             Some((protected, body["payload"].as_str()?.to_owned()))
         };
         let (protected, payload) = parts().ok_or_else(|| {
-            let words = "the issuer refuses the nonce of a request that has none";
+            let words = "the CA rejected the nonce of a request that has no nonce";
             AcmeError::new(Kind::Unreachable, words)
         })?;
         let body = with_signature(&protected, &payload, |text| self.sign(text))?;

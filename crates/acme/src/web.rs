@@ -86,7 +86,7 @@ impl Web {
         match parts.status.is_success() {
             true => Ok((parts.headers, body)),
             false => {
-                let words = format!("the issuer answers {}", parts.status);
+                let words = format!("the CA responded with {}", parts.status);
                 Err(AcmeError::new(Kind::Unreachable, words))
             }
         }
@@ -114,7 +114,7 @@ impl Web {
             Ok::<_, AcmeError>((parts, body.to_bytes()))
         };
         let answered = tokio::time::timeout(DEADLINE, answered).await;
-        let (parts, body) = answered.map_err(|_| unreachable("no answer in time"))??;
+        let (parts, body) = answered.map_err(|_| unreachable("request timed out"))??;
         if !parts.status.is_success() {
             let retry_after = retry_after(&parts.headers, Timestamp::now());
             *self.retry_after.lock() = retry_after;
@@ -125,7 +125,7 @@ impl Web {
             if !is_json {
                 return Err(AcmeError {
                     retry_after,
-                    ..unreachable(&format!("it answers {}", parts.status))
+                    ..unreachable(&format!("responded with {}", parts.status))
                 });
             }
         }
