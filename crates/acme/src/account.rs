@@ -1,4 +1,4 @@
-//! The fleet's key at issuers.
+//! The fleet's ACME account key, which is the same for all CAs.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,26 @@ use sha2::{Digest as _, Sha256};
 
 use crate::error::{AcmeError, Kind};
 
-/// A key for a fleet that has none yet, known to no issuer.
+/// Generates an account key that is not yet registered with any CA.
 ///
 /// # Errors
-/// When this machine cannot make one.
+/// Fails if key generation fails.
 pub fn new_account() -> Result<AcmeAccount, AcmeError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256);
     account_on(&key.map_err(|error| AcmeError::new(Kind::Own, error.to_string()))?)
 }
 
-/// What stands on the private key in `pem` (PKCS #8), such as that of another fleet.
+/// Creates an account from an existing private key in PKCS #8 PEM format, such as the key of another fleet.
 ///
 /// # Errors
-/// When it is none with P-256.
+/// Fails if `pem` is not a P-256 private key.
 pub fn account_of(pem: &Confidential) -> Result<AcmeAccount, AcmeError> {
     let key = KeyPair::from_pem(pem.expose());
     let key = key
         .ok()
         .filter(|key| key.is_compatible(&PKCS_ECDSA_P256_SHA256));
-    let words = "the account key must be a P-256 private key in PEM format (PKCS #8)";
-    account_on(&key.ok_or_else(|| AcmeError::new(Kind::Own, words))?)
+    let message = "the account key must be a P-256 private key in PEM format (PKCS #8)";
+    account_on(&key.ok_or_else(|| AcmeError::new(Kind::Own, message))?)
 }
 
 fn account_on(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
@@ -43,10 +43,10 @@ fn account_on(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
     })
 }
 
-/// The public part of `key` as a text whose digest is its thumbprint (RFC 7638, section 3): these members, in this order, without
-/// spaces.
+/// Serializes the public key as the canonical JWK whose digest is the thumbprint. RFC 7638, section 3, requires exactly
+/// these members, in this order and without whitespace.
 fn jwk(key: &KeyPair) -> Result<String, AcmeError> {
-    // A point as X9.62 writes it: a byte that says so, then 32 bytes each for x and y.
+    // An uncompressed X9.62 point is the byte 0x04, followed by 32 bytes each for x and y.
     let Some(([4], point)) = key.public_key_raw().split_at_checked(1) else {
         return Err(AcmeError::new(
             Kind::Own,
@@ -54,20 +54,20 @@ fn jwk(key: &KeyPair) -> Result<String, AcmeError> {
         ));
     };
     let (x, y) = point.split_at(point.len() / 2);
-    let [x, y] = [x, y].map(|half| URL_SAFE_NO_PAD.encode(half));
+    let [x, y] = [x, y].map(|coordinate| URL_SAFE_NO_PAD.encode(coordinate));
     Ok(format!(
         r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#
     ))
 }
 
-/// The public part of `key`, which is as in `AcmeAccount::key` (RFC 7517).
+/// Returns the public JWK (RFC 7517) of `key`, which is encoded like `AcmeAccount::key`.
 pub(crate) fn jwk_of(key: &Confidential) -> Result<serde_json::Value, AcmeError> {
-    let wrong = |error: String| AcmeError::new(Kind::Own, error);
-    let key = KeyPair::try_from(&key_of(key)?).map_err(|error| wrong(error.to_string()))?;
-    serde_json::from_str(&jwk(&key)?).map_err(|error| wrong(error.to_string()))
+    let local_error = |error: String| AcmeError::new(Kind::Own, error);
+    let key = KeyPair::try_from(&key_of(key)?).map_err(|error| local_error(error.to_string()))?;
+    serde_json::from_str(&jwk(&key)?).map_err(|error| local_error(error.to_string()))
 }
 
-/// `key`, which is as in `AcmeAccount::key`, as issuers' clients take it.
+/// Decodes `key`, which is encoded like `AcmeAccount::key`, to PKCS #8 DER.
 pub(crate) fn key_of(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
     let der = der.map_err(|_| AcmeError::new(Kind::Own, "cannot decode the account key"))?;

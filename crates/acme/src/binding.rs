@@ -1,5 +1,6 @@
-//! What the fleet's key has to do with its accounts, as far as the client that does the rest cannot say it: that client binds
-//! accounts only to keys that it makes itself, and the fleet has one key for all issuers.
+//! Account requests that `instant_acme` cannot make: external account binding and key rollover with a given key.
+//!
+//! That library binds accounts only to keys that it generates, whereas the fleet uses one key for all CAs.
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
@@ -13,10 +14,11 @@ use crate::issuer::Directory;
 use crate::signed::{Signer, signed};
 use crate::web::Web;
 
-/// Makes the account of `account`'s key for the customer of `binding`, or finds it; its address. Some issuers have accounts for
-/// their customers alone (external account binding, RFC 8555, section 7.3.4).
+/// Registers or looks up the account with an external account binding, and returns the account URL.
+///
+/// Some CAs require the binding to link the account to a customer (RFC 8555, section 7.3.4).
 pub(crate) async fn register(
-    web: &Web,
+    transport: &Web,
     directory: &Directory,
     account: &AcmeAccount,
     binding: &AccountBinding,
@@ -27,13 +29,13 @@ pub(crate) async fn register(
     let hmac_key = hmac_key
         .map_err(|_| AcmeError::new(Kind::Own, "the CA's HMAC key is not valid base64url"))?;
     let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &hmac_key);
-    let bound = signed(
+    let binding_jws = signed(
         &json!({"alg": "HS256", "kid": binding.key_id, "url": url}),
         &signer.jwk,
-        |text| Ok(hmac::sign(&hmac_key, text).as_ref().to_vec()),
+        |signing_input| Ok(hmac::sign(&hmac_key, signing_input).as_ref().to_vec()),
     )?;
-    let payload = json!({"termsOfServiceAgreed": true, "externalAccountBinding": bound});
-    let headers = signer.post((web, directory), None, (url, &payload)).await?;
+    let payload = json!({"termsOfServiceAgreed": true, "externalAccountBinding": binding_jws});
+    let headers = signer.post((transport, directory), None, (url, &payload)).await?;
     let location = headers.get(LOCATION);
     let location = location.and_then(|location| location.to_str().ok());
     let location =
@@ -41,12 +43,12 @@ pub(crate) async fn register(
     Ok(location.to_owned())
 }
 
-/// Gives the account at the address `id`, which has the key `former`, that of `account` (RFC 8555, section 7.3.5).
+/// Rolls the account at `account_url` over from `old_key` to the key of `account` (RFC 8555, section 7.3.5).
 pub(crate) async fn change_key(
-    web: &Web,
+    transport: &Web,
     directory: &Directory,
     account: &AcmeAccount,
-    (id, former): (&str, &Confidential),
+    (account_url, old_key): (&str, &Confidential),
 ) -> Result<(), AcmeError> {
     let url = directory.key_change.as_deref().ok_or_else(|| {
         AcmeError::new(
@@ -54,12 +56,12 @@ pub(crate) async fn change_key(
             "the CA does not support account key rollover",
         )
     })?;
-    let (new, former) = (Signer::of(&account.key)?, Signer::of(former)?);
-    let change = signed(
-        &json!({"alg": "ES256", "jwk": new.jwk, "url": url}),
-        &json!({"account": id, "oldKey": former.jwk}),
-        |text| new.sign(text),
+    let (new_signer, old_signer) = (Signer::of(&account.key)?, Signer::of(old_key)?);
+    let inner_jws = signed(
+        &json!({"alg": "ES256", "jwk": new_signer.jwk, "url": url}),
+        &json!({"account": account_url, "oldKey": old_signer.jwk}),
+        |signing_input| new_signer.sign(signing_input),
     )?;
-    let changed = former.post((web, directory), Some(id), (url, &change));
-    changed.await.map(drop)
+    let response = old_signer.post((transport, directory), Some(account_url), (url, &inner_jws));
+    response.await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! Whether DNS lets an issuer certify names (CAA records, RFC 8659), as the issuer will find out itself.
+//! Checks before an order that the CAA records of its domains (RFC 8659) permit the CA to issue.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,26 +7,27 @@ use std::time::Duration;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::{RData, RecordType};
 
-/// All names together take no longer. Issuers look anyway.
+/// The timeout for checking all names. Giving up is safe, because the CA checks the records itself.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Who wants to certify names.
+/// The properties of an order that a CAA record can restrict.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asker<'a> {
-    /// What records call the issuer.
+    /// The domain names that identify the CA in CAA records.
     pub(crate) identities: &'a [String],
-    /// The address of the fleet's account there.
+    /// The URL of the fleet's account at the CA.
     pub(crate) account: &'a str,
-    /// How the names are proven, such as `http-01`.
+    /// The validation method, such as `http-01`.
     pub(crate) method: &'a str,
 }
 
-/// A property of a CAA record: its tag in lower case, and its value.
+/// The lower-case tag and the value of a CAA record.
 type Property = (String, String);
 
-/// Looks whether records let `asker` certify all of `names`, and says which does not. Where nothing can be found out, they do.
-pub(crate) async fn look(names: &[String], asker: &Asker<'_>) -> Result<(), String> {
-    if asker.identities.is_empty() {
+/// Checks that CAA records permit issuance for all `names`, or describes the records that forbid it. Lookup failures
+/// and timeouts count as permission.
+pub(crate) async fn look(names: &[String], context: &Asker<'_>) -> Result<(), String> {
+    if context.identities.is_empty() {
         return Ok(());
     }
     let resolver =
@@ -34,47 +35,47 @@ pub(crate) async fn look(names: &[String], asker: &Asker<'_>) -> Result<(), Stri
     let Ok(resolver) = resolver else {
         return Ok(());
     };
-    let looked = async {
-        let mut known = BTreeMap::new();
+    let result = async {
+        let mut cache = BTreeMap::new();
         for name in names.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
-            let plain = name.strip_prefix("*.");
-            let found = relevant(&resolver, plain.unwrap_or(name), &mut known).await;
-            if let Some((owner, properties)) = found {
-                judge(&owner, &properties, plain.is_some(), asker)?;
+            let wildcard_base = name.strip_prefix("*.");
+            let records = relevant(&resolver, wildcard_base.unwrap_or(name), &mut cache).await;
+            if let Some((owner, properties)) = records {
+                judge(&owner, &properties, wildcard_base.is_some(), context)?;
             }
         }
         Ok(())
     };
-    let looked = tokio::time::timeout(DEADLINE, looked).await;
-    looked.unwrap_or(Ok(()))
+    let result = tokio::time::timeout(DEADLINE, result).await;
+    result.unwrap_or(Ok(()))
 }
 
-/// The records that count for `name`, with their owner: its own, or those of the closest name above that has any.
+/// Returns the relevant CAA record set and its owner: `name` itself, or its closest ancestor that has records.
 async fn relevant(
     resolver: &TokioResolver,
     name: &str,
-    known: &mut BTreeMap<String, Vec<Property>>,
+    cache: &mut BTreeMap<String, Vec<Property>>,
 ) -> Option<(String, Vec<Property>)> {
-    let mut at = name;
+    let mut domain = name;
     loop {
-        if !known.contains_key(at) {
-            known.insert(at.to_owned(), ask(resolver, at).await?);
+        if !cache.contains_key(domain) {
+            cache.insert(domain.to_owned(), ask(resolver, domain).await?);
         }
-        let properties = &known[at];
+        let properties = &cache[domain];
         if !properties.is_empty() {
-            return Some((at.to_owned(), properties.clone()));
+            return Some((domain.to_owned(), properties.clone()));
         }
-        (_, at) = at.split_once('.')?;
+        (_, domain) = domain.split_once('.')?;
     }
 }
 
-/// What `name` has; none where no name server says it.
+/// Looks up the CAA records of exactly `name`. Returns `None` if the lookup fails.
 async fn ask(resolver: &TokioResolver, name: &str) -> Option<Vec<Property>> {
-    let found = match resolver.lookup(format!("{name}."), RecordType::CAA).await {
-        Ok(found) => found,
+    let response = match resolver.lookup(format!("{name}."), RecordType::CAA).await {
+        Ok(response) => response,
         Err(error) => return error.is_no_records_found().then(Vec::new),
     };
-    let properties = found
+    let properties = response
         .answers()
         .iter()
         .filter_map(|record| match &record.data {
@@ -87,26 +88,26 @@ async fn ask(resolver: &TokioResolver, name: &str) -> Option<Vec<Property>> {
     Some(properties.collect())
 }
 
-/// Whether the `properties` of `owner` let `asker` certify a name, or a wildcard.
+/// Checks that the records of `owner` permit issuance. For a wildcard, `issuewild` records take precedence.
 fn judge(
     owner: &str,
     properties: &[Property],
     is_wildcard: bool,
-    asker: &Asker<'_>,
+    context: &Asker<'_>,
 ) -> Result<(), String> {
     let tagged = |tag: &str| {
-        let tagged = properties.iter().filter(|(found, _)| found == tag);
+        let tagged = properties.iter().filter(|(property_tag, _)| property_tag == tag);
         tagged.map(|(_, value)| value.as_str()).collect::<Vec<_>>()
     };
-    let of_wildcards = tagged("issuewild");
-    let (tag, values) = match is_wildcard && !of_wildcards.is_empty() {
-        true => ("issuewild", of_wildcards),
+    let wildcard_values = tagged("issuewild");
+    let (tag, values) = match is_wildcard && !wildcard_values.is_empty() {
+        true => ("issuewild", wildcard_values),
         false => ("issue", tagged("issue")),
     };
-    if values.is_empty() || values.iter().any(|value| lets(value, asker)) {
+    if values.is_empty() || values.iter().any(|value| lets(value, context)) {
         return Ok(());
     }
-    let identity = asker.identities.first().map_or("", String::as_str);
+    let identity = context.identities.first().map_or("", String::as_str);
     Err(format!(
         "the CAA records of {owner} do not permit this CA ({tag} {:?}): add `CAA 0 {tag} \
          \"{identity}\"` there, or use another CA",
@@ -114,16 +115,16 @@ fn judge(
     ))
 }
 
-/// Whether `value` names `asker`, and asks for nothing that it is not (RFC 8657).
-fn lets(value: &str, asker: &Asker<'_>) -> bool {
+/// Returns whether the property `value` names the CA, and the order satisfies its parameters (RFC 8657).
+fn lets(value: &str, context: &Asker<'_>) -> bool {
     let mut parts = value.split(';').map(str::trim);
     let issuer = parts.next().unwrap_or_default();
-    let mut identities = asker.identities.iter();
+    let mut identities = context.identities.iter();
     identities.any(|identity| identity.eq_ignore_ascii_case(issuer))
         && parts.all(|part| match part.split_once('=') {
-            Some(("accounturi", account)) => account == asker.account,
+            Some(("accounturi", account)) => account == context.account,
             Some(("validationmethods", methods)) => {
-                methods.split(',').any(|method| method == asker.method)
+                methods.split(',').any(|method| method == context.method)
             }
             _ => true,
         })
@@ -133,9 +134,9 @@ fn lets(value: &str, asker: &Asker<'_>) -> bool {
 mod tests {
     use super::*;
 
-    /// Whether records that say `properties` let Let's Encrypt certify.
+    /// Returns whether `properties` permit Let's Encrypt to issue.
     fn may(properties: &[(&str, &str)], is_wildcard: bool) -> bool {
-        let asker = Asker {
+        let context = Asker {
             identities: &["letsencrypt.org".to_owned()],
             account: "https://issuer.example/account/1",
             method: "http-01",
@@ -144,11 +145,11 @@ mod tests {
         let properties: Vec<_> = properties
             .map(|(tag, value)| ((*tag).to_owned(), (*value).to_owned()))
             .collect();
-        judge("example.com", &properties, is_wildcard, &asker).is_ok()
+        judge("example.com", &properties, is_wildcard, &context).is_ok()
     }
 
     #[test]
-    fn records_name_who_may_certify() {
+    fn issue_records_restrict_ca_account_and_method() {
         assert!(may(&[("iodef", "mailto:a@example.com")], false));
         assert!(!may(&[("issue", ";")], false));
         assert!(!may(&[("issue", "ca.example")], false));
@@ -156,9 +157,9 @@ mod tests {
             &[("issue", "ca.example"), ("issue", "LetsEncrypt.org")],
             false
         ));
-        let own = "letsencrypt.org; accounturi=https://issuer.example/account/1";
-        assert!(may(&[("issue", own)], false));
-        assert!(!may(&[("issue", &format!("{own}2"))], false));
+        let own_account = "letsencrypt.org; accounturi=https://issuer.example/account/1";
+        assert!(may(&[("issue", own_account)], false));
+        assert!(!may(&[("issue", &format!("{own_account}2"))], false));
         let methods = "letsencrypt.org;validationmethods=dns-01,http-01";
         assert!(may(&[("issue", methods)], false));
         assert!(!may(
@@ -168,9 +169,9 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_may_have_records_of_their_own() {
-        let apart = [("issue", "letsencrypt.org"), ("issuewild", ";")];
-        assert!(may(&apart, false) && !may(&apart, true));
+    fn issuewild_overrides_issue_for_wildcards() {
+        let records = [("issue", "letsencrypt.org"), ("issuewild", ";")];
+        assert!(may(&records, false) && !may(&records, true));
         assert!(!may(&[("issue", ";")], true));
     }
 }

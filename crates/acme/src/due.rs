@@ -1,64 +1,64 @@
-//! When a certificate is to be renewed, and when to try again. Pure: the time comes in.
+//! Pure functions that compute renewal times and retry delays.
 //!
-//! All of it follows from the certificate and what the issuer says, so that every leader finds the same.
+//! The renewal time depends only on the certificate and the CA's renewal window, so every leader computes the same one.
 
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
 use crate::issuer::Window;
 
-/// Of a certificate that lives less long, half is used rather than two thirds.
+/// Certificates with a shorter lifetime are renewed after half of it instead of two thirds.
 const SHORT: SignedDuration = SignedDuration::from_hours(10 * 24);
 const DAY: SignedDuration = SignedDuration::from_hours(24);
-/// Renewals begin at multiples of this, in seconds, so that those of many certificates are stored together.
+/// Renewals start at multiples of this interval, so that many certificates can be stored in one write.
 const TOGETHER: i64 = 600;
 
-/// How long a certificate is valid.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// From then on.
     pub from: Timestamp,
-    /// Until then.
     pub until: Timestamp,
 }
 
 impl Validity {
-    /// The whole time between.
     pub fn lifetime(&self) -> SignedDuration {
         self.until.duration_since(self.from)
     }
 }
 
-/// When to renew a certificate: at a point of the issuer's `window` that its SHA-256, `mark`, chooses, so that many that were made
-/// together are not renewed together. Without a window when a third of its life is left, or half of a short one. Both to ten minutes.
-pub fn renewal(validity: Validity, window: Option<Window>, mark: &str) -> Timestamp {
+/// Returns when to renew a certificate, rounded up to ten minutes.
+///
+/// Within the CA's `window`, the certificate's SHA-256 `fingerprint` selects the time, which spreads out certificates
+/// that were issued together. Without a window, renewal starts when a third of the lifetime remains, or half of a short
+/// lifetime.
+pub fn renewal(validity: Validity, window: Option<Window>, fingerprint: &str) -> Timestamp {
     let Some(window) = window.filter(|window| window.start <= window.end) else {
-        let life = validity.lifetime();
-        let left = if life < SHORT { life / 2 } else { life / 3 };
-        return rounded(validity.until - left);
+        let lifetime = validity.lifetime();
+        let remaining = if lifetime < SHORT { lifetime / 2 } else { lifetime / 3 };
+        return rounded(validity.until - remaining);
     };
-    let chosen = Sha256::digest(mark);
-    let share = f64::from(u16::from_be_bytes([chosen[0], chosen[1]])) / f64::from(u16::MAX);
-    // Orders take their time, too.
+    let digest = Sha256::digest(fingerprint);
+    let fraction = f64::from(u16::from_be_bytes([digest[0], digest[1]])) / f64::from(u16::MAX);
+    // Leave time for rounding and for the order itself.
     let length = window.end.duration_since(window.start) - SignedDuration::from_secs(2 * TOGETHER);
-    let chosen = window.start + length.max(SignedDuration::ZERO).mul_f64(share);
-    rounded(chosen).min(window.end)
+    let renew_at = window.start + length.max(SignedDuration::ZERO).mul_f64(fraction);
+    rounded(renew_at).min(window.end)
 }
 
-/// The next time at which renewals begin.
+/// Rounds `at` up to the start of the next batch.
 fn rounded(at: Timestamp) -> Timestamp {
-    let past = at.as_second().rem_euclid(TOGETHER);
-    at + SignedDuration::from_secs((TOGETHER - past) % TOGETHER)
+    let offset = at.as_second().rem_euclid(TOGETHER);
+    at + SignedDuration::from_secs((TOGETHER - offset) % TOGETHER)
 }
 
-/// How long to wait after so many failures in a row, for a certificate that lives for `life`: 1, 10 and 100 minutes, then a 24th of
-/// its life, a day at most.
-pub fn pause(failures: u32, life: SignedDuration) -> SignedDuration {
+/// Returns the delay after `failures` consecutive failures: 1, 10 and 100 minutes, then 1/24 of the certificate's
+/// `lifetime`, between an hour and a day.
+pub fn pause(failures: u32, lifetime: SignedDuration) -> SignedDuration {
     match failures {
         0 | 1 => SignedDuration::from_mins(1),
         2 => SignedDuration::from_mins(10),
         3 => SignedDuration::from_mins(100),
-        _ => (life / 24).clamp(SignedDuration::from_hours(1), DAY),
+        _ => (lifetime / 24).clamp(SignedDuration::from_hours(1), DAY),
     }
 }
 
@@ -81,13 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn a_third_is_left_and_half_of_a_short_life() {
+    fn renews_after_two_thirds_or_half_of_short_lifetime() {
         assert_eq!(days(renewal(validity(90), None, "")), 60);
         assert_eq!(days(renewal(validity(6), None, "")), 3);
     }
 
     #[test]
-    fn many_are_spread_over_the_window_that_the_issuer_gives() {
+    fn renewals_are_spread_over_ca_window() {
         let start = Timestamp::UNIX_EPOCH + DAY;
         let window = Window {
             start,
@@ -99,18 +99,18 @@ mod tests {
             assert!(window.start <= at && at <= window.end);
             *by_hour.entry(at.as_second() / 3_600).or_default() += 1;
         }
-        let most = by_hour.values().max().copied();
-        assert!(by_hour.len() >= 24 && most < Some(80), "{by_hour:?}");
+        let busiest_hour = by_hour.values().max().copied();
+        assert!(by_hour.len() >= 24 && busiest_hour < Some(80), "{by_hour:?}");
     }
 
     #[test]
-    fn pauses_grow_to_a_day_and_are_shorter_for_short_lives() {
-        let pauses = |life| {
+    fn retry_delay_is_capped_by_lifetime_and_one_day() {
+        let delays = |lifetime_days| {
             (1..6)
-                .map(|count| pause(count, DAY * life).as_mins())
+                .map(|count| pause(count, DAY * lifetime_days).as_mins())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(pauses(64), [1, 10, 100, 1_440, 1_440]);
-        assert_eq!(pauses(6), [1, 10, 100, 360, 360]);
+        assert_eq!(delays(64), [1, 10, 100, 1_440, 1_440]);
+        assert_eq!(delays(6), [1, 10, 100, 360, 360]);
     }
 }

@@ -1,4 +1,4 @@
-//! Why there is no certificate, in the issuer's own words.
+//! The crate's error type, and the classification of a CA's problem documents.
 
 use std::fmt;
 
@@ -8,38 +8,37 @@ use http::Uri;
 use instant_acme::{Error, Problem};
 use jiff::Timestamp;
 
-/// The most of an issuer's words that is kept, in characters. Let's Encrypt's have a long link where a person has to act.
+/// The maximum length of a message, in characters. Let's Encrypt includes a long link when a user has to act.
 const MAX_WORDS: usize = 1_500;
 
-/// What is said of names that an issuer has paused. Its own words are for clients that do not know of it.
+/// Replaces the CA's message about paused names, which is written for clients that do not handle pausing.
 const PAUSED: &str = "the CA has paused issuance for these names after prolonged order failures: open its link to \
      unpause them, then order again";
 
-/// What kind of failure it was, which says what may help.
+/// The class of a failure, which determines whether trying another CA can help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The issuer did not answer, or not as one: another issuer may.
+    /// The CA did not respond, or its response was invalid. Another CA may work.
     Unreachable,
-    /// It refused, for a limit of its own or because of the account: another issuer may do it.
+    /// The CA rejected the request, because of a rate limit or the account. Another CA may accept it.
     Refused,
-    /// A CAA record does not let it certify the names: another issuer may be allowed to. It was not asked.
+    /// A CAA record forbids this CA, so no order was placed. Another CA may be permitted.
     Forbidden,
-    /// It could not see that the names are the fleet's. No other issuer would.
+    /// The CA could not validate control of the names. Other CAs would fail too.
     Unproven,
-    /// Here something is in the way.
+    /// The failure is on the fleet's side.
     Own,
 }
 
-/// Why there is no certificate.
+/// An error from an ACME operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeError {
-    /// What kind of failure it was.
     pub kind: Kind,
-    /// What happened, for people.
+    /// The description for users.
     pub words: String,
-    /// Before that the issuer does not want to be asked again; [`Timestamp::MAX`] where it waits for a person.
+    /// The earliest time at which the CA accepts a retry, or [`Timestamp::MAX`] if a user has to act first.
     pub retry_after: Option<Timestamp>,
-    /// Where a person can have the issuer go on.
+    /// The URL at which a user can unpause issuance.
     pub link: Option<String>,
 }
 
@@ -52,11 +51,11 @@ impl fmt::Display for AcmeError {
 impl std::error::Error for AcmeError {}
 
 impl AcmeError {
-    /// One with words of this program, or of others, which are made harmless.
-    pub fn new(kind: Kind, words: impl AsRef<str>) -> Self {
+    /// Creates an error. The message may come from a CA, so it is truncated and its control characters are escaped.
+    pub fn new(kind: Kind, message: impl AsRef<str>) -> Self {
         Self {
             kind,
-            words: visible(words.as_ref(), &[])
+            words: visible(message.as_ref(), &[])
                 .chars()
                 .take(MAX_WORDS)
                 .collect(),
@@ -65,61 +64,62 @@ impl AcmeError {
         }
     }
 
-    /// What an issuer said in answer to a question.
+    /// Classifies the problem document that a CA returned.
     pub(crate) fn said(problem: &Problem) -> Self {
-        let kind = problem.r#type.as_deref().unwrap_or_default();
-        let kind = kind.rsplit(':').next().unwrap_or_default();
-        // Those that speak of the names (RFC 8555, section 6.7), but for `caa`: of another issuer the records may think otherwise.
-        let is_unproven = [
+        let problem_type = problem.r#type.as_deref().unwrap_or_default();
+        let problem_type = problem_type.rsplit(':').next().unwrap_or_default();
+        // These types report a failed validation (RFC 8555, section 6.7). `caa` is excluded, because the records may
+        // permit another CA.
+        let validation_errors = [
             "connection",
             "dns",
             "incorrectResponse",
             "tls",
             "unauthorized",
         ];
-        let words = words_of(problem);
-        if let Some(link) = link_of_pause(&words).filter(|_| kind == "rateLimited") {
+        let message = words_of(problem);
+        if let Some(link) = link_of_pause(&message).filter(|_| problem_type == "rateLimited") {
             return Self {
                 retry_after: Some(Timestamp::MAX),
                 link: Some(link),
                 ..Self::new(Kind::Refused, PAUSED)
             };
         }
-        let known = match kind {
-            kind if is_unproven.contains(&kind) => Kind::Unproven,
+        let error_kind = match problem_type {
+            problem_type if validation_errors.contains(&problem_type) => Kind::Unproven,
             "serverInternal" => Kind::Unreachable,
             _ => Kind::Refused,
         };
-        Self::new(known, words)
+        Self::new(error_kind, message)
     }
 }
 
-/// The link in `words` by which a person has an issuer go on with names that it has paused, as Let's Encrypt's portal does.
-fn link_of_pause(words: &str) -> Option<String> {
-    let mut links = words.split_whitespace().filter_map(|word| {
+/// Extracts the HTTPS link to an unpause portal, such as that of Let's Encrypt, from a CA's `message`.
+fn link_of_pause(message: &str) -> Option<String> {
+    let mut links = message.split_whitespace().filter_map(|word| {
         let word = word.trim_end_matches(['.', ',']);
-        let address: Uri = word.parse().ok()?;
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._~:/?=&%+".contains(c);
-        let leads_there = address.scheme_str() == Some("https")
-            && address.path().ends_with("/unpause")
-            && word.chars().all(is_plain);
-        leads_there.then(|| word.to_owned())
+        let uri: Uri = word.parse().ok()?;
+        let is_safe = |c: char| c.is_ascii_alphanumeric() || "-._~:/?=&%+".contains(c);
+        let is_unpause_link = uri.scheme_str() == Some("https")
+            && uri.path().ends_with("/unpause")
+            && word.chars().all(is_safe);
+        is_unpause_link.then(|| word.to_owned())
     });
     links.find(|link| link.len() <= MAX_WORDS)
 }
 
-/// What it said, without what is meant for programs.
+/// Joins the details of a problem and its subproblems. Falls back to the problem type if there are none.
 pub(crate) fn words_of(problem: &Problem) -> String {
-    let mut words = problem.detail.clone().unwrap_or_default();
+    let mut message = problem.detail.clone().unwrap_or_default();
     let details = problem.subproblems.iter();
     for detail in details.filter_map(|sub| sub.detail.as_ref()) {
-        if !words.contains(detail.as_str()) {
-            words = format!("{words}; {detail}");
+        if !message.contains(detail.as_str()) {
+            message = format!("{message}; {detail}");
         }
     }
-    match words.is_empty() {
+    match message.is_empty() {
         true => problem.r#type.clone().unwrap_or_default(),
-        false => words,
+        false => message,
     }
 }
 
@@ -132,11 +132,11 @@ impl From<Error> for AcmeError {
                 Kind::Unreachable,
                 "timed out waiting for the CA to complete the order",
             ),
-            Error::Unsupported(what) => {
-                Self::new(Kind::Refused, format!("the CA does not support {what}"))
+            Error::Unsupported(feature) => {
+                Self::new(Kind::Refused, format!("the CA does not support {feature}"))
             }
             Error::Other(error) => match error.downcast::<Self>() {
-                Ok(own) => *own,
+                Ok(acme_error) => *acme_error,
                 Err(error) => Self::new(Kind::Unreachable, with_causes(&*error)),
             },
             error => Self::new(
@@ -152,14 +152,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_issuer_that_waits_for_a_person_says_where_and_nobody_is_led_elsewhere() {
-        let said = |kind: &str, link: &str| {
+    fn only_safe_unpause_links_are_extracted() {
+        let error_for = |kind: &str, link: &str| {
             let detail = format!("You may order no more for a.example. Please visit: {link}");
             let problem = serde_json::json!({"type": format!("urn:ietf:params:acme:error:{kind}"), "detail": detail});
             AcmeError::said(&serde_json::from_value(problem).unwrap())
         };
         let link = "https://portal.example/sfe/v1/unpause?jwt=abc.d-f_";
-        let paused = said("rateLimited", link);
+        let paused = error_for("rateLimited", link);
         assert_eq!(paused.link.as_deref(), Some(link));
         assert_eq!(paused.retry_after, Some(Timestamp::MAX));
         for (kind, link) in [
@@ -168,7 +168,7 @@ mod tests {
             ("rateLimited", "http://portal.example/unpause"),
             ("rateLimited", "https://portal.example/unpause?$(reboot)"),
         ] {
-            let other = said(kind, link);
+            let other = error_for(kind, link);
             assert_eq!((other.link, other.retry_after), (None, None), "{link}");
         }
     }

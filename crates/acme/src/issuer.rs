@@ -1,4 +1,4 @@
-//! An issuer, and the fleet's account at it.
+//! A client for one ACME CA: account setup, revocation and renewal information.
 
 use std::sync::Arc;
 
@@ -21,23 +21,23 @@ use crate::error::{AcmeError, Kind};
 use crate::signed::{Persistent, Signer};
 use crate::web::{Web, retry_after};
 
-/// How often a renewal window is asked for, where the issuer does not say (RFC 9773, section 4.3).
+/// How often the renewal window is polled if the CA sends no `Retry-After` (RFC 9773, section 4.3).
 const USUAL: SignedDuration = SignedDuration::from_hours(6);
-/// No issuer is asked more often, whatever it says, nor more seldom (as there).
+/// The bounds on the poll interval that a CA can request (RFC 9773, section 4.3).
 const OFTEN: SignedDuration = SignedDuration::from_mins(1);
 const SELDOM: SignedDuration = SignedDuration::from_hours(24);
 
-/// An issuer that knows the fleet. Cheap to clone.
+/// A client for an ACME CA at which the fleet has an account. Cheap to clone.
 #[derive(Clone)]
 pub struct Issuer {
     pub(crate) web: Web,
     pub(crate) account: Account,
     renewal_info: Option<String>,
-    /// What CAA records call it.
+    /// The domain names that identify the CA in CAA records.
     identities: Vec<String>,
 }
 
-/// What of a directory is needed besides what the client takes from it.
+/// The fields of the ACME directory that this crate needs in addition to those that `instant_acme` reads.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Directory {
@@ -56,28 +56,26 @@ struct Meta {
     caa_identities: Vec<String>,
 }
 
-/// The answer to the question when to renew.
+/// An ACME Renewal Information (ARI) response.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RenewalInfo {
     suggested_window: Window,
 }
 
-/// When an issuer wants a certificate to be renewed.
+/// The period in which the CA suggests renewing a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Window {
-    /// From then on.
     pub start: Timestamp,
-    /// Until then.
     pub end: Timestamp,
 }
 
 impl Issuer {
-    /// Takes the account that `account` has at the issuer with this `directory`, or makes it, with whom the issuer may write to.
-    /// Whoever calls this agrees to the issuer's terms.
+    /// Looks up or registers `account` at the CA with this `directory` URL, and sets its `contact`. Registering accepts
+    /// the CA's terms of service.
     ///
     /// # Errors
-    /// When the issuer does not answer, or does not want the fleet.
+    /// Fails if the CA is unreachable or rejects the account.
     pub async fn open(
         directory: &str,
         trust: &WebTrust,
@@ -87,36 +85,37 @@ impl Issuer {
         let uri: Uri = directory.parse().map_err(|error| {
             AcmeError::new(Kind::Own, format!("{directory:?} is not a valid URL: {error}"))
         })?;
-        let web = Web::new(&uri, trust);
-        let (_, listed) = web.get(directory).await?;
-        let listed: Directory = serde_json::from_slice(&listed).map_err(|_| {
+        let transport = Web::new(&uri, trust);
+        let (_, listing) = transport.get(directory).await?;
+        let listing: Directory = serde_json::from_slice(&listing).map_err(|_| {
             AcmeError::new(
                 Kind::Unreachable,
                 format!("{directory} is not an ACME directory"),
             )
         })?;
-        let known = account.issuers.get(directory);
-        let former =
-            known.and_then(|known| known.account.as_deref().zip(known.former_key.as_ref()));
-        if let Some(former) = former {
-            match change_key(&web, &listed, account, former).await {
+        let registration = account.issuers.get(directory);
+        let rollover =
+            registration.and_then(|registration| registration.account.as_deref().zip(registration.former_key.as_ref()));
+        if let Some(rollover) = rollover {
+            match change_key(&transport, &listing, account, rollover).await {
                 Ok(()) => {}
                 Err(error) if error.kind == Kind::Unreachable || error.retry_after.is_some() => {
                     return Err(error);
                 }
-                // A leader that died has told it already, or the issuer has forgotten the account: then it gets a new one.
+                // Either a previous leader completed the rollover before it crashed, or the CA no longer has the
+                // account, in which case a new one is registered below.
                 Err(error) => tracing::info!(directory, %error, "skipping the account key rollover"),
             }
         }
         let der = key_of(&account.key)?;
         let builder = Account::builder_with_http(Box::new(Persistent {
-            web: web.clone(),
+            web: transport.clone(),
             signer: Arc::new(Signer::of(&account.key)?),
         }));
-        let opened = match known.and_then(|known| known.binding.as_ref()) {
+        let result = match registration.and_then(|registration| registration.binding.as_ref()) {
             Some(binding) => {
-                let id = register(&web, &listed, account, binding).await?;
-                builder.from_parts(id, der, directory.to_owned()).await
+                let account_url = register(&transport, &listing, account, binding).await?;
+                builder.from_parts(account_url, der, directory.to_owned()).await
             }
             None => {
                 let key = Key::from_pkcs8_der(der.clone_key())?;
@@ -124,29 +123,29 @@ impl Issuer {
                 created.await.map(|(account, _)| account)
             }
         };
-        let account = opened.map_err(|error| web.explained(error))?;
+        let account = result.map_err(|error| transport.explained(error))?;
         if let Some(contact) = contact {
-            let told = account.update_contacts(&[contact]).await;
-            told.map_err(|error| web.explained(error))?;
+            let updated = account.update_contacts(&[contact]).await;
+            updated.map_err(|error| transport.explained(error))?;
         }
         Ok(Self {
-            web,
+            web: transport,
             account,
-            renewal_info: listed.renewal_info,
-            identities: listed.meta.caa_identities,
+            renewal_info: listing.renewal_info,
+            identities: listing.meta.caa_identities,
         })
     }
 
-    /// Whether DNS lets this issuer certify `names`, which are proven by `challenge`, as far as that can be seen from here.
+    /// Checks that CAA records, as resolved from this node, permit this CA to issue for `names` using `challenge`.
     ///
     /// # Errors
-    /// Which record does not.
+    /// Fails with a description of the records that forbid it.
     pub async fn may_certify(
         &self,
         names: &[String],
         challenge: Challenge,
     ) -> Result<(), AcmeError> {
-        let asker = Asker {
+        let context = Asker {
             identities: &self.identities,
             account: self.account(),
             method: match challenge {
@@ -154,14 +153,14 @@ impl Issuer {
                 Challenge::Dns => "dns-01",
             },
         };
-        let allowed = caa::look(names, &asker).await;
-        allowed.map_err(|words| AcmeError::new(Kind::Forbidden, words))
+        let allowed = caa::look(names, &context).await;
+        allowed.map_err(|message| AcmeError::new(Kind::Forbidden, message))
     }
 
-    /// Revokes the certificate in `pem`, since others may have its key. One that is revoked already is no error.
+    /// Revokes the certificate in `pem` for key compromise. Succeeds if it is already revoked.
     ///
     /// # Errors
-    /// When the issuer does not answer, or refuses.
+    /// Fails if the CA is unreachable or rejects the request.
     pub async fn revoke(&self, pem: &str) -> Result<(), AcmeError> {
         let request = RevocationRequest {
             certificate: &der_of(pem)?,
@@ -169,59 +168,58 @@ impl Issuer {
         };
         match self.account.revoke(&request).await {
             Err(Error::Api(problem)) if is_revoked(problem.r#type.as_deref()) => Ok(()),
-            revoked => revoked.map_err(|error| self.web.explained(error)),
+            result => result.map_err(|error| self.web.explained(error)),
         }
     }
 
-    /// The address of the fleet's account, as a CAA record with `accounturi` names it.
+    /// Returns the URL of the fleet's account, as used in a CAA record's `accounturi` parameter.
     pub fn account(&self) -> &str {
         self.account.id()
     }
 
-    /// When the issuer wants the certificate in `pem` to be renewed, and when it wants to be asked again; none of an issuer that does
-    /// not say (RFC 9773).
+    /// Returns the CA's renewal window for the certificate in `pem`, and the time of the next poll. Returns `None` if
+    /// the CA does not support ARI (RFC 9773).
     ///
     /// # Errors
-    /// When it does not answer, or the certificate is none of its own.
+    /// Fails if the CA is unreachable or did not issue the certificate.
     pub async fn window(&self, pem: &str) -> Result<Option<(Window, Timestamp)>, AcmeError> {
-        let Some(address) = &self.renewal_info else {
+        let Some(base_url) = &self.renewal_info else {
             return Ok(None);
         };
-        let (headers, answer) = self
+        let (headers, body) = self
             .web
-            .get(&format!("{address}/{}", mark_of(pem)?))
+            .get(&format!("{base_url}/{}", mark_of(pem)?))
             .await?;
-        let answer: RenewalInfo = serde_json::from_slice(&answer).map_err(|error| {
-            let words = format!("invalid renewal information from the CA: {error}");
-            AcmeError::new(Kind::Unreachable, words)
+        let info: RenewalInfo = serde_json::from_slice(&body).map_err(|error| {
+            let message = format!("invalid renewal information from the CA: {error}");
+            AcmeError::new(Kind::Unreachable, message)
         })?;
         let now = Timestamp::now();
-        let pause = retry_after(&headers, now).map_or(USUAL, |at| at.duration_since(now));
-        let next = now + pause.clamp(OFTEN, SELDOM);
-        Ok(Some((answer.suggested_window, next)))
+        let interval = retry_after(&headers, now).map_or(USUAL, |at| at.duration_since(now));
+        let next_poll = now + interval.clamp(OFTEN, SELDOM);
+        Ok(Some((info.suggested_window, next_poll)))
     }
 }
 
-/// Whether an issuer says by this kind of problem that the certificate is revoked already.
-fn is_revoked(kind: Option<&str>) -> bool {
-    kind.is_some_and(|kind| kind.ends_with(":alreadyRevoked"))
+fn is_revoked(problem_type: Option<&str>) -> bool {
+    problem_type.is_some_and(|problem_type| problem_type.ends_with(":alreadyRevoked"))
 }
 
-/// What issuers call the certificate in `pem`.
+/// Returns the ARI identifier of the certificate in `pem`.
 pub(crate) fn mark_of(pem: &str) -> Result<CertificateIdentifier<'static>, AcmeError> {
-    let mark = CertificateIdentifier::try_from(&der_of(pem)?);
-    let mark = mark.map_err(|words| AcmeError::new(Kind::Own, words))?;
-    Ok(mark.into_owned())
+    let id = CertificateIdentifier::try_from(&der_of(pem)?);
+    let id = id.map_err(|message| AcmeError::new(Kind::Own, message))?;
+    Ok(id.into_owned())
 }
 
-/// The first certificate in `pem`.
+/// Decodes the first certificate in `pem`.
 fn der_of(pem: &str) -> Result<CertificateDer<'static>, AcmeError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes());
     der.map_err(|error| AcmeError::new(Kind::Own, error.to_string()))
 }
 
 impl Web {
-    /// `error`, with when the issuer wants to be asked again.
+    /// Converts `error`, and attaches the `Retry-After` time of the last error response.
     pub(crate) fn explained(&self, error: instant_acme::Error) -> AcmeError {
         let error = AcmeError::from(error);
         AcmeError {

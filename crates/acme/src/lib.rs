@@ -1,10 +1,12 @@
-//! Certificates from ACME issuers (RFC 8555), such as Let's Encrypt: one order at one issuer, and when the next one is due.
+//! An ACME client (RFC 8555) that obtains certificates from CAs such as Let's Encrypt, and schedules their renewal.
 //!
-//! [`Issuer::open`] takes the fleet's account at an issuer, or makes it. [`Issuer::obtain`] orders a certificate, and asks the
-//! caller in between, by [`Steps`], to have the issuer's questions answered. [`due`] is pure: when a certificate is to be renewed,
-//! and when to try again after a failure.
+//! [`CaClient::connect`] looks up or registers the fleet's account at a CA. [`CaClient::obtain`] runs one order, and
+//! calls the caller's [`OrderHooks`] to publish the challenge responses. [`preflight`] checks beforehand that an
+//! HTTP-01 challenge would reach the fleet. [`renewal_schedule`] has pure functions that compute renewal times and
+//! retry delays.
 //!
-//! This crate knows no cluster: keys and accounts come in and go out as values of `hafleet_model::secrets`.
+//! The crate stores nothing and does not depend on the cluster. Keys and accounts are passed in and returned as
+//! `hafleet_model::secrets` values.
 
 mod account;
 mod binding;

@@ -1,4 +1,4 @@
-//! An order, from the names to the certificate.
+//! The ACME order flow: create the order, complete its challenges, finalize it and download the certificate.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,82 +16,82 @@ use rcgen::{
 use crate::error::{AcmeError, Kind, words_of};
 use crate::issuer::{Issuer, mark_of};
 
-/// How long an issuer may take to ask its questions, and then to issue.
+/// The polling schedule and timeout for validation, and separately for issuance.
 const PATIENCE: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(300))
     .backoff(1.5)
     .timeout(Duration::from_secs(180));
 
-/// What is ordered.
+/// The parameters of a certificate order.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// Names in DNS and IP addresses.
+    /// Domain names and IP addresses.
     pub names: Vec<String>,
-    /// How they are proven.
     pub challenge: Challenge,
-    /// The kind of the new key.
+    /// The algorithm of the key to generate.
     pub key: CertificateKey,
-    /// The issuer's profile.
+    /// The name of a certificate profile that the CA offers.
     pub profile: Option<String>,
-    /// The certificate that it is to replace, if that came from this issuer: such orders count less among the issuer's limits.
+    /// The certificate being renewed, if this CA issued it. CAs apply more lenient rate limits to renewals.
     pub replaces: Option<Confidential>,
 }
 
-/// What an issuer wants to find in DNS.
+/// The TXT record that satisfies a DNS-01 challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proof {
-    /// The name that is proven, without `*.`.
+    /// The domain being validated, without `*.`.
     pub name: String,
-    /// The text of the TXT record at `_acme-challenge` below it.
+    /// The value to publish at `_acme-challenge.<name>`.
     pub value: String,
 }
 
-/// What the caller does in the course of an order.
+/// Callbacks through which the caller takes part in an order.
 pub trait Steps: Sync {
-    /// Has DNS answer with these, and ends when it does. Without `challenge: dns` there are none, and HAProxy answers already.
+    /// Publishes the DNS-01 `records`, and completes when they are visible in DNS. For HTTP-01 the list is empty,
+    /// because HAProxy already serves the responses.
     ///
     /// # Errors
-    /// Why it cannot.
-    fn prove(&self, proofs: &[Proof]) -> impl Future<Output = Result<(), AcmeError>> + Send;
+    /// An error aborts the order.
+    fn prove(&self, records: &[Proof]) -> impl Future<Output = Result<(), AcmeError>> + Send;
 
-    /// Whether the certificate could be stored, if it were made now.
+    /// Checks, just before finalization, that the certificate could be stored.
     ///
     /// # Errors
-    /// Why not.
+    /// An error aborts the order.
     fn may_finish(&self) -> impl Future<Output = Result<(), AcmeError>> + Send;
 }
 
 impl Issuer {
-    /// Orders a certificate, and has a new key certified; the certificate, its chain and the key as PEM.
+    /// Orders a certificate for a newly generated key. Returns the certificate, its chain and the key as PEM.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Fails if validation fails, a hook fails, or the CA is unreachable or rejects the order.
     pub async fn obtain(
         &self,
-        wanted: &Wanted,
-        steps: &impl Steps,
+        params: &Wanted,
+        hooks: &impl Steps,
     ) -> Result<Confidential, AcmeError> {
-        let mut order = self.order(wanted).await?;
+        let mut order = self.order(params).await?;
         if order.state().status == OrderStatus::Pending {
-            let proofs = self.proofs(&mut order, wanted.challenge).await?;
-            steps.prove(&proofs).await?;
-            self.begin(&mut order, wanted.challenge).await?;
+            let records = self.proofs(&mut order, params.challenge).await?;
+            hooks.prove(&records).await?;
+            self.begin(&mut order, params.challenge).await?;
             let state = order.poll_ready(&PATIENCE).await;
             if !matches!(state, Ok(OrderStatus::Ready)) {
-                let refused = self.refusal(&mut order).await;
-                return Err(refused.unwrap_or_else(|| match state {
+                let validation_error = self.refusal(&mut order).await;
+                return Err(validation_error.unwrap_or_else(|| match state {
                     Err(error) => self.web.explained(error),
                     Ok(_) => AcmeError::new(Kind::Refused, "the CA marked the order as invalid"),
                 }));
             }
         }
-        steps.may_finish().await?;
-        let (key, request) = occupy(|| request(wanted))?;
-        let explained = |error| self.web.explained(error);
-        order.finalize_csr(&request).await.map_err(explained)?;
+        hooks.may_finish().await?;
+        let (key, csr) = occupy(|| request(params))?;
+        let convert_error = |error| self.web.explained(error);
+        order.finalize_csr(&csr).await.map_err(convert_error)?;
         let chain = match order.state().status {
-            OrderStatus::Valid => order.certificate().await.map_err(explained)?,
-            _ => Some(order.poll_certificate(&PATIENCE).await.map_err(explained)?),
+            OrderStatus::Valid => order.certificate().await.map_err(convert_error)?,
+            _ => Some(order.poll_certificate(&PATIENCE).await.map_err(convert_error)?),
         };
         let chain = chain.ok_or_else(|| {
             AcmeError::new(Kind::Unreachable, "the CA returned no certificate")
@@ -103,9 +103,9 @@ impl Issuer {
         )))
     }
 
-    /// Makes the order; as one that replaces nothing, where the issuer does not want that.
-    async fn order(&self, wanted: &Wanted) -> Result<Order, AcmeError> {
-        let identifiers = wanted
+    /// Creates the order. If the CA rejects it as a renewal, retries without `replaces`.
+    async fn order(&self, params: &Wanted) -> Result<Order, AcmeError> {
+        let identifiers = params
             .names
             .iter()
             .map(|name| match name.parse::<IpAddr>() {
@@ -113,16 +113,16 @@ impl Issuer {
                 Err(_) => Identifier::Dns(name.clone()),
             });
         let identifiers: Vec<_> = identifiers.collect();
-        let new = || {
-            let new = NewOrder::new(&identifiers);
-            match &wanted.profile {
-                Some(profile) => new.profile(profile),
-                None => new,
+        let build_order = || {
+            let new_order = NewOrder::new(&identifiers);
+            match &params.profile {
+                Some(profile) => new_order.profile(profile),
+                None => new_order,
             }
         };
-        let replaced = wanted.replaces.as_ref();
-        if let Some(mark) = replaced.and_then(|pem| mark_of(pem.expose()).ok()) {
-            match self.account.new_order(&new().replaces(mark)).await {
+        let replaced = params.replaces.as_ref();
+        if let Some(certificate_id) = replaced.and_then(|pem| mark_of(pem.expose()).ok()) {
+            match self.account.new_order(&build_order().replaces(certificate_id)).await {
                 Ok(order) => return Ok(order),
                 Err(error) => {
                     let error = self.web.explained(error);
@@ -133,64 +133,64 @@ impl Issuer {
                 }
             }
         }
-        let order = self.account.new_order(&new()).await;
+        let order = self.account.new_order(&build_order()).await;
         order.map_err(|error| self.web.explained(error))
     }
 
-    /// What DNS has to answer, of the names that are not proven yet.
+    /// Returns the DNS-01 records for the names that are not yet validated.
     async fn proofs(
         &self,
         order: &mut Order,
         challenge: Challenge,
     ) -> Result<Vec<Proof>, AcmeError> {
-        let mut proofs = Vec::new();
+        let mut records = Vec::new();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization.map_err(|error| self.web.explained(error))?;
             if challenge == Challenge::Http || authorization.status == AuthorizationStatus::Valid {
                 continue;
             }
-            if let Some(asked) = authorization.challenge(ChallengeType::Dns01) {
-                let name = asked.identifier().identifier;
+            if let Some(handle) = authorization.challenge(ChallengeType::Dns01) {
+                let name = handle.identifier().identifier;
                 let Identifier::Dns(name) = name else {
                     continue;
                 };
-                proofs.push(Proof {
+                records.push(Proof {
                     name: name.clone(),
-                    value: asked.key_authorization().dns_value(),
+                    value: handle.key_authorization().dns_value(),
                 });
             }
         }
-        Ok(proofs)
+        Ok(records)
     }
 
-    /// Has the issuer look.
+    /// Asks the CA to validate all pending challenges.
     async fn begin(&self, order: &mut Order, challenge: Challenge) -> Result<(), AcmeError> {
         let kind = match challenge {
             Challenge::Http => ChallengeType::Http01,
             Challenge::Dns => ChallengeType::Dns01,
         };
-        let explained = |error| self.web.explained(error);
+        let convert_error = |error| self.web.explained(error);
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
-            let mut authorization = authorization.map_err(explained)?;
+            let mut authorization = authorization.map_err(convert_error)?;
             if authorization.status != AuthorizationStatus::Pending {
                 continue;
             }
             let name = authorization.identifier().to_string();
-            let asked = authorization.challenge(kind.clone());
-            let mut asked = asked.ok_or_else(|| {
-                let words = format!("the CA does not offer {kind:?} for {name}");
-                AcmeError::new(Kind::Refused, words)
+            let handle = authorization.challenge(kind.clone());
+            let mut handle = handle.ok_or_else(|| {
+                let message = format!("the CA does not offer {kind:?} for {name}");
+                AcmeError::new(Kind::Refused, message)
             })?;
-            asked.set_ready().await.map_err(explained)?;
+            handle.set_ready().await.map_err(convert_error)?;
         }
         Ok(())
     }
 
-    /// What the issuer found at the names that it could not see to be the fleet's.
+    /// Combines the CA's errors for all failed challenges, if there are any.
     async fn refusal(&self, order: &mut Order) -> Option<AcmeError> {
-        let (mut found, mut kinds) = (Vec::new(), Vec::new());
+        let (mut messages, mut kinds) = (Vec::new(), Vec::new());
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {
             if authorization.refresh().await.is_err() {
@@ -199,34 +199,34 @@ impl Issuer {
             let name = authorization.identifier().to_string();
             let problems = authorization.challenges.iter();
             for problem in problems.filter_map(|challenge| challenge.error.as_ref()) {
-                found.push(format!("{name}: {}", words_of(problem)));
+                messages.push(format!("{name}: {}", words_of(problem)));
                 kinds.push(AcmeError::said(problem).kind);
             }
         }
-        // What is in the way of this issuer alone leaves the way to the next.
-        let is_refused = kinds.iter().all(|kind| *kind == Kind::Refused);
-        let kind = if is_refused {
+        // If all errors are specific to this CA, the caller can fall back to the next CA.
+        let is_rejected = kinds.iter().all(|kind| *kind == Kind::Refused);
+        let kind = if is_rejected {
             Kind::Refused
         } else {
             Kind::Unproven
         };
-        (!found.is_empty()).then(|| AcmeError::new(kind, found.join("; ")))
+        (!messages.is_empty()).then(|| AcmeError::new(kind, messages.join("; ")))
     }
 }
 
-/// A new key, and the request to certify it (DER).
-fn request(wanted: &Wanted) -> Result<(Confidential, Vec<u8>), AcmeError> {
-    let wrong = |error: rcgen::Error| AcmeError::new(Kind::Own, error.to_string());
-    let key = match wanted.key {
+/// Generates a key and its certificate signing request (DER).
+fn request(params: &Wanted) -> Result<(Confidential, Vec<u8>), AcmeError> {
+    let local_error = |error: rcgen::Error| AcmeError::new(Kind::Own, error.to_string());
+    let key = match params.key {
         CertificateKey::Ecdsa => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
         CertificateKey::Rsa => KeyPair::generate_for(&PKCS_RSA_SHA256),
     };
-    let key = key.map_err(wrong)?;
-    let mut parameters = CertificateParams::new(wanted.names.clone()).map_err(wrong)?;
+    let key = key.map_err(local_error)?;
+    let mut parameters = CertificateParams::new(params.names.clone()).map_err(local_error)?;
     parameters.distinguished_name = DistinguishedName::new();
-    let request = parameters.serialize_request(&key).map_err(wrong)?;
+    let csr = parameters.serialize_request(&key).map_err(local_error)?;
     Ok((
         Confidential::new(key.serialize_pem()),
-        request.der().to_vec(),
+        csr.der().to_vec(),
     ))
 }

@@ -1,4 +1,4 @@
-//! Whether names lead to the fleet, as an issuer would find out by HTTP-01.
+//! A preflight check that a CA's HTTP-01 requests would reach this fleet.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,22 +8,23 @@ use hafleet_kit::visible;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Where issuers ask (RFC 8555, section 8.3).
+/// The port of HTTP-01 validation (RFC 8555, section 8.3).
 const PORT: u16 = 80;
-/// What is asked for in place of an issuer's token.
+/// The dummy token that is requested instead of a CA's.
 const TOKEN: &str = "hafleet";
 const DEADLINE: Duration = Duration::from_secs(3);
-/// As much of an answer is looked at.
 const MAX_BYTES: u64 = 4_096;
 
-/// What a name leads to.
+/// The result of probing the names of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sight {
-    /// To HAProxies of this fleet, or nobody here can tell: behind some routers only those outside can.
+    /// The names reach this fleet, or the probe timed out. Behind some routers, the fleet is reachable only from
+    /// outside.
     Ours,
-    /// To where nobody listens, as far as can be seen from here: an HAProxy may be about to start.
+    /// The connection to an address failed, possibly because HAProxy is about to start.
     Closed,
-    /// To nowhere yet, or to others.
+    /// A name does not resolve, has an unreachable IPv6 address, or reaches another server. The string gives the
+    /// details.
     Elsewhere(String),
 }
 
@@ -32,60 +33,60 @@ impl fmt::Display for Sight {
         match self {
             Self::Ours => f.write_str("the names reach this fleet"),
             Self::Closed => f.write_str("the port is closed"),
-            Self::Elsewhere(words) => f.write_str(words),
+            Self::Elsewhere(reason) => f.write_str(reason),
         }
     }
 }
 
-/// Where `names` lead: asks each of their addresses, and expects what HAProxy answers for `thumbprint`.
+/// Probes every address of `names`, expecting the challenge response that HAProxy derives from `thumbprint`.
 pub async fn look(names: &[String], thumbprint: &str) -> Sight {
-    let mut sight = Sight::Ours;
+    let mut outcome = Sight::Ours;
     for name in names {
         match look_at(name, thumbprint).await {
             Ok(true) => {}
-            Ok(false) => sight = Sight::Closed,
-            Err(words) => return Sight::Elsewhere(words),
+            Ok(false) => outcome = Sight::Closed,
+            Err(reason) => return Sight::Elsewhere(reason),
         }
     }
-    sight
+    outcome
 }
 
-/// Whether no address of `name` refuses connections.
+/// Probes every address of `name`. Returns `false` if a connection fails.
 async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
-    let found = tokio::time::timeout(DEADLINE, tokio::net::lookup_host((name, PORT)));
-    let found: Vec<SocketAddr> = match found.await {
-        Ok(Ok(found)) => found.collect(),
+    let lookup = tokio::time::timeout(DEADLINE, tokio::net::lookup_host((name, PORT)));
+    let addresses: Vec<SocketAddr> = match lookup.await {
+        Ok(Ok(addresses)) => addresses.collect(),
         Ok(Err(error)) => return Err(format!("cannot resolve {name}: {error}")),
         Err(_) => return Ok(true),
     };
-    if found.is_empty() {
+    if addresses.is_empty() {
         return Err(format!("{name} has no address"));
     }
-    let (mut asked, mut is_open) = (Vec::<IpAddr>::new(), true);
-    for place in found {
-        if asked.contains(&place.ip()) {
+    let (mut probed, mut is_open) = (Vec::<IpAddr>::new(), true);
+    for address in addresses {
+        if probed.contains(&address.ip()) {
             continue;
         }
-        asked.push(place.ip());
-        let answer = tokio::time::timeout(DEADLINE, ask(place, name)).await;
-        match answer {
-            // Silence is usual where the name leads back through a router.
+        probed.push(address.ip());
+        let response = tokio::time::timeout(DEADLINE, ask(address, name)).await;
+        match response {
+            // A timeout is normal behind a router without hairpin NAT.
             Err(_) => {}
-            Ok(Err(error)) if place.is_ipv6() => {
+            Ok(Err(error)) if address.is_ipv6() => {
                 return Err(format!(
                     "{name} resolves to {}, which is unreachable on port {PORT}, and CAs try IPv6 first: {error}",
-                    place.ip()
+                    address.ip()
                 ));
             }
             Ok(Err(_)) => is_open = false,
-            Ok(Ok(answer)) if answer.contains(&format!("{TOKEN}.{thumbprint}")) => {}
-            Ok(Ok(answer)) => {
-                let line = answer.lines().next().unwrap_or_default();
+            Ok(Ok(response)) if response.contains(&format!("{TOKEN}.{thumbprint}")) => {}
+            Ok(Ok(response)) => {
+                let line = response.lines().next().unwrap_or_default();
                 let line: String = line.chars().take(80).collect();
                 return Err(format!(
                     "{name} resolves to {}, which is not an HAProxy of this fleet or does not have \
                      this spec yet: it responded with {:?}",
-                    place.ip(),
+                    address.ip(),
                     visible(&line, &[])
                 ));
             }
@@ -94,13 +95,13 @@ async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
     Ok(is_open)
 }
 
-async fn ask(place: SocketAddr, name: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(place).await?;
+async fn ask(address: SocketAddr, name: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect(address).await?;
     let request = format!(
         "GET /.well-known/acme-challenge/{TOKEN} HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(MAX_BYTES).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.take(MAX_BYTES).read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }

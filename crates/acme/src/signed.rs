@@ -1,4 +1,6 @@
-//! Signed requests (RFC 8555, section 6.2): those that `instant_acme` cannot make, and all whose nonce was refused.
+//! JWS-signed requests (RFC 8555, section 6.2).
+//!
+//! This module signs the requests that `instant_acme` cannot make, and re-signs any request whose nonce the CA rejects.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,19 +22,18 @@ use crate::error::{AcmeError, Kind};
 use crate::issuer::Directory;
 use crate::web::Web;
 
-/// How often a request is signed anew whose nonce was refused.
 const NEW_NONCES: usize = 20;
 const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
 
-/// A private key of an account.
+/// Signs requests with an account key.
 pub(crate) struct Signer {
     key: EcdsaKeyPair,
-    /// Its public part.
+    /// The public key.
     pub(crate) jwk: Value,
 }
 
 impl Signer {
-    /// The one with `key`, which is as in `AcmeAccount::key`.
+    /// Creates a signer from `key`, which is encoded like `AcmeAccount::key`.
     pub(crate) fn of(key: &Confidential) -> Result<Self, AcmeError> {
         let der = key_of(key)?;
         let pair =
@@ -43,61 +44,62 @@ impl Signer {
         })
     }
 
-    pub(crate) fn sign(&self, text: &[u8]) -> Result<Vec<u8>, AcmeError> {
-        let signature = self.key.sign(&SystemRandom::new(), text);
+    pub(crate) fn sign(&self, signing_input: &[u8]) -> Result<Vec<u8>, AcmeError> {
+        let signature = self.key.sign(&SystemRandom::new(), signing_input);
         let signature = signature.map_err(|_| own("cannot sign with the account key"))?;
         Ok(signature.as_ref().to_vec())
     }
 
-    /// Has the issuer of `directory` do at `url` what `payload` says; the headers of its answer. `account` is the address of the
-    /// account, if there is one already.
+    /// Signs `payload`, posts it to `url` and returns the response headers. `account_url` is `None` if the account does
+    /// not exist yet.
     pub(crate) async fn post(
         &self,
-        (web, directory): (&Web, &Directory),
-        account: Option<&str>,
+        (transport, directory): (&Web, &Directory),
+        account_url: Option<&str>,
         (url, payload): (&str, &Value),
     ) -> Result<HeaderMap, AcmeError> {
-        let (headers, _) = web.get(&directory.new_nonce).await?;
+        let (headers, _) = transport.get(&directory.new_nonce).await?;
         let mut protected = json!({"alg": "ES256", "nonce": nonce_in(&headers), "url": url});
-        match account {
-            Some(account) => protected["kid"] = account.into(),
+        match account_url {
+            Some(account_url) => protected["kid"] = account_url.into(),
             None => protected["jwk"] = self.jwk.clone(),
         }
-        let body = signed(&protected, payload, |text| self.sign(text))?;
+        let body = signed(&protected, payload, |signing_input| self.sign(signing_input))?;
         let request = Request::post(url)
             .header(CONTENT_TYPE, "application/jose+json")
             .body(body.to_string().into());
         let request = request.map_err(|error| own(&error.to_string()))?;
-        let (answer, body) = self.send(web, request).await?.into_parts();
-        if answer.status.is_success() {
-            return Ok(answer.headers);
+        let (response, body) = self.send(transport, request).await?.into_parts();
+        if response.status.is_success() {
+            return Ok(response.headers);
         }
         Err(match serde_json::from_slice::<Problem>(&body) {
-            Ok(problem) => web.explained(instant_acme::Error::Api(problem)),
+            Ok(problem) => transport.explained(instant_acme::Error::Api(problem)),
             Err(_) => {
-                let words = format!("the CA responded with {}", answer.status);
-                AcmeError::new(Kind::Unreachable, words)
+                let message = format!("the CA responded with {}", response.status);
+                AcmeError::new(Kind::Unreachable, message)
             }
         })
     }
 
-    /// Has `request` answered. An issuer that refuses its nonce tells another one, with which it is signed anew (section 6.5).
+    /// Sends `request`. If the CA rejects the nonce, re-signs the request with the nonce in the response and retries
+    /// (RFC 8555, section 6.5).
     async fn send(
         &self,
-        web: &Web,
+        transport: &Web,
         mut request: Request<Bytes>,
     ) -> Result<Response<Bytes>, AcmeError> {
         for _ in 0..NEW_NONCES {
-            let answer = web.send(request.clone()).await?;
-            match nonce_in(answer.headers()).filter(|_| refuses_nonce(&answer)) {
+            let response = transport.send(request.clone()).await?;
+            match nonce_in(response.headers()).filter(|_| refuses_nonce(&response)) {
                 Some(nonce) => *request.body_mut() = self.with_nonce(request.body(), nonce)?,
-                None => return Ok(answer),
+                None => return Ok(response),
             }
         }
-        web.send(request).await
+        transport.send(request).await
     }
 
-    /// The signed `body` of a request, with `nonce` in place of its own.
+    /// Replaces the nonce in a signed request `body`, and signs it again.
     fn with_nonce(&self, body: &[u8], nonce: &str) -> Result<Bytes, AcmeError> {
         let parts = || {
             let body: Value = serde_json::from_slice(body).ok()?;
@@ -107,19 +109,19 @@ impl Signer {
             Some((protected, body["payload"].as_str()?.to_owned()))
         };
         let (protected, payload) = parts().ok_or_else(|| {
-            let words = "the CA rejected the nonce of a request that has no nonce";
-            AcmeError::new(Kind::Unreachable, words)
+            let message = "the CA rejected the nonce of a request that has no nonce";
+            AcmeError::new(Kind::Unreachable, message)
         })?;
-        let body = with_signature(&protected, &payload, |text| self.sign(text))?;
+        let body = with_signature(&protected, &payload, |signing_input| self.sign(signing_input))?;
         Ok(body.to_string().into())
     }
 }
 
-/// The way to an issuer for `instant_acme`, which by itself gives a request up at its third nonce.
+/// An HTTP client for `instant_acme` that keeps retrying rejected nonces. The library alone gives up after three.
 #[derive(Clone)]
 pub(crate) struct Persistent {
     pub(crate) web: Web,
-    /// Has the key with which the requests are signed.
+    /// Must hold the key that signed the original requests.
     pub(crate) signer: Arc<Signer>,
 }
 
@@ -128,13 +130,13 @@ impl HttpClient for Persistent {
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, instant_acme::Error>> + Send>> {
-        let Self { web, signer } = self.clone();
+        let Self { web: transport, signer } = self.clone();
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let Ok(body) = body.collect().await;
             let request = Request::from_parts(parts, body.to_bytes());
-            match signer.send(&web, request).await {
-                Ok(answer) => Ok(answer.map(Full::new).into()),
+            match signer.send(&transport, request).await {
+                Ok(response) => Ok(response.map(Full::new).into()),
                 Err(error) => Err(instant_acme::Error::Other(Box::new(error))),
             }
         })
@@ -145,17 +147,17 @@ fn nonce_in(headers: &HeaderMap) -> Option<&str> {
     headers.get("replay-nonce")?.to_str().ok()
 }
 
-fn refuses_nonce(answer: &Response<Bytes>) -> bool {
-    answer.status().is_client_error()
-        && serde_json::from_slice::<Problem>(answer.body())
+fn refuses_nonce(response: &Response<Bytes>) -> bool {
+    response.status().is_client_error()
+        && serde_json::from_slice::<Problem>(response.body())
             .is_ok_and(|problem| problem.r#type.as_deref() == Some(BAD_NONCE))
 }
 
-fn own(words: &str) -> AcmeError {
-    AcmeError::new(Kind::Own, words)
+fn own(message: &str) -> AcmeError {
+    AcmeError::new(Kind::Own, message)
 }
 
-/// `payload` under `protected`, as JSON that is signed (RFC 7515).
+/// Builds a JWS in JSON serialization (RFC 7515) from the `protected` header and `payload`.
 pub(crate) fn signed(
     protected: &Value,
     payload: &Value,
@@ -168,7 +170,7 @@ pub(crate) fn signed(
     )
 }
 
-/// As [`signed`], of a `payload` that is in base64url already.
+/// Like [`build_jws`], for a `payload` that is already base64url-encoded.
 fn with_signature(
     protected: &Value,
     payload: &str,

@@ -1,4 +1,4 @@
-//! HTTP to issuers: TLS alone, with a deadline, a limit to what is read, and the way through a proxy where the machine has one.
+//! The HTTPS transport to ACME CAs, with a timeout, a response size limit and proxy support.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -20,22 +20,20 @@ use parking_lot::Mutex;
 
 use crate::error::{AcmeError, Kind};
 
-/// An answer comes within this time, or not at all.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// The largest answer that is read: a certificate with its chain has some 8,000 bytes.
+/// A certificate with its chain, the largest expected response, is about 8,000 bytes.
 const MAX_BYTES: usize = 1024 * 1024;
-/// Connections that rested longer may have been given up by the issuer.
+/// The CA may already have closed connections that have been idle for longer.
 const MAX_REST: Duration = Duration::from_secs(10);
 const AGENT: &str = concat!("hafleet/", env!("CARGO_PKG_VERSION"));
 
-/// The body of a request.
 type Body = Full<Bytes>;
 
-/// The way to issuers. Cheap to clone.
+/// An HTTPS client for one CA. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Web {
     way: Way,
-    /// What an answer that refused has said of when to come again.
+    /// The `Retry-After` time of the last error response.
     retry_after: Arc<Mutex<Option<Timestamp>>>,
 }
 
@@ -46,53 +44,55 @@ enum Way {
 }
 
 impl Web {
-    /// The way to `directory`, whose TLS `trust` has to vouch for.
+    /// Creates a client for `directory` that verifies certificates with `trust` and uses the environment's proxy, if
+    /// any.
     pub(crate) fn new(directory: &Uri, trust: &WebTrust) -> Self {
-        let mut plain = HttpConnector::new();
-        plain.enforce_http(false);
-        plain.set_connect_timeout(Some(DEADLINE / 3));
-        let secure = || {
+        let mut tcp_connector = HttpConnector::new();
+        tcp_connector.enforce_http(false);
+        tcp_connector.set_connect_timeout(Some(DEADLINE / 3));
+        let tls_builder = || {
             let builder = HttpsConnectorBuilder::new().with_tls_config(trust.config());
             builder.https_only().enable_http1()
         };
-        let mut client = Client::builder(TokioExecutor::new());
-        client.pool_idle_timeout(MAX_REST);
-        let way = match Matcher::from_env().intercept(directory) {
-            None => Way::Straight(client.build(secure().wrap_connector(plain))),
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder.pool_idle_timeout(MAX_REST);
+        let https_client = match Matcher::from_env().intercept(directory) {
+            None => Way::Straight(builder.build(tls_builder().wrap_connector(tcp_connector))),
             Some(proxy) => {
-                let mut tunnel = Tunnel::new(proxy.uri().clone(), plain);
-                if let Some(login) = proxy.basic_auth() {
-                    tunnel = tunnel.with_auth(login.clone());
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector);
+                if let Some(credentials) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(credentials.clone());
                 }
-                Way::Through(client.build(secure().wrap_connector(tunnel)))
+                Way::Through(builder.build(tls_builder().wrap_connector(tunnel)))
             }
         };
         Self {
-            way,
+            way: https_client,
             retry_after: Arc::default(),
         }
     }
 
-    /// When the issuer wants to be asked again, if it has refused something since this was asked for last.
+    /// Returns and clears the `Retry-After` time of the last error response.
     pub(crate) fn take_retry_after(&self) -> Option<Timestamp> {
         self.retry_after.lock().take()
     }
 
-    /// The headers and the text that `uri` has.
+    /// Fetches `uri`, and returns the headers and body of a successful response.
     pub(crate) async fn get(&self, uri: &str) -> Result<(HeaderMap, Bytes), AcmeError> {
-        let wrong = |error: http::Error| AcmeError::new(Kind::Own, format!("{uri:?}: {error}"));
-        let request = Request::get(uri).body(Bytes::new()).map_err(wrong)?;
+        let invalid_uri = |error: http::Error| AcmeError::new(Kind::Own, format!("{uri:?}: {error}"));
+        let request = Request::get(uri).body(Bytes::new()).map_err(invalid_uri)?;
         let (parts, body) = self.send(request).await?.into_parts();
         match parts.status.is_success() {
             true => Ok((parts.headers, body)),
             false => {
-                let words = format!("the CA responded with {}", parts.status);
-                Err(AcmeError::new(Kind::Unreachable, words))
+                let message = format!("the CA responded with {}", parts.status);
+                Err(AcmeError::new(Kind::Unreachable, message))
             }
         }
     }
 
-    /// Has `request` answered, whatever the answer is.
+    /// Sends `request`. An error response is returned as `Ok` if it is JSON, so that the caller can parse the problem
+    /// document.
     pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, AcmeError> {
         let mut request = request.map(Full::new);
         let headers = request.headers_mut();
@@ -100,8 +100,8 @@ impl Web {
         let host = request.uri().authority().map_or("", |host| host.as_str());
         let host = host.to_owned();
         let unreachable =
-            |words: &str| AcmeError::new(Kind::Unreachable, format!("{host}: {words}"));
-        let answered = async {
+            |message: &str| AcmeError::new(Kind::Unreachable, format!("{host}: {message}"));
+        let exchange = async {
             let response = match &self.way {
                 Way::Straight(client) => client.request(request),
                 Way::Through(client) => client.request(request),
@@ -113,15 +113,15 @@ impl Web {
             let body = body.map_err(|error| unreachable(&error.to_string()))?;
             Ok::<_, AcmeError>((parts, body.to_bytes()))
         };
-        let answered = tokio::time::timeout(DEADLINE, answered).await;
-        let (parts, body) = answered.map_err(|_| unreachable("request timed out"))??;
+        let exchange = tokio::time::timeout(DEADLINE, exchange).await;
+        let (parts, body) = exchange.map_err(|_| unreachable("request timed out"))??;
         if !parts.status.is_success() {
             let retry_after = retry_after(&parts.headers, Timestamp::now());
             *self.retry_after.lock() = retry_after;
-            // A problem is JSON. What stands before the issuer answers with pages.
-            let kind = parts.headers.get(CONTENT_TYPE);
-            let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-            let is_json = kind.contains("json");
+            // ACME problem documents are JSON. Other error pages come from a proxy in front of the CA.
+            let content_type = parts.headers.get(CONTENT_TYPE);
+            let content_type = content_type.and_then(|content_type| content_type.to_str().ok()).unwrap_or_default();
+            let is_json = content_type.contains("json");
             if !is_json {
                 return Err(AcmeError {
                     retry_after,
@@ -133,13 +133,13 @@ impl Web {
     }
 }
 
-/// What is behind `error`, whose own words only say in which part of the client it came up.
+/// Returns the message of the root cause. The client's own message only names the stage that failed.
 fn cause_of(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.last().map(ToString::to_string).unwrap_or_default()
 }
 
-/// The time in a `Retry-After` (RFC 9110, section 10.2.3).
+/// Parses the `Retry-After` header (RFC 9110, section 10.2.3).
 pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Timestamp> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     match text.parse() {
@@ -155,15 +155,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_issuer_says_when_to_come_again_in_two_ways() {
+    fn retry_after_accepts_seconds_and_dates() {
         let now = Timestamp::UNIX_EPOCH;
-        let after = |text: &'static str| {
+        let parse = |text: &'static str| {
             let headers = [(RETRY_AFTER, HeaderValue::from_static(text))];
             let at = retry_after(&headers.into_iter().collect(), now);
             at.map(Timestamp::as_second)
         };
-        assert_eq!(after("120"), Some(120));
-        assert_eq!(after("Thu, 01 Jan 1970 00:10:00 GMT"), Some(600));
-        assert_eq!((after("soon"), after("-9223372036854775808")), (None, None));
+        assert_eq!(parse("120"), Some(120));
+        assert_eq!(parse("Thu, 01 Jan 1970 00:10:00 GMT"), Some(600));
+        assert_eq!((parse("soon"), parse("-9223372036854775808")), (None, None));
     }
 }
