@@ -57,14 +57,14 @@ impl RowKind {
 pub enum StatisticsError {
     /// It begins otherwise.
     #[error(
-        "it does not begin with `# pxname,svname,`, as HAProxy's statistics do, but with {0:?}"
+        "expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}"
     )]
     NoHeader(String),
     /// A column that is always there is not.
-    #[error("it has no column {0}")]
+    #[error("missing column {0}")]
     NoColumn(&'static str),
     /// A row ends too early: the page was cut off.
-    #[error("row {row} has {found} of {wanted} columns; it was cut off")]
+    #[error("row {row} has {found} of {wanted} columns; the page is truncated")]
     CutOff {
         /// Which, from 1, without the header.
         row: usize,
@@ -74,7 +74,7 @@ pub enum StatisticsError {
         wanted: usize,
     },
     /// A row is of no kind that the manual knows.
-    #[error("row {row} has type {found:?}; 0 to 3 are known")]
+    #[error("row {row} has type {found:?}; expected 0 to 3")]
     UnknownKind {
         /// Which, from 1, without the header.
         row: usize,
@@ -82,7 +82,7 @@ pub enum StatisticsError {
         found: String,
     },
     /// It is not comma-separated values.
-    #[error("it is not comma-separated values: {0}")]
+    #[error("invalid CSV: {0}")]
     Garbled(String),
 }
 
@@ -232,7 +232,7 @@ impl Statistics {
             .strip_prefix("# ")
             .ok_or_else(|| StatisticsError::NoHeader(page.chars().take(40).collect()))?;
         if table.len() > Cells::MAX_BYTES {
-            return Err(StatisticsError::Garbled("it has over 4 GiB".to_owned()));
+            return Err(StatisticsError::Garbled("the page exceeds 4 GiB".to_owned()));
         }
         let garbled = |error: csv::Error| StatisticsError::Garbled(error.to_string());
         let mut reader = ReaderBuilder::new()

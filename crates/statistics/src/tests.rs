@@ -83,10 +83,10 @@ fn what_is_no_page_is_told_so() {
     for (text, expected) in [
         (
             "<html><body>401 Unauthorized",
-            "but with \"<html><body>401 Unauthorized\"",
+            "but found \"<html><body>401 Unauthorized\"",
         ),
-        ("", "it does not begin with"),
-        ("# a,b\n", "it has no column pxname"),
+        ("", "expected HAProxy's statistics header"),
+        ("# a,b\n", "missing column pxname"),
         ("# pxname,svname,type\na,b,7\n", "row 1 has type \"7\""),
     ] {
         let error = Statistics::parse(text).unwrap_err().to_string();
