@@ -1,41 +1,39 @@
-//! The values of a table in one text. Ten thousand rows have two million of them, and most are empty.
+//! Compact storage for table cells. A table with 10,000 rows has two million cells, most of them empty.
 
 use csv::StringRecord;
 
-/// Values, one after the other. They have at most [`Self::MAX_BYTES`] in all.
+/// A list of strings stored in one buffer of at most [`Self::MAX_BYTES`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Cells {
     text: String,
-    /// Where in the text each ends.
+    /// The end offset of each value in `text`.
     ends: Vec<u32>,
 }
 
 impl Cells {
     pub(crate) const MAX_BYTES: usize = u32::MAX as usize;
 
-    /// Adds `value`.
     pub(crate) fn push(&mut self, value: &str) {
         self.text.push_str(value);
         self.ends.push(short(self.text.len()));
     }
 
-    /// Adds all values of `record`.
     pub(crate) fn extend(&mut self, record: &StringRecord) {
-        let begin = self.text.len();
+        let start = self.text.len();
         self.text.push_str(record.as_slice());
-        let ranges = (0..record.len()).map(|place| record.range(place).unwrap_or_default());
+        let ranges = (0..record.len()).map(|index| record.range(index).unwrap_or_default());
         self.ends
-            .extend(ranges.map(|range| short(begin + range.end)));
+            .extend(ranges.map(|range| short(start + range.end)));
     }
 
-    /// The value that was added as the one at `place`, from 0.
-    pub(crate) fn get(&self, place: usize) -> Option<&str> {
-        let begin = match place.checked_sub(1) {
-            Some(before) => *self.ends.get(before)?,
+    /// Returns the value at `index`, in insertion order.
+    pub(crate) fn get(&self, index: usize) -> Option<&str> {
+        let start = match index.checked_sub(1) {
+            Some(previous) => *self.ends.get(previous)?,
             None => 0,
         };
-        let end = *self.ends.get(place)?;
-        self.text.get(begin as usize..end as usize)
+        let end = *self.ends.get(index)?;
+        self.text.get(start as usize..end as usize)
     }
 }
 

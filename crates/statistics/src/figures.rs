@@ -1,8 +1,8 @@
-//! What connections, requests and errors are: all places where hafleet shows such figures take them from here.
+//! The single definition of how hafleet counts connections, requests and errors.
 
 use crate::{Row, RowKind, Statistics};
 
-/// The columns that count responses, by the class of their status.
+/// The columns that count HTTP responses by status class.
 pub const RESPONSES: [&str; 6] = [
     "hrsp_1xx",
     "hrsp_2xx",
@@ -12,51 +12,51 @@ pub const RESPONSES: [&str; 6] = [
     "hrsp_other",
 ];
 
-/// What clients have of HAProxy, in one process or in several.
+/// Client traffic, summed over one or more HAProxy processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Connections of clients that are open, also idle ones. One of HTTP/2 is one, however many requests it has.
+    /// Open client connections, including idle ones. An HTTP/2 connection counts once, regardless of its streams.
     pub connections: u64,
-    /// Requests in the last second; in mode tcp, connections.
+    /// Requests in the last second, or connections in TCP mode.
     pub request_rate: u64,
-    /// Requests since the process began; in mode tcp, connections.
+    /// Requests since the process started, or connections in TCP mode.
     pub requests: u64,
-    /// Those of them that failed, each once: answers with status 5xx, whoever gave them; in mode tcp, connections that reached no
-    /// server or were broken off by it.
+    /// Failed requests, each counted once: 5xx responses from servers or from HAProxy. In TCP mode, these are
+    /// connections that reached no server or that the server aborted.
     pub errors: u64,
 }
 
 impl Figures {
-    /// The rows from which the figures of a process are read.
+    /// The kinds of rows that the totals are computed from.
     pub const KINDS: [RowKind; 2] = [RowKind::Frontend, RowKind::Backend];
 
-    /// Of a page that has the rows of [`Self::KINDS`].
+    /// Computes the totals of a page, which must include the rows in [`Self::KINDS`].
     pub fn of(page: &Statistics) -> Self {
-        let mut figures = Self::default();
+        let mut totals = Self::default();
         for row in page.rows() {
-            figures.add_row(row.kind(), |column| row.number(column));
+            totals.add_row(row.kind(), |column| row.number(column));
         }
-        figures
+        totals
     }
 
-    /// Adds what a row, whose columns are `number`s, says of clients.
-    pub fn add_row(&mut self, kind: RowKind, number: impl Fn(&str) -> Option<u64>) {
-        let of = |column| number(column).unwrap_or_default();
-        let is_http = number("hrsp_5xx").is_some();
+    /// Adds the client traffic of one row. `value` looks up a numeric column by name.
+    pub fn add_row(&mut self, kind: RowKind, value: impl Fn(&str) -> Option<u64>) {
+        let value_or_zero = |column| value(column).unwrap_or_default();
+        let is_http = value("hrsp_5xx").is_some();
         match kind {
             RowKind::Frontend => self.add(Self {
-                connections: of("scur"),
-                request_rate: of(if is_http { "req_rate" } else { "rate" }),
-                requests: of(if is_http { "req_tot" } else { "stot" }),
-                errors: errors(kind, number),
+                connections: value_or_zero("scur"),
+                request_rate: value_or_zero(if is_http { "req_rate" } else { "rate" }),
+                requests: value_or_zero(if is_http { "req_tot" } else { "stot" }),
+                errors: errors(kind, value),
             }),
-            // A frontend in mode tcp does not know what became of its connections.
-            RowKind::Backend if !is_http => self.errors += errors(kind, number),
+            // A TCP frontend has no counter of failed connections, so use the backend's.
+            RowKind::Backend if !is_http => self.errors += errors(kind, value),
             RowKind::Backend | RowKind::Server | RowKind::Listener => {}
         }
     }
 
-    /// Adds those of another process.
+    /// Adds the totals of another process.
     pub fn add(&mut self, other: Self) {
         self.connections = self.connections.saturating_add(other.connections);
         self.request_rate = self.request_rate.saturating_add(other.request_rate);
@@ -65,21 +65,23 @@ impl Figures {
     }
 }
 
-/// How many requests have failed of those that one frontend, backend or server had. HAProxy counts one request in several columns: when a
-/// server refuses a connection, in `econ` of the server and of the backend, and in `hrsp_5xx` of the backend and of the frontend.
-pub fn errors(kind: RowKind, number: impl Fn(&str) -> Option<u64>) -> u64 {
-    let at_servers = || ["econ", "eresp"].into_iter().filter_map(&number).sum();
-    match (kind, number("hrsp_5xx")) {
-        // Only its own answers are in this column.
-        (RowKind::Server, Some(answers)) => answers.saturating_add(at_servers()),
-        (_, Some(answers)) => answers,
-        (RowKind::Backend | RowKind::Server, None) => at_servers(),
+/// Returns the number of failed requests of one frontend, backend or server.
+///
+/// The columns cannot simply be summed, because HAProxy counts one failure several times. A refused connection appears
+/// in `econ` of the server and the backend, and in `hrsp_5xx` of the backend and the frontend.
+pub fn errors(kind: RowKind, value: impl Fn(&str) -> Option<u64>) -> u64 {
+    let server_errors = || ["econ", "eresp"].into_iter().filter_map(&value).sum();
+    match (kind, value("hrsp_5xx")) {
+        // A server's `hrsp_5xx` excludes the error responses that HAProxy generates for it.
+        (RowKind::Server, Some(responses)) => responses.saturating_add(server_errors()),
+        (_, Some(responses)) => responses,
+        (RowKind::Backend | RowKind::Server, None) => server_errors(),
         (RowKind::Frontend | RowKind::Listener, None) => 0,
     }
 }
 
 impl Row<'_> {
-    /// How many of its requests have failed since the process began, as [`errors`] counts them.
+    /// Returns the number of failed requests since the process started. See [`count_errors`].
     pub fn errors(&self) -> u64 {
         errors(self.kind(), |column| self.number(column))
     }
@@ -89,9 +91,11 @@ impl Row<'_> {
 mod tests {
     use super::*;
 
-    /// As HAProxy 2.6 writes it after: an answer of status 200 and one of 500; no route; a backend without servers; a server that refuses;
-    /// one that closes; a client that sends no request. In mode tcp: a connection that is open, one to a server that refuses, and one
-    /// that its server resets. `stats` shows the statistics page.
+    /// Output of HAProxy 2.6 after the following traffic. `stats` serves the statistics page.
+    ///
+    /// - HTTP: a 200 and a 500 response, a request without a route, a backend without servers, a server that refuses
+    ///   the connection, a server that closes it, and a client that sends no request.
+    /// - TCP: an open connection, a refused connection, and a connection that the server resets.
     const PAGE: &str = "# pxname,svname,scur,stot,econ,eresp,rate,hrsp_5xx,req_rate,req_tot,type,\n\
         web,FRONTEND,2,7,,,3,5,4,7,0,\n\
         app,s1,0,2,0,0,1,1,,2,2,\napp,BACKEND,0,2,0,0,1,1,,2,1,\n\
@@ -112,8 +116,8 @@ mod tests {
             errors: 7,
         };
         assert_eq!(Figures::of(&page), expected);
-        let of = |kind| page.of(kind).map(|row| row.errors()).collect::<Vec<_>>();
-        assert_eq!(of(RowKind::Backend), [1, 1, 1, 1, 2, 0]);
-        assert_eq!(of(RowKind::Server), [1, 1, 1, 2]);
+        let errors_by_kind = |kind| page.of(kind).map(|row| row.errors()).collect::<Vec<_>>();
+        assert_eq!(errors_by_kind(RowKind::Backend), [1, 1, 1, 1, 2, 0]);
+        assert_eq!(errors_by_kind(RowKind::Server), [1, 1, 1, 2]);
     }
 }

@@ -1,8 +1,9 @@
-//! HAProxy's statistics page as comma-separated values (Management Guide, section 9.1): one row for each frontend,
-//! backend, server and listener.
+//! A parser for HAProxy's CSV statistics page (Management Guide, section 9.1), which has one row per frontend, backend,
+//! server and listener.
 //!
-//! The page is kept as HAProxy wrote it and read by the names of its columns, so that every column of every version is
-//! there. Less of it, by rows and by columns, is a page again: that is how a part of it goes over the wire.
+//! [`Statistics`] keeps every value as text and looks up columns by name, so it supports the columns of every HAProxy
+//! version. [`Statistics::select`] extracts a subset that is again a valid page, which is how agents send statistics to
+//! each other. [`TrafficTotals`] sums up connections, requests and errors.
 
 mod cells;
 mod figures;
@@ -14,21 +15,17 @@ use csv::{ReaderBuilder, StringRecord, Writer};
 use cells::Cells;
 pub use figures::{Figures, RESPONSES, errors};
 
-/// What a row is about (`type`).
+/// The type of object that a row describes (the `type` column).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowKind {
-    /// A whole frontend.
     Frontend,
-    /// A whole backend.
     Backend,
-    /// A server.
     Server,
-    /// One bind of a frontend (only with `option socket-stats`).
+    /// One `bind` line of a frontend. These rows require `option socket-stats`.
     Listener,
 }
 
 impl RowKind {
-    /// All kinds.
     pub const ALL: [Self; 4] = [Self::Frontend, Self::Backend, Self::Server, Self::Listener];
 
     fn read(text: &str) -> Option<Self> {
@@ -41,7 +38,7 @@ impl RowKind {
         }
     }
 
-    /// The bit that asks HAProxy for rows of this kind (Management Guide, section 9.3, `show stat`).
+    /// Returns the bit that selects this kind in `show stat` (Management Guide, section 9.3).
     pub fn mask(self) -> u8 {
         match self {
             Self::Frontend => 1,
@@ -52,57 +49,48 @@ impl RowKind {
     }
 }
 
-/// Why a text is not a statistics page.
+/// An error from parsing a statistics page. Row numbers start at 1 and exclude the header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatisticsError {
-    /// It begins otherwise.
+    /// The text does not start with the header. The string is its actual start.
     #[error(
         "expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}"
     )]
     NoHeader(String),
-    /// A column that is always there is not.
+    /// A required column is missing.
     #[error("missing column {0}")]
     NoColumn(&'static str),
-    /// A row ends too early: the page was cut off.
+    /// A row has fewer columns than the header.
     #[error("row {row} has {found} of {wanted} columns; the page is truncated")]
     CutOff {
-        /// Which, from 1, without the header.
         row: usize,
-        /// How many it has.
         found: usize,
-        /// How many the header has.
         wanted: usize,
     },
-    /// A row is of no kind that the manual knows.
+    /// A row has an undocumented `type`.
     #[error("row {row} has type {found:?}; expected 0 to 3")]
     UnknownKind {
-        /// Which, from 1, without the header.
         row: usize,
-        /// What it says.
         found: String,
     },
-    /// It is not comma-separated values.
     #[error("invalid CSV: {0}")]
     Garbled(String),
 }
 
-/// Which part of a page is wanted.
+/// A filter for the rows and columns of a page.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selection {
-    /// Rows of these kinds.
     pub kinds: BTreeSet<RowKind>,
-    /// These columns; `pxname`, `svname` and `type` are always there.
+    /// The columns to keep in addition to `pxname`, `svname` and `type`.
     pub columns: Columns,
-    /// Only rows of these frontends and backends; none for all.
+    /// The frontends and backends to keep, or `None` for all.
     pub proxies: Option<BTreeSet<String>>,
 }
 
-/// Which columns are wanted.
+/// A set of column names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Columns {
-    /// Those, by HAProxy's names.
     Some(BTreeSet<String>),
-    /// All that there are.
     All,
 }
 
@@ -113,14 +101,12 @@ impl Default for Columns {
 }
 
 impl Columns {
-    /// Adds `name`.
     pub fn want(&mut self, name: &str) {
         if let Self::Some(names) = self {
             names.insert(name.to_owned());
         }
     }
 
-    /// Whether `name` is wanted.
     pub fn has(&self, name: &str) -> bool {
         match self {
             Self::Some(names) => names.contains(name),
@@ -129,93 +115,94 @@ impl Columns {
     }
 }
 
-/// Whether a `check_status` is that of a server whose first check is still to come, or under way, which HAProxy marks by a star.
+/// Returns whether `check_status` belongs to a server whose first health check is pending. HAProxy adds the prefix `* `
+/// while a check is running.
 pub fn is_untested(check_status: &str) -> bool {
     check_status.trim_start_matches("* ") == "INI"
 }
 
 const KEYS: [&str; 3] = ["pxname", "svname", "type"];
 
-/// The place of each name in `header`; of one that stands twice, the first.
+/// Maps each column name to its index. For a duplicate name, the first occurrence wins.
 fn columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
     let mut columns = BTreeMap::new();
-    for (place, name) in header.iter().enumerate() {
-        columns.entry(name.into()).or_insert(place);
+    for (index, name) in header.iter().enumerate() {
+        columns.entry(name.into()).or_insert(index);
     }
     columns
 }
 
-/// A statistics page, or a part of one.
+/// A parsed statistics page, or a subset of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statistics {
     header: StringRecord,
-    /// The place of each column: HAProxy has some two hundred.
+    /// An index by name, because HAProxy has about 200 columns.
     columns: BTreeMap<Box<str>, usize>,
+    /// The indexes of the [`KEY_COLUMNS`].
     places: [usize; 3],
-    /// What each row is about.
+    /// The kind of each row.
     kinds: Vec<RowKind>,
-    /// For each row as many as the header has.
+    /// All values in row-major order, with `header.len()` values per row.
     cells: Cells,
 }
 
-/// One row of a page.
+/// A view of one row of a page.
 #[derive(Debug, Clone, Copy)]
 pub struct Row<'a> {
     page: &'a Statistics,
     kind: RowKind,
-    /// The place of its first value among the page's.
+    /// The index of the row's first cell.
     first: usize,
 }
 
 impl<'a> Row<'a> {
-    /// What it is about.
     pub fn kind(self) -> RowKind {
         self.kind
     }
 
-    /// The frontend's or backend's name (`pxname`).
+    /// Returns the name of the frontend or backend (`pxname`).
     pub fn proxy(self) -> &'a str {
         self.at(self.page.places[0]).unwrap_or_default()
     }
 
-    /// The server's or listener's name, or `FRONTEND` or `BACKEND` (`svname`).
+    /// Returns the name of the server or listener, or `FRONTEND` or `BACKEND` (`svname`).
     pub fn service(self) -> &'a str {
         self.at(self.page.places[1]).unwrap_or_default()
     }
 
-    /// The value of a column; none where HAProxy leaves it empty, and where it has no such column.
+    /// Returns the value in the column `name`, or `None` if it is empty or the column does not exist.
     pub fn field(self, name: &str) -> Option<&'a str> {
         self.at(self.page.column(name)?)
     }
 
-    /// The value at the place of a column, as [`Statistics::column`] gives it; none where it is empty.
-    pub fn at(self, place: usize) -> Option<&'a str> {
-        let place = (place < self.page.header.len()).then(|| self.first + place)?;
-        self.page.cells.get(place).filter(|value| !value.is_empty())
+    /// Returns the value at an `index` from [`Statistics::column`], or `None` if it is empty.
+    pub fn at(self, index: usize) -> Option<&'a str> {
+        let index = (index < self.page.header.len()).then(|| self.first + index)?;
+        self.page.cells.get(index).filter(|value| !value.is_empty())
     }
 
-    /// The values of all columns, empty ones too.
+    /// Returns the values of all columns, including empty ones.
     fn values(self) -> impl Iterator<Item = &'a str> {
-        (0..self.page.header.len()).map(move |place| self.at(place).unwrap_or_default())
+        (0..self.page.header.len()).map(move |index| self.at(index).unwrap_or_default())
     }
 
-    /// The value of a column that counts.
+    /// Parses the value in the column `name` as an unsigned integer.
     pub fn number(self, name: &str) -> Option<u64> {
         self.field(name)?.parse().ok()
     }
 
-    /// Such as `OPEN`, `UP`, `DOWN`, `MAINT`, `UP 1/3`, `no check` (`status`).
+    /// Returns the `status` column, such as `OPEN`, `UP`, `DOWN`, `MAINT`, `UP 1/3` or `no check`.
     pub fn status(self) -> &'a str {
         self.field("status").unwrap_or_default()
     }
 
-    /// Whether the first health check of a server is still to come (`check_status` is `INI`): HAProxy says whether it sends it
-    /// traffic, and nobody knows whether it works.
+    /// Returns whether the server's first health check is pending (`check_status` is `INI`). Until then, `status` shows
+    /// only whether the server receives traffic, not whether it works.
     pub fn is_untested(self) -> bool {
         self.field("check_status").is_some_and(is_untested)
     }
 
-    /// All columns that are not empty, with their values.
+    /// Returns the name and value of each non-empty column.
     pub fn fields(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let columns = self.page.header.iter().zip(self.values());
         columns.filter(|(name, value)| !name.is_empty() && *name != "-" && !value.is_empty())
@@ -223,10 +210,10 @@ impl<'a> Row<'a> {
 }
 
 impl Statistics {
-    /// Reads a whole page, strictly: a page that was cut off is an error and never a short page.
+    /// Parses a page. A truncated row is an error rather than the end of the page.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the header or a row is malformed.
     pub fn parse(page: &str) -> Result<Self, StatisticsError> {
         let table = page
             .strip_prefix("# ")
@@ -234,19 +221,19 @@ impl Statistics {
         if table.len() > Cells::MAX_BYTES {
             return Err(StatisticsError::Garbled("the page exceeds 4 GiB".to_owned()));
         }
-        let garbled = |error: csv::Error| StatisticsError::Garbled(error.to_string());
+        let invalid_csv = |error: csv::Error| StatisticsError::Garbled(error.to_string());
         let mut reader = ReaderBuilder::new()
             .flexible(true)
             .from_reader(table.as_bytes());
-        let header = reader.headers().map_err(garbled)?.clone();
-        let place = |name: &'static str| {
-            let place = header.iter().position(|column| column == name);
-            place.ok_or(StatisticsError::NoColumn(name))
+        let header = reader.headers().map_err(invalid_csv)?.clone();
+        let find_column = |name: &'static str| {
+            let index = header.iter().position(|column| column == name);
+            index.ok_or(StatisticsError::NoColumn(name))
         };
-        let places = [place(KEYS[0])?, place(KEYS[1])?, place(KEYS[2])?];
+        let key_indexes = [find_column(KEYS[0])?, find_column(KEYS[1])?, find_column(KEYS[2])?];
         let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         let mut record = StringRecord::new();
-        while reader.read_record(&mut record).map_err(garbled)? {
+        while reader.read_record(&mut record).map_err(invalid_csv)? {
             let row = kinds.len() + 1;
             if record.len() < header.len() {
                 return Err(StatisticsError::CutOff {
@@ -255,12 +242,12 @@ impl Statistics {
                     wanted: header.len(),
                 });
             }
-            // What stands behind the last column that has a name means nothing.
+            // Ignore values beyond the last column of the header.
             record.truncate(header.len());
-            let found = record.get(places[2]).unwrap_or_default();
-            let kind = RowKind::read(found).ok_or_else(|| StatisticsError::UnknownKind {
+            let row_type = record.get(key_indexes[2]).unwrap_or_default();
+            let kind = RowKind::read(row_type).ok_or_else(|| StatisticsError::UnknownKind {
                 row,
-                found: found.chars().take(40).collect(),
+                found: row_type.chars().take(40).collect(),
             })?;
             kinds.push(kind);
             cells.extend(&record);
@@ -268,33 +255,31 @@ impl Statistics {
         Ok(Self {
             columns: columns(&header),
             header,
-            places,
+            places: key_indexes,
             kinds,
             cells,
         })
     }
 
-    /// The names of its columns, in their order.
+    /// Returns the column names in order.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.header.iter()
     }
 
-    /// The place of a column, for those who read it of many rows.
+    /// Returns the index of a column, which avoids a lookup by name for each row.
     pub fn column(&self, name: &str) -> Option<usize> {
         self.columns.get(name).copied()
     }
 
-    /// How many rows it has.
     pub fn len(&self) -> usize {
         self.kinds.len()
     }
 
-    /// Whether it has no row.
     pub fn is_empty(&self) -> bool {
         self.kinds.is_empty()
     }
 
-    /// Its rows, in HAProxy's order.
+    /// Returns the rows in HAProxy's order.
     pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
         self.kinds.iter().enumerate().map(|(row, kind)| Row {
             page: self,
@@ -303,34 +288,31 @@ impl Statistics {
         })
     }
 
-    /// Its rows of one kind.
     pub fn of(&self, kind: RowKind) -> impl Iterator<Item = Row<'_>> {
         self.rows().filter(move |row| row.kind == kind)
     }
 
-    /// The backend of that name.
     pub fn backend(&self, name: &str) -> Option<Row<'_>> {
         self.of(RowKind::Backend).find(|row| row.proxy() == name)
     }
 
-    /// The server `name` of `backend`.
     pub fn server(&self, backend: &str, name: &str) -> Option<Row<'_>> {
         self.of(RowKind::Server)
             .find(|row| row.proxy() == backend && row.service() == name)
     }
 
-    /// The part that is wanted, as a page.
+    /// Returns a page with only the selected rows and columns.
     #[must_use]
     pub fn select(&self, selection: &Selection) -> Self {
-        let is_wanted =
+        let is_selected =
             |name: &str| KEYS.contains(&name) || (name != "-" && selection.columns.has(name));
         let kept: Vec<usize> = (0..self.header.len())
-            .filter(|place| self.header.get(*place).is_some_and(is_wanted))
+            .filter(|index| self.header.get(*index).is_some_and(is_selected))
             .collect();
-        let header = kept.iter().filter_map(|place| self.header.get(*place));
+        let header = kept.iter().filter_map(|index| self.header.get(*index));
         let header: StringRecord = header.collect();
-        let place = |name: &str| header.iter().position(|column| column == name);
-        let places = KEYS.map(|name| place(name).unwrap_or_default());
+        let find_column = |name: &str| header.iter().position(|column| column == name);
+        let key_indexes = KEYS.map(|name| find_column(name).unwrap_or_default());
         let rows = self.rows().filter(|row| {
             let proxies = selection.proxies.as_ref();
             selection.kinds.contains(&row.kind)
@@ -339,23 +321,23 @@ impl Statistics {
         let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         for row in rows {
             kinds.push(row.kind);
-            for place in &kept {
-                cells.push(row.at(*place).unwrap_or_default());
+            for index in &kept {
+                cells.push(row.at(*index).unwrap_or_default());
             }
         }
         Self {
             columns: columns(&header),
             header,
-            places,
+            places: key_indexes,
             kinds,
             cells,
         }
     }
 
-    /// The page as text, as [`Self::parse`] reads it.
+    /// Serializes the page in the format that [`Self::parse`] reads.
     pub fn to_csv(&self) -> String {
         let mut writer = Writer::from_writer(b"# ".to_vec());
-        // Writing to memory does not fail.
+        // Writing to a `Vec` cannot fail.
         let _ = writer.write_record(&self.header);
         for row in self.rows() {
             let _ = writer.write_record(row.values());

@@ -1,3 +1,4 @@
+//! Tests of parsing, selecting from and serializing statistics pages.
 use proptest::prelude::*;
 
 use super::*;
@@ -14,7 +15,7 @@ fn only(kinds: &[RowKind], columns: &[&str]) -> Selection {
 }
 
 #[test]
-fn a_page_is_read_by_the_names_of_its_columns() {
+fn fields_are_accessed_by_column_name() {
     let page = Statistics::parse(PAGE).unwrap();
     let servers: Vec<_> = page.of(RowKind::Server).map(Row::service).collect();
     assert_eq!(servers, ["s1", "s,2"]);
@@ -27,35 +28,35 @@ fn a_page_is_read_by_the_names_of_its_columns() {
 }
 
 #[test]
-fn less_of_a_page_is_a_page() {
+fn selection_is_a_valid_page() {
     let page = Statistics::parse(PAGE).unwrap();
-    let less = page.select(&only(&[RowKind::Server], &["status"]));
-    let csv = less.to_csv();
+    let subset = page.select(&only(&[RowKind::Server], &["status"]));
+    let csv = subset.to_csv();
     assert_eq!(
         csv,
         "# pxname,svname,status,type\napp,s1,UP,2\napp,\"s,2\",no check,2\n"
     );
-    assert_eq!(Statistics::parse(&csv).unwrap(), less);
+    assert_eq!(Statistics::parse(&csv).unwrap(), subset);
     let proxies = Some(["other".to_owned()].into());
-    let none = page.select(&Selection {
+    let empty = page.select(&Selection {
         proxies,
         ..only(&RowKind::ALL, &[])
     });
-    assert_eq!(none.rows().count(), 0);
-    assert!(Statistics::parse(&none.to_csv()).is_ok());
+    assert_eq!(empty.rows().count(), 0);
+    assert!(Statistics::parse(&empty.to_csv()).is_ok());
 }
 
 #[test]
-fn what_was_cut_off_is_an_error_wherever_it_was_cut() {
-    let whole = Statistics::parse(PAGE).unwrap();
+fn truncation_never_yields_a_partial_row() {
+    let complete = Statistics::parse(PAGE).unwrap();
     for end in 0..PAGE.len() {
         match Statistics::parse(&PAGE[..end]) {
-            // A page that ends with a row may be shorter; of its last row nothing may be missing.
+            // A page truncated at a row boundary is valid, but its last row must be complete.
             Ok(page) => {
                 let rows = page.rows().count();
-                let same = whole.rows().zip(page.rows());
+                let pairs = complete.rows().zip(page.rows());
                 assert!(
-                    same.take(rows)
+                    pairs.take(rows)
                         .all(|(one, other)| one.service() == other.service()
                             && one.kind() == other.kind()),
                     "{end}"
@@ -64,22 +65,22 @@ fn what_was_cut_off_is_an_error_wherever_it_was_cut() {
             Err(error) => assert!(!error.to_string().is_empty()),
         }
     }
-    let cut = Statistics::parse("# pxname,svname,status,type,\napp,s1,U");
+    let truncated = Statistics::parse("# pxname,svname,status,type,\napp,s1,U");
     assert!(
         matches!(
-            cut,
+            truncated,
             Err(StatisticsError::CutOff {
                 row: 1,
                 found: 3,
                 ..
             })
         ),
-        "{cut:?}"
+        "{truncated:?}"
     );
 }
 
 #[test]
-fn what_is_no_page_is_told_so() {
+fn invalid_pages_have_descriptive_errors() {
     for (text, expected) in [
         (
             "<html><body>401 Unauthorized",
@@ -96,7 +97,7 @@ fn what_is_no_page_is_told_so() {
 
 proptest! {
     #[test]
-    fn any_text_is_a_page_or_an_error(text in "(# )?(pxname,svname,type)?[\\PC\n,\"]{0,200}") {
+    fn arbitrary_text_is_rejected_or_round_trips(text in "(# )?(pxname,svname,type)?[\\PC\n,\"]{0,200}") {
         if let Ok(page) = Statistics::parse(&text) {
             prop_assert_eq!(Statistics::parse(&page.select(&Selection {
                 kinds: RowKind::ALL.into_iter().collect(),
@@ -107,7 +108,7 @@ proptest! {
     }
 
     #[test]
-    fn names_survive_the_wire(names in proptest::collection::vec("[ -~é]{1,12}", 1..8)) {
+    fn server_names_round_trip(names in proptest::collection::vec("[ -~é]{1,12}", 1..8)) {
         let mut writer = csv::Writer::from_writer(b"# ".to_vec());
         writer.write_record(["pxname", "svname", "type"]).unwrap();
         for name in &names {
@@ -122,11 +123,11 @@ proptest! {
 }
 
 #[test]
-fn a_row_that_is_longer_than_the_header_is_read_as_far_as_columns_have_names() {
+fn values_beyond_header_are_ignored() {
     let page = "# pxname,svname,type\napp,s1,2,more\napp,BACKEND,1\n";
-    let read = Statistics::parse(page).unwrap();
-    let again = Statistics::parse(&read.to_csv()).unwrap();
-    assert_eq!(again.rows().count(), 2);
-    let row = again.of(RowKind::Server).next().unwrap();
+    let parsed = Statistics::parse(page).unwrap();
+    let reparsed = Statistics::parse(&parsed.to_csv()).unwrap();
+    assert_eq!(reparsed.rows().count(), 2);
+    let row = reparsed.of(RowKind::Server).next().unwrap();
     assert_eq!((row.proxy(), row.service()), ("app", "s1"));
 }
