@@ -44,8 +44,8 @@ impl NoCredentials {
         let details = details.join("; ").replace(":; ", ": ");
         let hint = hint(credentials, &details);
         let why = match hint {
-            Some(hint) => format!("there are no credentials: {hint} ({details})"),
-            None => format!("there are no credentials: {details}"),
+            Some(hint) => format!("no credentials: {hint} ({details})"),
+            None => format!("no credentials: {details}"),
         };
         Some(Self {
             why: short(&why),
@@ -66,10 +66,10 @@ pub fn usual_cause(code: &str) -> Option<&'static str> {
         }
         "RequestTimeTooSkewed" => "this machine's clock is wrong; check it with `timedatectl`",
         "SignatureDoesNotMatch" | "IncompleteSignature" => {
-            "the secret is not that of the key, or the clock of this machine is minutes off"
+            "the secret does not match the access key, or this machine's clock is off by minutes"
         }
         "InvalidClientTokenId" | "UnrecognizedClientException" | "AuthFailure" => {
-            "AWS does not know the key: it was deleted, or belongs to another partition (China, GovCloud)"
+            "AWS does not recognize the access key: it was deleted, or belongs to another partition (China, GovCloud)"
         }
         _ => return None,
     })
@@ -110,34 +110,40 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
     let of_machine = last.as_deref().unwrap_or_default();
     if of_machine.contains("received 404") {
         return Some(
-            "the instance has no role. Give it an instance profile, or the agent a key or a profile",
+            "the instance has no role. Attach an instance profile, or configure an access key or a \
+             profile for the agent",
         );
     }
     if of_machine.contains("could not communicate with IMDS") {
         return Some(
-            "the instance's metadata service did not answer. On EC2, give the instance a role; in a container there, its hop limit has to be \
-             2 (`aws ec2 modify-instance-metadata-options --http-put-response-hop-limit 2 --instance-id …`). Elsewhere, give a key or a profile",
+            "the instance metadata service did not respond. On EC2, attach a role to the instance; \
+             in a container, the hop limit must be 2 (`aws ec2 modify-instance-metadata-options \
+             --http-put-response-hop-limit 2 --instance-id …`). Elsewhere, configure an access key \
+             or a profile",
         );
     }
     if of_machine.contains("IMDS disabled") {
         return Some(
-            "no key, profile or web identity was found, and the instance's metadata is not asked, since AWS_EC2_METADATA_DISABLED is true",
+            "no access key, profile or web identity was found, and AWS_EC2_METADATA_DISABLED \
+             disables the instance metadata service",
         );
     }
     let code = sts_refusal(error).map(|(code, _)| code).unwrap_or_default();
     match code.as_str() {
         "AccessDenied" if find::<AssumeRoleRefusal>(error).is_some() => Some(
-            "the role cannot be assumed: a policy of whoever asks has to allow sts:AssumeRole for it, and its trust policy has to name \
-             them as principal",
+            "cannot assume the role: the caller's policy must allow sts:AssumeRole for it, and the \
+             role's trust policy must name the caller as a principal",
         ),
         "AccessDenied" | "InvalidIdentityToken" => Some(
-            "the role does not trust this identity: its trust policy has to name the account's OIDC provider and this service account",
+            "the role does not trust this identity: its trust policy must name the account's OIDC \
+             provider and this service account",
         ),
         code if usual_cause(code).is_some() => usual_cause(code),
         // The SDK asks for a part of itself that this program was built without.
         _ if details.contains("credentials-login") => Some(
-            "the profile has a session of `aws login`, which hafleet does not read. Another profile can hand it on, with \
-             `credential_process = aws configure export-credentials --profile NAME --format process`",
+            "the profile uses an `aws login` session, which hafleet does not support. Export it \
+             through another profile with `credential_process = aws configure export-credentials \
+             --profile NAME --format process`",
         ),
         // The SDK reports the parse error only once, and a retry may have consumed it.
         _ if details.contains("initialization error already taken")
@@ -148,7 +154,7 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
             )
         }
         _ if details.contains("SSO") && details.to_lowercase().contains("expired") => {
-            Some("the session has expired: `aws sso login` begins a new one")
+            Some("the session has expired: run `aws sso login` to start a new one")
         }
         _ => None,
     }
@@ -243,7 +249,7 @@ mod tests {
         );
         let error = chain.provide_credentials().await.unwrap_err();
         let found = NoCredentials::of(&error).unwrap();
-        for words in ["metadata service did not answer", "hop limit", "a role"] {
+        for words in ["metadata service did not respond", "hop limit", "a role"] {
             assert!(found.why.contains(words), "{}", found.why);
         }
         assert!(!found.is_passing);

@@ -57,7 +57,7 @@ async fn retry_config() -> RetryConfig {
     };
     let mut config = RetryConfig::standard();
     let attempts = setting("AWS_MAX_ATTEMPTS", "max_attempts");
-    if let Some(attempts) = parse::<NonZeroU32>(attempts, "max_attempts", "a number from 1") {
+    if let Some(attempts) = parse::<NonZeroU32>(attempts, "max_attempts", "a positive integer") {
         config = config.with_max_attempts(attempts.get());
     }
     let mode = setting("AWS_RETRY_MODE", "retry_mode");

@@ -11,22 +11,22 @@ use crate::cause::{NoCredentials, causes, refusal};
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum SourceError {
     /// It cannot be reached, or does not answer in time.
-    #[error("{what} does not answer: {why}")]
+    #[error("{what} is unreachable: {why}")]
     Unreachable { what: String, why: String },
     /// It was reached, and something of its own is broken: whoever else asks hears the same.
-    #[error("{what} fails: {why}")]
+    #[error("{what} failed: {why}")]
     Broken { what: String, why: String },
     /// It wants other credentials, or forbids the question.
-    #[error("{what} refuses: {why}")]
+    #[error("{what} denied access: {why}")]
     Refused { what: String, why: String },
     /// It was asked too often.
     #[error("{what} is throttled: {why}")]
     Throttled { what: String, why: String },
     /// It answered something that is no whole answer.
-    #[error("{what} gave no whole answer: {why}")]
+    #[error("{what} returned an invalid response: {why}")]
     Malformed { what: String, why: String },
     /// The spec or the agent's configuration does not say enough to ask.
-    #[error("{what} cannot be asked: {why}")]
+    #[error("{what} is misconfigured: {why}")]
     Unconfigured {
         what: String,
         /// What is missing, and where to give it.

@@ -95,7 +95,7 @@ impl Metadata {
                 let text = text.as_ref().trim();
                 let address = text.parse().map_err(|_| {
                     let found: String = text.chars().take(80).collect();
-                    SourceError::malformed(what(), format!("{found:?} is no address"))
+                    SourceError::malformed(what(), format!("{found:?} is not an IP address"))
                 })?;
                 Ok(Some(address))
             }

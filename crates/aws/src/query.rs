@@ -45,7 +45,7 @@ impl InstanceQuery {
         if self.filters.contains_key(state) {
             return Err(SourceError::unconfigured(
                 "the filter instance-state-name",
-                "only running instances are taken: leave it out",
+                "only running instances are used; remove this filter",
             ));
         }
         common.insert(state.to_owned(), vec!["running".to_owned()]);
@@ -66,14 +66,14 @@ impl InstanceQuery {
             if common.insert(name.clone(), values).is_some() {
                 return Err(SourceError::unconfigured(
                     format!("the filter {name}"),
-                    "it is given twice, and EC2 takes it once",
+                    "it is specified twice, but EC2 accepts it only once",
                 ));
             }
         }
         if let Some((name, _)) = common.iter().find(|(_, values)| values.len() > MAX_VALUES) {
             return Err(SourceError::unconfigured(
                 format!("the filter {name}"),
-                format!("it has more than {MAX_VALUES} values, the most that EC2 takes"),
+                format!("it exceeds EC2's limit of {MAX_VALUES} values"),
             ));
         }
         Ok(self.by_group(&common))

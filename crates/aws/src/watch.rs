@@ -7,7 +7,7 @@ use aws_smithy_runtime::client::orchestrator::InvalidateResolvedIdentity;
 
 /// An answer whose end is missing.
 #[derive(Debug, thiserror::Error)]
-#[error("the answer ends in the middle, after {0} bytes")]
+#[error("the response is truncated after {0} bytes")]
 struct CutShort(usize);
 
 /// Stands among the interceptors of each client.
@@ -19,7 +19,7 @@ pub struct Watch;
 
 impl Intercept for Watch {
     fn name(&self) -> &'static str {
-        "Watch"
+        "ResponseInterceptor"
     }
 
     fn read_after_deserialization(
