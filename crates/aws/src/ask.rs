@@ -1,4 +1,4 @@
-//! The interface of a client of EC2 and Auto Scaling.
+//! The interface of the EC2 and Auto Scaling client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -13,46 +13,48 @@ use crate::instance::Instance;
 use crate::query::InstanceQuery;
 use crate::settings::Ec2Settings;
 
-/// Makes a client that has asked nothing yet.
+/// A constructor for the client. It makes no requests.
 pub type ConnectEc2 = fn(Ec2Settings) -> Arc<dyn AskEc2>;
 
-/// A client of EC2 and Auto Scaling. It changes nothing there but the places of Elastic IPs.
+/// An EC2 and Auto Scaling client. It is read-only except for Elastic IP associations.
 #[async_trait]
 pub trait AskEc2: MoveElasticIps + Debug + Send + Sync {
-    /// All instances that match, in all regions and as all roles that the query names, sorted by id.
+    /// Returns the matching instances from all regions and roles in `query`, sorted by ID.
     ///
-    /// May be dropped at any point; nothing is left half done.
+    /// This method is cancel safe.
     ///
     /// # Errors
-    /// When any of the calls that it takes fails for good; then there is no answer at all. How long that can be follows from
-    /// [`Ec2Settings::timeout`] and [`Ec2Settings::attempts`], for each page of each place.
+    /// Fails, without a partial result, if any call exhausts its retries. [`Ec2Settings::timeout`] and
+    /// [`Ec2Settings::attempts`] apply to each page in each region and role.
     async fn instances(&self, query: &InstanceQuery) -> Result<Vec<Instance>, SourceError>;
 
-    /// The same as of `max_age` ago or later. Whoever asks for instances by their ids alone shares the question with all who do.
+    /// Like [`Ec2Api::instances`], but may return results up to `max_age` old. Queries that filter only by instance ID
+    /// are batched with those of other callers.
     ///
     /// # Errors
-    /// As for [`AskEc2::instances`].
+    /// See [`Ec2Api::instances`].
     async fn instances_lately(
         &self,
         query: &InstanceQuery,
         max_age: Duration,
     ) -> Result<Vec<Instance>, SourceError>;
 
-    /// The states of the instances `ids`, in `region` or else in the own one, in EC2's words such as `stopped`. One that EC2 knows
-    /// nothing of, as it does some time after an end, is not among them.
+    /// Returns the EC2 state, such as `stopped`, of each instance in `ids`. `region` defaults to the client's region.
+    ///
+    /// Instances that EC2 does not know are omitted, which happens some time after termination.
     ///
     /// # Errors
-    /// As for [`AskEc2::instances`]: then nothing is known of any.
+    /// See [`Ec2Api::instances`].
     async fn states(
         &self,
         region: Option<&str>,
         ids: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, String>, SourceError>;
 
-    /// The regions that the account has enabled; none where these credentials may not ask for them. `first` answers where the
-    /// own region is not known.
+    /// Returns the account's enabled regions, or `None` if the credentials may not list them. The request goes to
+    /// `fallback_region` if the client's region is unknown.
     ///
     /// # Errors
-    /// As for [`AskEc2::instances`].
-    async fn regions(&self, first: &str) -> Result<Option<BTreeSet<String>>, SourceError>;
+    /// See [`Ec2Api::instances`].
+    async fn regions(&self, fallback_region: &str) -> Result<Option<BTreeSet<String>>, SourceError>;
 }

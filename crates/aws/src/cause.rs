@@ -1,4 +1,4 @@
-//! Usual causes of AWS's refusals, for people. AWS's own messages say what happened, and rarely what to do.
+//! Explanations of AWS errors for users. AWS's messages describe what happened, but rarely how to fix it.
 
 use std::error::Error;
 
@@ -10,51 +10,51 @@ use aws_sdk_sts::error::{ConnectorError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sts::operation::assume_role::AssumeRoleError;
 use aws_sdk_sts::operation::assume_role_with_web_identity::AssumeRoleWithWebIdentityError;
 
-/// The longest explanation that is passed on, in characters.
+/// The maximum length of an explanation, in characters.
 const MAX_WHY: usize = 4000;
 
-/// The words of the SDK for each source that has nothing to give.
+/// The prefix that the SDK repeats for each provider without credentials.
 const NOT_ENABLED: &str = "the credential provider was not enabled: ";
 
-/// The beginning of the part of a denial that is for machines (`DecodeAuthorizationMessage`). It has kilobytes.
+/// The start of the opaque part of a denial, which is input for `DecodeAuthorizationMessage` and is kilobytes long.
 const ENCODED: &str = "Encoded authorization failure message";
 
-/// Codes with which STS says that it is somebody else's fault for now (AWS STS API Reference, `AssumeRoleWithWebIdentity`).
+/// STS error codes for a transient failure of the identity provider (AWS STS API Reference,
+/// `AssumeRoleWithWebIdentity`).
 const PASSING: &[&str] = &["IDPCommunicationError", "IDPCommunicationErrorException"];
 
-/// The answer of STS to a caller that may not have a role.
 type AssumeRoleRefusal = SdkError<AssumeRoleError>;
 
-/// Why a request has no credentials.
+/// A failure to obtain credentials for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoCredentials {
-    /// The usual cause, what to do, and all that AWS's sources of credentials said.
+    /// The likely cause, the remedy and the messages of all credential providers.
     pub why: String,
-    /// Whether it may be over in a moment: who gives them did not answer, or has a fault of its own.
+    /// Whether a retry may succeed, because the provider was unreachable or had an internal error.
     pub is_passing: bool,
 }
 
 impl NoCredentials {
-    /// Reads it from `error`; none if that is about something else.
+    /// Extracts the failure from the source chain of `error`. Returns `None` if the error is not about credentials.
     pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
         let credentials = find::<CredentialsError>(error)?;
-        // One source of credentials a line, each with the same words first.
+        // The SDK reports one provider per line, each with the same prefix.
         let details = causes(credentials).replace(NOT_ENABLED, "");
         let details = details.lines().map(str::trim).collect::<Vec<_>>();
         let details = details.join("; ").replace(":; ", ": ");
         let hint = hint(credentials, &details);
-        let why = match hint {
+        let message = match hint {
             Some(hint) => format!("no credentials: {hint} ({details})"),
             None => format!("no credentials: {details}"),
         };
         Some(Self {
-            why: short(&why),
+            why: short(&message),
             is_passing: is_passing(credentials),
         })
     }
 }
 
-/// The usual cause of an answer with `code`, with a remedy.
+/// Returns the likely cause of an AWS error `code`, and its remedy.
 pub fn usual_cause(code: &str) -> Option<&'static str> {
     Some(match code {
         "ExpiredToken" | "ExpiredTokenException" => {
@@ -75,46 +75,46 @@ pub fn usual_cause(code: &str) -> Option<&'static str> {
     })
 }
 
-/// The message of a service, with its code and the usual cause.
+/// Formats a service error with its code and likely cause.
 pub fn refusal(code: &str, message: &str) -> String {
     let message = message.split(ENCODED).next().unwrap_or_default().trim();
-    let words = match (code, message) {
+    let text = match (code, message) {
         ("", message) => message.to_owned(),
         (code, "") => code.to_owned(),
         (code, message) => format!("{code}: {message}"),
     };
     match usual_cause(code) {
-        Some(cause) => short(&format!("{words} ({cause})")),
-        None => short(&words),
+        Some(cause) => short(&format!("{text} ({cause})")),
+        None => short(&text),
     }
 }
 
-/// An error with all its causes. The SDK repeats itself; a cause that the words before it have already is left out.
+/// Formats an error with its source chain. Skips causes that the text already contains, because the SDK repeats them.
 pub fn causes(error: &(dyn Error + 'static)) -> String {
-    let mut words = error.to_string();
+    let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
-        let cause_words = cause.to_string();
-        if !words.contains(&cause_words) {
-            words = format!("{words}: {cause_words}");
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
         }
         next = cause.source();
     }
-    short(&words)
+    short(&text)
 }
 
 fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
     let attempts = find::<ProviderChainError<CredentialsError>>(error);
     let last = attempts.and_then(|chain| chain.attempts().last());
     let last = last.map(|attempt| causes(attempt.error()));
-    let of_machine = last.as_deref().unwrap_or_default();
-    if of_machine.contains("received 404") {
+    let imds_error = last.as_deref().unwrap_or_default();
+    if imds_error.contains("received 404") {
         return Some(
             "the instance has no role. Attach an instance profile, or configure an access key or a \
              profile for the agent",
         );
     }
-    if of_machine.contains("could not communicate with IMDS") {
+    if imds_error.contains("could not communicate with IMDS") {
         return Some(
             "the instance metadata service did not respond. On EC2, attach a role to the instance; \
              in a container, the hop limit must be 2 (`aws ec2 modify-instance-metadata-options \
@@ -122,7 +122,7 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
              or a profile",
         );
     }
-    if of_machine.contains("IMDS disabled") {
+    if imds_error.contains("IMDS disabled") {
         return Some(
             "no access key, profile or web identity was found, and AWS_EC2_METADATA_DISABLED \
              disables the instance metadata service",
@@ -139,7 +139,7 @@ fn hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
              provider and this service account",
         ),
         code if usual_cause(code).is_some() => usual_cause(code),
-        // The SDK asks for a part of itself that this program was built without.
+        // The SDK's error names a Cargo feature that this binary does not enable.
         _ if details.contains("credentials-login") => Some(
             "the profile uses an `aws login` session, which hafleet does not support. Export it \
              through another profile with `credential_process = aws configure export-credentials \
@@ -176,11 +176,11 @@ fn is_passing(error: &CredentialsError) -> bool {
     sts || metadata
 }
 
-/// The code and the status with which STS refused a role.
+/// Returns the error code and HTTP status of a failed STS call to assume a role.
 fn sts_refusal(error: &(dyn Error + 'static)) -> Option<(String, u16)> {
-    let web = find::<SdkError<AssumeRoleWithWebIdentityError>>(error);
+    let web_identity = find::<SdkError<AssumeRoleWithWebIdentityError>>(error);
     let role = find::<AssumeRoleRefusal>(error);
-    web.and_then(code_of).or_else(|| role.and_then(code_of))
+    web_identity.and_then(code_of).or_else(|| role.and_then(code_of))
 }
 
 fn code_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<(String, u16)> {
@@ -191,22 +191,22 @@ fn code_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option
     Some((code.to_owned(), service.raw().status().as_u16()))
 }
 
-/// The first cause of that type.
+/// Returns the first error of type `T` in the source chain.
 fn find<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     let mut next = Some(error);
     while let Some(error) = next {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
+        if let Some(source) = error.downcast_ref() {
+            return Some(source);
         }
         next = error.source();
     }
     None
 }
 
-fn short(words: &str) -> String {
-    match words.char_indices().nth(MAX_WHY) {
-        Some((end, _)) => format!("{}…", &words[..end]),
-        None => words.to_owned(),
+fn short(text: &str) -> String {
+    match text.char_indices().nth(MAX_WHY) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_denial_is_whole_but_for_what_machines_read() {
+    fn service_error_omits_encoded_message_and_is_truncated() {
         let policy = "x".repeat(9_000);
         let message = format!("You are not authorized. {ENCODED}: {policy}");
         assert_eq!(
@@ -230,32 +230,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_finds_no_credentials_is_told_where_they_usually_come_from() {
-        // A port of this machine on which nobody listens.
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = free.local_addr().unwrap();
-        drop(free);
+    async fn missing_credentials_error_has_hint() {
+        // Find a closed loopback port.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(listener);
         let client = aws_config::imds::Client::builder()
             .endpoint(format!("http://{address}"))
             .unwrap()
             .max_attempts(1)
             .build();
-        let machine = aws_config::imds::credentials::ImdsCredentialsProvider::builder()
+        let imds_provider = aws_config::imds::credentials::ImdsCredentialsProvider::builder()
             .imds_client(client)
             .build();
         let chain = aws_config::meta::credentials::CredentialsProviderChain::first_try(
             "Ec2InstanceMetadata",
-            machine,
+            imds_provider,
         );
         let error = chain.provide_credentials().await.unwrap_err();
-        let found = NoCredentials::of(&error).unwrap();
-        for words in ["metadata service did not respond", "hop limit", "a role"] {
-            assert!(found.why.contains(words), "{}", found.why);
+        let failure = NoCredentials::of(&error).unwrap();
+        for fragment in ["metadata service did not respond", "hop limit", "a role"] {
+            assert!(failure.why.contains(fragment), "{}", failure.why);
         }
-        assert!(!found.is_passing);
-        let slow = CredentialsError::provider_timed_out(std::time::Duration::from_secs(5));
-        assert!(NoCredentials::of(&slow).unwrap().is_passing);
-        let other = std::io::Error::other("x");
-        assert_eq!(NoCredentials::of(&other), None);
+        assert!(!failure.is_passing);
+        let timed_out = CredentialsError::provider_timed_out(std::time::Duration::from_secs(5));
+        assert!(NoCredentials::of(&timed_out).unwrap().is_passing);
+        let unrelated = std::io::Error::other("x");
+        assert_eq!(NoCredentials::of(&unrelated), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The settings that all clients have: the SDK's behaviour, where AWS is, and where credentials come from.
+//! The SDK configuration that all AWS clients share: behaviour version, region, endpoint, retries and credentials.
 
 use std::num::NonZeroU32;
 use std::str::FromStr;
@@ -12,8 +12,10 @@ use aws_credential_types::Credentials;
 
 use crate::settings::StaticKey;
 
-/// The configuration of all clients. The behaviour is the newest that was tried: it renews credentials minutes before they end, goes on
-/// with old ones while nobody gives new ones, and drops those that a service calls expired.
+/// Returns a loader for the shared configuration.
+///
+/// The behaviour version is the newest one tested. It refreshes credentials minutes before they expire, keeps using the
+/// old ones while the provider is unavailable, and discards credentials that a service reports as expired.
 pub async fn loader(
     region: String,
     timeout: Duration,
@@ -81,7 +83,7 @@ fn parse<T: FromStr>(value: Option<String>, setting: &str, expected: &str) -> Op
     parsed
 }
 
-/// The region that the environment, a profile or the instance says.
+/// Returns the region from the environment, the profile or the instance metadata.
 pub async fn own_region() -> Option<String> {
     let region = Box::pin(DefaultRegionChain::builder().build().region()).await;
     region.map(|region| region.as_ref().to_owned())

@@ -1,4 +1,4 @@
-//! Elastic IPs: where they are, where they can be, and the interface of a client that moves them.
+//! Elastic IP types, and the interface of a client that moves Elastic IPs between instances.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -8,87 +8,82 @@ use async_trait::async_trait;
 
 use crate::error::SourceError;
 
-/// An Elastic IP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElasticIp {
-    /// Its allocation id, `eipalloc-…`.
+    /// The allocation ID, `eipalloc-…`.
     pub id: String,
-    /// The region that has it.
     pub region: String,
-    /// The address itself.
     pub address: Ipv4Addr,
-    /// Where it is; none while it is nowhere.
+    /// `None` while the address is not associated.
     pub association: Option<Association>,
 }
 
-/// Where an Elastic IP is. Each time that it is put somewhere, this has another id.
+/// The attachment of an Elastic IP to a resource. Every new association has a new ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Association {
-    /// Its id, `eipassoc-…`.
+    /// The association ID, `eipassoc-…`.
     pub id: String,
-    /// The instance; none where the address is at something else, such as a NAT gateway.
+    /// `None` if the resource is not an instance, such as a NAT gateway.
     pub instance: Option<String>,
 }
 
-/// A private IPv4 address of an instance, at which one Elastic IP can be.
+/// A private IPv4 address of an instance, with which one Elastic IP can be associated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrivateAddress {
-    /// The region of the instance.
     pub region: String,
-    /// The instance.
     pub instance: String,
-    /// Its network interface, `eni-…`.
+    /// The network interface ID, `eni-…`.
     pub interface: String,
-    /// The address itself.
     pub address: Ipv4Addr,
-    /// Whether it is the first one of its interface. There the instance has a public address of its own, if it has any.
+    /// Whether this is the interface's primary address, which carries the instance's own public IP, if it has one.
     pub is_primary: bool,
-    /// The public address that is there now.
+    /// The public IP that is currently associated with this address.
     pub public: Option<Ipv4Addr>,
 }
 
-/// A client that moves Elastic IPs. A region is one by name, or the client's own.
+/// A client that moves Elastic IPs. A `region` of `None` means the client's default region.
 ///
-/// To move one takes two calls, [`release`](MoveElasticIps::release) and [`associate`](MoveElasticIps::associate). Each is made
-/// once: whether a call that failed was done is known when the address is looked at again.
+/// A move takes two calls, [`disassociate`](ElasticIpApi::disassociate) and [`associate`](ElasticIpApi::associate).
+/// Neither is retried: after a failure, the caller must describe the address again to learn whether the call took
+/// effect.
 #[async_trait]
 pub trait MoveElasticIps: Debug + Send + Sync {
-    /// Those of `ids` that the account has in `region`.
+    /// Returns the Elastic IPs among `ids` that the account has in `region`.
     ///
     /// # Errors
-    /// When EC2 does not answer, or refuses: then nothing is known of any.
+    /// Fails, without a partial result, if EC2 is unreachable or rejects the request.
     async fn elastic_ips(
         &self,
         region: Option<&str>,
         ids: &BTreeSet<String>,
     ) -> Result<Vec<ElasticIp>, SourceError>;
 
-    /// The private addresses of `instances` in `region`, those of the first interface of each first.
+    /// Returns the private addresses of `instances` in `region`, ordered by the device index of their interface.
     ///
     /// # Errors
-    /// As for [`MoveElasticIps::elastic_ips`].
+    /// See [`ElasticIpApi::elastic_ips`].
     async fn private_addresses(
         &self,
         region: Option<&str>,
         instances: &BTreeSet<String>,
     ) -> Result<Vec<PrivateAddress>, SourceError>;
 
-    /// Asks whether the credentials suffice to move `address` to `to`. Nothing moves.
+    /// Checks with a dry run that the credentials permit moving `address` to `to`.
     ///
     /// # Errors
-    /// When they do not, with the permission that is missing; or when that cannot be asked.
+    /// Fails if a permission is missing, which the error names, or if the check itself fails.
     async fn may_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError>;
 
-    /// Takes `address` from where it is, if it is there by the same association still.
+    /// Disassociates `address`, unless its association has changed since it was read.
     ///
     /// # Errors
-    /// When EC2 refuses or does not answer. In the latter case it may have been done.
+    /// Fails if EC2 rejects the request or does not respond. In the latter case, the call may have taken effect.
     async fn release(&self, address: &ElasticIp) -> Result<(), SourceError>;
 
-    /// Puts `address`, which has to be nowhere, to `to`. None: another client was faster, and it is elsewhere.
+    /// Associates the unassociated `address` with `to`. Returns `None` if another client associated it first.
     ///
     /// # Errors
-    /// As for [`MoveElasticIps::release`].
+    /// See [`ElasticIpApi::disassociate`].
     async fn associate(
         &self,
         address: &ElasticIp,

@@ -1,4 +1,4 @@
-//! Errors of sources, and how they are read from those of the SDK.
+//! The error type of discovery sources, and the classification of SDK errors.
 
 use std::error::Error;
 
@@ -6,35 +6,37 @@ use aws_sdk_sts::error::{ProvideErrorMetadata, SdkError};
 
 use crate::cause::{NoCredentials, causes, refusal};
 
-/// Why a source does not know. Never the same as an empty answer.
+/// A failed query to a discovery source, as opposed to an empty result.
+///
+/// In each variant, `what` names the source or call, and `reason` describes the failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum SourceError {
-    /// It cannot be reached, or does not answer in time.
+    /// The source is unreachable or timed out.
     #[error("{what} is unreachable: {why}")]
     Unreachable { what: String, why: String },
-    /// It was reached, and something of its own is broken: whoever else asks hears the same.
+    /// The source reported an internal error, which any other client would get too.
     #[error("{what} failed: {why}")]
     Broken { what: String, why: String },
-    /// It wants other credentials, or forbids the question.
+    /// The source rejected the credentials, or they lack a permission.
     #[error("{what} denied access: {why}")]
     Refused { what: String, why: String },
-    /// It was asked too often.
+    /// The source's rate limit was exceeded.
     #[error("{what} is throttled: {why}")]
     Throttled { what: String, why: String },
-    /// It answered something that is no whole answer.
+    /// The response was incomplete or invalid.
     #[error("{what} returned an invalid response: {why}")]
     Malformed { what: String, why: String },
-    /// The spec or the agent's configuration does not say enough to ask.
+    /// A setting in the spec or the agent configuration is missing or invalid.
     #[error("{what} is misconfigured: {why}")]
     Unconfigured {
         what: String,
-        /// What is missing, and where to give it.
+        /// The problem, and where to correct it.
         why: String,
     },
 }
 
-/// Codes with which AWS asks for fewer calls (Amazon EC2 API Reference, "Error codes"; Auto Scaling, "Common Errors").
+/// AWS error codes for throttling (Amazon EC2 API Reference, "Error codes"; Auto Scaling, "Common Errors").
 const THROTTLED: &[&str] = &[
     "RequestLimitExceeded",
     "Throttling",
@@ -48,7 +50,7 @@ const THROTTLED: &[&str] = &[
     "SlowDown",
 ];
 
-/// Codes with which AWS refuses who asks (the same pages).
+/// AWS error codes for authentication and authorization failures (from the same references).
 const REFUSED: &[&str] = &[
     "AccessDenied",
     "AccessDeniedException",
@@ -70,23 +72,21 @@ const REFUSED: &[&str] = &[
 ];
 
 impl SourceError {
-    /// A question that cannot be asked, and what to change.
-    pub fn unconfigured(what: impl Into<String>, why: impl Into<String>) -> Self {
+    pub fn unconfigured(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Unconfigured {
             what: what.into(),
-            why: why.into(),
+            why: reason.into(),
         }
     }
 
-    /// An answer that is none, and what was seen.
-    pub fn malformed(what: impl Into<String>, why: impl Into<String>) -> Self {
+    pub fn malformed(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Malformed {
             what: what.into(),
-            why: why.into(),
+            why: reason.into(),
         }
     }
 
-    /// The error of the call `what`.
+    /// Classifies the SDK error of the call that `what` names.
     pub fn of_call<E>(what: &str, error: &SdkError<E>) -> Self
     where
         E: ProvideErrorMetadata + Error + 'static,
@@ -95,47 +95,46 @@ impl SourceError {
         if let SdkError::ServiceError(service) = error
             && let Some(code) = service.err().code()
         {
-            let why = refusal(code, service.err().message().unwrap_or_default());
-            return Self::of_code(what, code, service.raw().status().as_u16(), why);
+            let reason = refusal(code, service.err().message().unwrap_or_default());
+            return Self::of_code(what, code, service.raw().status().as_u16(), reason);
         }
-        if let Some(none) = NoCredentials::of(error) {
-            let why = none.why;
-            return match none.is_passing {
-                true => Self::unreachable(what, why),
-                false => Self::Refused { what, why },
+        if let Some(no_credentials) = NoCredentials::of(error) {
+            let reason = no_credentials.why;
+            return match no_credentials.is_passing {
+                true => Self::unreachable(what, reason),
+                false => Self::Refused { what, why: reason },
             };
         }
-        let why = causes(error);
+        let reason = causes(error);
         match error {
-            SdkError::ResponseError(_) => Self::Malformed { what, why },
+            SdkError::ResponseError(_) => Self::Malformed { what, why: reason },
             SdkError::ServiceError(service) => {
-                Self::of_code(what, "", service.raw().status().as_u16(), why)
+                Self::of_code(what, "", service.raw().status().as_u16(), reason)
             }
-            SdkError::ConstructionFailure(_) => Self::Unconfigured { what, why },
-            _ => Self::unreachable(what, why),
+            SdkError::ConstructionFailure(_) => Self::Unconfigured { what, why: reason },
+            _ => Self::unreachable(what, reason),
         }
     }
 
-    /// Nobody answered, and what was seen.
-    pub fn unreachable(what: impl Into<String>, why: impl Into<String>) -> Self {
+    pub fn unreachable(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Unreachable {
             what: what.into(),
-            why: why.into(),
+            why: reason.into(),
         }
     }
 
-    /// The answer of a service to `what` with an error's `code`, if it had one, and a `status` of HTTP.
-    pub fn of_code(what: String, code: &str, status: u16, why: String) -> Self {
+    /// Classifies an error response by its AWS error `code`, which may be empty, and its HTTP `status`.
+    pub fn of_code(what: String, code: &str, status: u16, reason: String) -> Self {
         if THROTTLED.contains(&code) || status == 429 {
-            Self::Throttled { what, why }
+            Self::Throttled { what, why: reason }
         } else if REFUSED.contains(&code) || matches!(status, 401 | 403) {
-            Self::Refused { what, why }
+            Self::Refused { what, why: reason }
         } else if status >= 500 {
-            Self::Broken { what, why }
+            Self::Broken { what, why: reason }
         } else if code.is_empty() {
-            Self::Malformed { what, why }
+            Self::Malformed { what, why: reason }
         } else {
-            Self::Unconfigured { what, why }
+            Self::Unconfigured { what, why: reason }
         }
     }
 }
@@ -149,8 +148,8 @@ mod tests {
     }
 
     #[test]
-    fn a_request_for_fewer_calls_is_told_from_a_broken_service() {
-        // EC2 says so with 503, which alone is a broken service.
+    fn throttling_is_distinguished_from_server_errors() {
+        // EC2 throttles with status 503, which would otherwise mean a server error.
         assert!(matches!(
             of("RequestLimitExceeded", 503),
             SourceError::Throttled { .. }
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_told_from_what_is_asked() {
+    fn denials_are_distinguished_from_invalid_requests() {
         assert!(matches!(
             of("UnauthorizedOperation", 403),
             SourceError::Refused { .. }

@@ -1,11 +1,11 @@
-//! Queries to AWS and their answers, as plain values, and the settings that all clients of AWS share.
+//! SDK-independent EC2 types and traits, and the configuration that all of hafleet's AWS clients share.
 //!
-//! [`AskEc2`] is asked an [`InstanceQuery`] and gives all [`Instance`]s that match, or an [`SourceError`]; never a part of them. Who
-//! asks AWS for that is `hafleet-ec2`, which takes minutes to build: those who need answers depend on this crate alone, and the
-//! program puts the two together. [`MoveElasticIps`] is what the same client does with addresses.
+//! [`Ec2Api`] runs an [`InstanceQuery`] and returns either all matching [`Instance`]s or a [`SourceError`], never a
+//! partial result. [`ElasticIpApi`] moves Elastic IPs. `hafleet-ec2` implements both traits. Because that crate takes
+//! minutes to build, other crates depend only on this one, and the binary injects the implementation.
 //!
-//! [`connect`] has the settings of all clients, and [`Watch`] looks at their answers. [`Metadata`] is the machine's own service,
-//! asked for the machine's addresses. [`cause`] says what AWS's refusals usually mean.
+//! [`connect`] builds the SDK configuration, and [`ResponseInterceptor`] validates responses. [`ImdsClient`] reads this
+//! machine's addresses from the instance metadata service. [`cause`] adds likely causes and remedies to AWS errors.
 
 mod ask;
 pub mod cause;

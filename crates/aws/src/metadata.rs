@@ -1,4 +1,4 @@
-//! Addresses of the machine, from its own metadata service.
+//! A client for the EC2 instance metadata service (IMDS).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,21 +9,19 @@ use aws_config::imds::client::error::ImdsError;
 use crate::cause::causes;
 use crate::error::SourceError;
 
-/// How long one attempt may take. The service is on the machine's own link.
+/// The timeout of one attempt. It is short because the service is link-local.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often one question is tried.
 const ATTEMPTS: u32 = 2;
 
-/// The instance metadata service, version 2: every question carries a token of a session (Amazon EC2 User Guide, "Use the
-/// Instance Metadata Service to access instance metadata"). `AWS_EC2_METADATA_SERVICE_ENDPOINT` says where it is, if not
-/// where it always is. Cheap to clone.
+/// An IMDSv2 client, which sends a session token with every request (Amazon EC2 User Guide, "Use the Instance Metadata
+/// Service to access instance metadata"). `AWS_EC2_METADATA_SERVICE_ENDPOINT` overrides the endpoint. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Metadata {
     client: Client,
 }
 
-/// An address that the service knows.
+/// A kind of address in the instance metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetadataAddress {
     /// The public IPv4 address (`public-ipv4`).
@@ -35,7 +33,7 @@ pub enum MetadataAddress {
 }
 
 impl MetadataAddress {
-    /// The category of the instance's metadata (Amazon EC2 User Guide, "Instance metadata categories").
+    /// Returns the metadata path (Amazon EC2 User Guide, "Instance metadata categories").
     fn category(self) -> &'static str {
         match self {
             Self::Public => "public-ipv4",
@@ -52,7 +50,7 @@ impl Default for Metadata {
 }
 
 impl Metadata {
-    /// One that has asked nothing yet.
+    /// Creates a client without making any requests.
     pub fn new() -> Self {
         let client = Client::builder()
             .max_attempts(ATTEMPTS)
@@ -62,10 +60,10 @@ impl Metadata {
         Self { client }
     }
 
-    /// The region and the id of the instance that the machine is (`placement/region`, `instance-id`).
+    /// Returns this machine's region and instance ID (`placement/region`, `instance-id`).
     ///
     /// # Errors
-    /// When the service does not answer. Then nothing is known of it.
+    /// Fails if the service does not respond.
     pub async fn instance(&self) -> Result<(String, String), SourceError> {
         let region = self.text("placement/region").await?;
         Ok((region, self.text("instance-id").await?))
@@ -73,16 +71,16 @@ impl Metadata {
 
     async fn text(&self, category: &str) -> Result<String, SourceError> {
         let path = format!("/latest/meta-data/{category}");
-        let answer = self.client.get(path).await;
+        let response = self.client.get(path).await;
         let what = || format!("the instance metadata service ({category})");
-        let text = answer.map_err(|error| SourceError::unreachable(what(), causes(&error)))?;
+        let text = response.map_err(|error| SourceError::unreachable(what(), causes(&error)))?;
         Ok(text.as_ref().trim().to_owned())
     }
 
-    /// The machine's address of that kind; none if it has none.
+    /// Returns this machine's address of the given `kind`, if it has one.
     ///
     /// # Errors
-    /// When the service does not answer, or not with an address. Then nothing is known of it.
+    /// Fails if the service does not respond, or if the response is not an IP address.
     pub async fn address(&self, kind: MetadataAddress) -> Result<Option<IpAddr>, SourceError> {
         let category = kind.category();
         let what = || format!("the instance metadata service ({category})");
@@ -94,13 +92,13 @@ impl Metadata {
             Ok(text) => {
                 let text = text.as_ref().trim();
                 let address = text.parse().map_err(|_| {
-                    let found: String = text.chars().take(80).collect();
-                    SourceError::malformed(what(), format!("{found:?} is not an IP address"))
+                    let excerpt: String = text.chars().take(80).collect();
+                    SourceError::malformed(what(), format!("{excerpt:?} is not an IP address"))
                 })?;
                 Ok(Some(address))
             }
-            // It has no such category for a machine without such an address.
-            Err(ImdsError::ErrorResponse(answer)) if answer.response().status().as_u16() == 404 => {
+            // The category does not exist if the machine has no such address.
+            Err(ImdsError::ErrorResponse(failure)) if failure.response().status().as_u16() == 404 => {
                 Ok(None)
             }
             Err(error) => Err(SourceError::unreachable(what(), causes(&error))),

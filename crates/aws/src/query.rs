@@ -1,4 +1,4 @@
-//! A query for instances, and the filters of `DescribeInstances` that it comes down to.
+//! Instance queries, and their translation to `DescribeInstances` filters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,39 +6,42 @@ use std::fmt;
 use crate::error::SourceError;
 use crate::instance::Instance;
 
-/// Values in one filter, at most (Amazon EC2 API Reference, `DescribeInstances`).
+/// The maximum number of values in one filter (Amazon EC2 API Reference, `DescribeInstances`).
 const MAX_VALUES: usize = 200;
 const INSTANCE_ID: &str = "instance-id";
 
-/// A query for instances. An instance has to match all that is given, and of each list any one. Only running instances are found.
-/// In all values `*` stands for any text and `?` for any character, as EC2 has it.
+/// A query for running instances.
+///
+/// An instance must match every non-empty field, and at least one entry of each list. Values support EC2's wildcards
+/// `*` and `?`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InstanceQuery {
-    /// Ids (`sg-…`) and names of security groups, mixed as you like; any one of them.
+    /// Security group IDs (`sg-…`) and names, which may be mixed.
     pub security_groups: BTreeSet<String>,
-    /// Tags and their values.
     pub tags: BTreeMap<String, String>,
-    /// Auto Scaling groups by name.
     pub auto_scaling_groups: BTreeSet<String>,
-    /// A VPC by id.
+    /// A VPC ID.
     pub vpc: Option<String>,
-    /// Other filters of `DescribeInstances`.
+    /// Additional `DescribeInstances` filters.
     pub filters: BTreeMap<String, BTreeSet<String>>,
-    /// Regions, each asked for itself. None: the settings' or the environment's.
+    /// The regions to query. If empty, the region comes from the settings or the environment.
     pub regions: BTreeSet<String>,
-    /// ARNs of roles, each asked as. None: the client's own credentials.
+    /// The ARNs of the roles to assume, one query each. If empty, the client's own credentials are used.
     pub roles: BTreeSet<String>,
 }
 
-/// Filters of one call: names, and values of which any one has to match.
+/// The filters of one call. Each name maps to alternative values.
 pub type Filters = BTreeMap<String, Vec<String>>;
 
 impl InstanceQuery {
-    /// The calls that it takes; what matches any of them matches the query. EC2 wants all filters of a call to match, so
-    /// that ids and names of security groups cannot be in one; and it takes so many values in each.
+    /// Returns the filters of each `DescribeInstances` call that the query needs. The result is the union of those
+    /// calls.
+    ///
+    /// EC2 requires all filters of a call to match, so security group IDs and names need separate calls. So do lists of
+    /// groups that exceed the limit for one filter.
     ///
     /// # Errors
-    /// When EC2 has no filters that would say it.
+    /// Fails if the query cannot be expressed as EC2 filters.
     pub fn calls(&self) -> Result<Vec<Filters>, SourceError> {
         let mut common = Filters::new();
         let state = "instance-state-name";
@@ -79,10 +82,10 @@ impl InstanceQuery {
         Ok(self.by_group(&common))
     }
 
-    /// The ids of the instances that it is for, where it asks for nothing else.
+    /// Returns the instance IDs if the query filters only by exact IDs.
     pub fn only_ids(&self) -> Option<&BTreeSet<String>> {
         let ids = self.filters.get(INSTANCE_ID)?;
-        let is_only = self.security_groups.is_empty()
+        let has_only_id_filter = self.security_groups.is_empty()
             && self.tags.is_empty()
             && self.auto_scaling_groups.is_empty()
             && self.vpc.is_none()
@@ -91,21 +94,21 @@ impl InstanceQuery {
             id.strip_prefix("i-")
                 .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
         };
-        Some(ids).filter(|ids| is_only && ids.iter().all(is_id))
+        Some(ids).filter(|ids| has_only_id_filter && ids.iter().all(is_id))
     }
 
-    /// The same questions for the instances `ids`, as many in each as EC2 takes.
+    /// Returns copies of this query that filter by `ids` instead, split to fit EC2's limit.
     pub fn of_ids(&self, ids: &BTreeSet<String>) -> Vec<Self> {
         let ids: Vec<_> = ids.iter().cloned().collect();
-        let some = ids.chunks(MAX_VALUES).map(|ids| Self {
+        let queries = ids.chunks(MAX_VALUES).map(|ids| Self {
             filters: [(INSTANCE_ID.to_owned(), ids.iter().cloned().collect())].into(),
             ..self.clone()
         });
-        some.collect()
+        queries.collect()
     }
 
-    /// The calls that find the instances `ids`, whatever their state. As filters, since EC2 refuses a call that names an id that it
-    /// does not know.
+    /// Returns the calls that find the instances `ids` in any state. They use filters because EC2 rejects an unknown ID
+    /// in the `InstanceId` parameter.
     pub fn of_any_state(ids: &BTreeSet<String>) -> Vec<Filters> {
         let ids: Vec<_> = ids.iter().cloned().collect();
         let calls = ids.chunks(MAX_VALUES);
@@ -117,14 +120,14 @@ impl InstanceQuery {
         if self.security_groups.is_empty() {
             return vec![common.clone()];
         }
-        // No name of a group begins like an id (CreateSecurityGroup: "can't start with sg-").
+        // A group name never looks like an ID (CreateSecurityGroup: "can't start with sg-").
         let groups = self.security_groups.iter().cloned();
         let (ids, names): (Vec<_>, Vec<_>) = groups.partition(|group| group.starts_with("sg-"));
         let mut calls = Vec::new();
         for (filter, groups) in [("instance.group-id", ids), ("instance.group-name", names)] {
-            for some in groups.chunks(MAX_VALUES) {
+            for chunk in groups.chunks(MAX_VALUES) {
                 let mut call = common.clone();
-                call.insert(filter.to_owned(), some.to_vec());
+                call.insert(filter.to_owned(), chunk.to_vec());
                 calls.push(call);
             }
         }
@@ -132,7 +135,7 @@ impl InstanceQuery {
     }
 }
 
-/// How `hafleet sources` names it.
+/// Formats the query for `hafleet sources`.
 impl fmt::Display for InstanceQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |items: &BTreeSet<String>| items.iter().cloned().collect::<Vec<_>>().join(",");
@@ -169,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn without_anything_all_running_instances_are_meant() {
+    fn empty_query_matches_all_running_instances() {
         let calls = query(&[]).calls().unwrap();
         assert_eq!(calls.len(), 1);
         assert_eq!(calls[0]["instance-state-name"], ["running"]);
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_names_of_groups_are_asked_for_apart_with_all_else_in_common() {
+    fn group_ids_and_names_use_separate_calls() {
         let mixed = InstanceQuery {
             tags: [("role".to_owned(), "web".to_owned())].into(),
             auto_scaling_groups: ["blue".to_owned()].into(),
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn more_groups_than_a_filter_takes_are_asked_for_in_turns() {
+    fn long_group_list_is_split_across_calls() {
         let groups: Vec<_> = (0..201).map(|number| format!("sg-{number}")).collect();
         let groups: Vec<_> = groups.iter().map(String::as_str).collect();
         let calls = query(&groups).calls().unwrap();
@@ -210,23 +213,23 @@ mod tests {
     }
 
     #[test]
-    fn ids_alone_can_be_asked_for_with_those_of_others() {
-        let of = |filter: &str, id: &str| InstanceQuery {
+    fn id_only_queries_can_be_batched() {
+        let with_filter = |filter: &str, id: &str| InstanceQuery {
             filters: [(filter.to_owned(), [id.to_owned()].into())].into(),
             regions: ["eu-west-1".to_owned()].into(),
             ..InstanceQuery::default()
         };
-        let one = of("instance-id", "i-0a");
-        assert_eq!(one.only_ids().unwrap().len(), 1);
-        assert_eq!(of("instance-id", "i-0*").only_ids(), None);
-        assert_eq!(of("image-id", "i-0a").only_ids(), None);
-        let more = InstanceQuery {
+        let by_id = with_filter("instance-id", "i-0a");
+        assert_eq!(by_id.only_ids().unwrap().len(), 1);
+        assert_eq!(with_filter("instance-id", "i-0*").only_ids(), None);
+        assert_eq!(with_filter("image-id", "i-0a").only_ids(), None);
+        let with_vpc = InstanceQuery {
             vpc: Some("vpc-1".into()),
-            ..one.clone()
+            ..by_id.clone()
         };
-        assert_eq!(more.only_ids(), None);
+        assert_eq!(with_vpc.only_ids(), None);
         let many = (0..401).map(|number| format!("i-{number}")).collect();
-        let sizes: Vec<_> = one
+        let sizes: Vec<_> = by_id
             .of_ids(&many)
             .iter()
             .map(|query| query.only_ids().unwrap().len())
@@ -235,21 +238,21 @@ mod tests {
     }
 
     #[test]
-    fn what_filters_cannot_say_is_refused() {
-        let with = |name: &str, values: BTreeSet<String>| InstanceQuery {
+    fn inexpressible_queries_are_rejected() {
+        let with_filter = |name: &str, values: BTreeSet<String>| InstanceQuery {
             filters: [(name.to_owned(), values)].into(),
             vpc: Some("vpc-1".into()),
             ..query(&[])
         };
         let many = (0..201).map(|number| number.to_string()).collect();
-        for (query, word) in [
-            (with("instance-state-name", BTreeSet::new()), "running"),
-            (with("vpc-id", BTreeSet::new()), "twice"),
-            (with("image-id", many), "200"),
+        for (query, fragment) in [
+            (with_filter("instance-state-name", BTreeSet::new()), "running"),
+            (with_filter("vpc-id", BTreeSet::new()), "twice"),
+            (with_filter("image-id", many), "200"),
         ] {
             let error = query.calls().unwrap_err();
             assert!(matches!(error, SourceError::Unconfigured { .. }), "{error}");
-            assert!(error.to_string().contains(word), "{error}");
+            assert!(error.to_string().contains(fragment), "{error}");
         }
     }
 }

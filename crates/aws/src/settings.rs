@@ -1,28 +1,29 @@
-//! Settings of a client of EC2.
+//! Settings of the EC2 client.
 
 use std::fmt;
 use std::time::Duration;
 
-/// How EC2 is asked. The default leaves all to the SDK's own sources: environment, profiles, web identity, and the roles
-/// of containers and instances (AWS SDKs and Tools Reference Guide, "Standardized credential providers").
+/// Settings of the EC2 client. By default, credentials come from the SDK's providers: the environment, profiles, web
+/// identity, and container and instance roles (AWS SDKs and Tools Reference Guide, "Standardized credential
+/// providers").
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ec2Settings {
     /// The timeout of one attempt. A call, with all its retries, may take 2.5 times as long.
     pub timeout: Duration,
     /// The number of attempts per call. `None` leaves it to the SDK, which reads `AWS_MAX_ATTEMPTS` and defaults to 3.
     pub attempts: Option<u32>,
-    /// How often each account is asked in each region, at most.
+    /// The rate limit for each account and region.
     pub rate: Rate,
-    /// Instances on a page, 5 to 1000 (Amazon EC2 API Reference, `DescribeInstances`, `MaxResults`).
+    /// The number of instances per page, from 5 to 1000 (Amazon EC2 API Reference, `DescribeInstances`, `MaxResults`).
     pub page_size: u16,
-    /// Where all of AWS is, in place of the SDK's `AWS_ENDPOINT_URL` and of AWS itself.
+    /// The endpoint for all AWS services. Overrides `AWS_ENDPOINT_URL`.
     pub endpoint: Option<String>,
-    /// The region of queries that name none, in place of the environment's.
+    /// The region for queries that specify none. Overrides the environment.
     pub region: Option<String>,
-    /// A key in place of the SDK's own sources.
+    /// An access key to use instead of the SDK's credential providers.
     pub key: Option<StaticKey>,
-    /// Ask Auto Scaling where instances of its groups stand. Without it, [`Instance::lifecycle`](crate::Instance::lifecycle)
-    /// is none.
+    /// Whether to look up Auto Scaling and Spot states. If not, [`Instance::lifecycle`](crate::Instance::lifecycle) is
+    /// `None`.
     pub lifecycle: bool,
 }
 
@@ -41,18 +42,17 @@ impl Default for Ec2Settings {
     }
 }
 
-/// A limit of calls, as EC2 has them itself: a bucket of tokens that fills again (Amazon EC2 Developer Guide, "Request
-/// throttling for the Amazon EC2 API").
+/// A token bucket rate limit, like EC2's own (Amazon EC2 Developer Guide, "Request throttling for the Amazon EC2 API").
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rate {
-    /// So many calls in a row.
+    /// The capacity of the bucket.
     pub burst: u32,
-    /// So many calls each second after those. Above 0.
+    /// The refill rate, which must be positive.
     pub per_second: f64,
 }
 
 impl Default for Rate {
-    /// Half of what EC2 grants to paged `Describe*` calls: other programs of the account need theirs.
+    /// Returns half of EC2's limit for paginated `Describe*` calls, leaving the rest for the account's other clients.
     fn default() -> Self {
         Self {
             burst: 50,
@@ -61,12 +61,12 @@ impl Default for Rate {
     }
 }
 
-/// An access key that was written down.
+/// An explicitly configured AWS access key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StaticKey {
-    /// The public part, `AKIA…`.
+    /// The access key ID, `AKIA…`.
     pub id: String,
-    /// The secret part. Never printed.
+    /// The secret access key, which `Debug` omits.
     pub secret: String,
 }
 

@@ -1,19 +1,19 @@
-//! Checks of each answer that the SDK does not make.
+//! Response checks that the SDK lacks.
 
 use aws_sdk_sts::config::interceptors::AfterDeserializationInterceptorContextRef;
 use aws_sdk_sts::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_sts::error::BoxError;
 use aws_smithy_runtime::client::orchestrator::InvalidateResolvedIdentity;
 
-/// An answer whose end is missing.
+/// A truncated response, with its length in bytes.
 #[derive(Debug, thiserror::Error)]
 #[error("the response is truncated after {0} bytes")]
 struct CutShort(usize);
 
-/// Stands among the interceptors of each client.
+/// An interceptor for every AWS client.
 ///
-/// Answers have to be whole: the SDK's reader takes a document that ends in the middle for one that has no more in it. And
-/// credentials that a service calls expired are asked for anew, which not all clients do by themselves.
+/// It rejects truncated responses, which the SDK's XML parser would accept as complete. It also invalidates credentials
+/// that a service reports as expired, which not all SDK clients do.
 #[derive(Debug, Clone, Copy)]
 pub struct Watch;
 
@@ -39,7 +39,7 @@ impl Intercept for Watch {
             }
             return Ok(());
         }
-        // Some answers, such as that of DeleteHealthCheck, may be empty.
+        // Some responses, such as that of DeleteHealthCheck, may be empty.
         match body.is_empty() || ends_well(body) {
             true => Ok(()),
             false => Err(CutShort(body.len()).into()),
@@ -47,14 +47,14 @@ impl Intercept for Watch {
     }
 }
 
-/// Whether the last thing in a document of XML is the end of an element `…Response`, or such an element without content.
+/// Returns whether an XML document ends with the closing or self-closing tag of a `…Response` element.
 fn ends_well(document: &[u8]) -> bool {
     let document = document.trim_ascii_end();
     let last = document.rsplit(|byte| *byte == b'<').next();
     let Some(tag) = last.and_then(|last| last.strip_suffix(b">")) else {
         return false;
     };
-    let (name, is_end) = match (tag.strip_prefix(b"/"), tag.strip_suffix(b"/")) {
+    let (name, is_closing) = match (tag.strip_prefix(b"/"), tag.strip_suffix(b"/")) {
         (Some(name), _) => (name, true),
         (None, Some(name)) => (name, true),
         (None, None) => (tag, false),
@@ -63,7 +63,7 @@ fn ends_well(document: &[u8]) -> bool {
         .split(u8::is_ascii_whitespace)
         .next()
         .unwrap_or_default();
-    is_end && name.ends_with(b"Response")
+    is_closing && name.ends_with(b"Response")
 }
 
 #[cfg(test)]
@@ -71,13 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_document_is_seen() {
-        let whole = b"<?xml version=\"1.0\"?><GetChangeResponse><ChangeInfo><Id>/change/C1</Id></ChangeInfo></GetChangeResponse>\n";
-        let end = whole.len() - 1;
+    fn truncated_xml_is_detected() {
+        let document = b"<?xml version=\"1.0\"?><GetChangeResponse><ChangeInfo><Id>/change/C1</Id></ChangeInfo></GetChangeResponse>\n";
+        let end = document.len() - 1;
         for length in 0..end {
-            assert!(!ends_well(&whole[..length]), "{length}");
+            assert!(!ends_well(&document[..length]), "{length}");
         }
-        assert!(ends_well(whole));
+        assert!(ends_well(document));
         assert!(ends_well(b"<DeleteHealthCheckResponse xmlns=\"x\"/>"));
     }
 }
