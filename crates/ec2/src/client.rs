@@ -183,7 +183,7 @@ impl Discovered {
         self.own_region.clone().ok_or_else(|| {
             SourceError::unconfigured(
                 "EC2",
-                "no region is given, and neither AWS_REGION, nor a profile, nor the instance that this runs on says one",
+                "no region is specified, and none was found in AWS_REGION, the profile or the instance metadata",
             )
         })
     }

@@ -77,7 +77,7 @@ async fn each(
         for reservation in page.reservations() {
             for instance in reservation.instances() {
                 let Some(id) = instance.instance_id() else {
-                    return Err(SourceError::malformed(what, "an instance has no id"));
+                    return Err(SourceError::malformed(what, "an instance has no ID"));
                 };
                 take(id, instance);
             }
@@ -109,7 +109,7 @@ impl Pages {
         if !self.seen.insert(next.to_owned()) {
             return Err(SourceError::malformed(
                 what,
-                "its pages lead back to one another",
+                "a pagination token was repeated",
             ));
         }
         self.token = Some(next.to_owned());

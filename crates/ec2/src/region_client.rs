@@ -121,7 +121,7 @@ impl RegionClient {
                 let regions: BTreeSet<_> =
                     regions.filter_map(|region| region.region_name).collect();
                 match regions.is_empty() {
-                    true => Err(SourceError::malformed(what, "it names no region")),
+                    true => Err(SourceError::malformed(what, "the list of regions is empty")),
                     false => Ok(Some(regions)),
                 }
             }

@@ -155,7 +155,7 @@ mod tests {
         }
         assert_eq!(aws.asked(), 1);
         assert_eq!(aws.get(["i-new".to_owned()].into()).await, Ok(1));
-        assert_eq!(aws.asked(), 2, "what nobody wanted before is asked for");
+        assert_eq!(aws.asked(), 2, "a new ID triggers a query");
         tokio::time::sleep(AGE * 2).await;
         join_all(pairs().map(|ids| aws.get(ids))).await;
         assert_eq!(aws.asked(), 3);

@@ -6,7 +6,7 @@
     dead_code,
     unreachable_pub,
     unused_imports,
-    reason = "made for all tests; these need a part of it"
+    reason = "these tests use only part of the shared test support"
 )]
 #[path = "../../../tests/src/aws/mod.rs"]
 mod aws;
@@ -166,7 +166,7 @@ async fn each_kind_of_failure_is_told_apart() {
     );
     let error = failing(Fault::Denied).await;
     assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
-    let words = "EC2 DescribeInstances in eu-west-1 refuses";
+    let words = "EC2 DescribeInstances in eu-west-1 denied access";
     assert!(error.to_string().starts_with(words), "{error}");
     let error = failing(Fault::Down).await;
     assert!(
@@ -234,7 +234,7 @@ async fn regions_and_accounts_are_put_together() {
     cloud.gate().set(Fault::RoleDenied);
     let error = ec2.instances(&as_role).await.unwrap_err();
     assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
-    for words in [role.as_str(), "has to allow sts:AssumeRole"] {
+    for words in [role.as_str(), "must allow sts:AssumeRole"] {
         assert!(error.to_string().contains(words), "{error}");
     }
     cloud.mend();
@@ -246,12 +246,12 @@ async fn regions_and_accounts_are_put_together() {
         }
     };
     let allowed = tokio::time::timeout(Duration::from_secs(60), allowed).await;
-    allowed.expect("the role is tried again");
+    allowed.expect("AssumeRole is retried");
     assert_eq!(ids(&ec2, &as_role).await, [theirs]);
     assert_eq!(cloud.gate().count("AssumeRole"), denied + 1);
     ids(&ec2, &as_role).await;
     let assumed = cloud.gate().count("AssumeRole") - denied;
-    assert_eq!(assumed, 1, "credentials are kept");
+    assert_eq!(assumed, 1, "credentials are cached");
 }
 
 #[tokio::test]
@@ -286,7 +286,7 @@ async fn a_clock_that_is_off_keeps_nobody_from_asking() {
     assert_eq!(cloud.gate().count("DescribeInstances"), 2);
     assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [one]);
     let asked = cloud.gate().count("DescribeInstances");
-    assert_eq!(asked, 3, "how far it is off is remembered");
+    assert_eq!(asked, 3, "the clock skew is remembered");
 }
 
 #[tokio::test]
@@ -346,7 +346,7 @@ async fn who_waits_in_a_warm_pool_or_is_about_to_go_is_not_in_service() {
     };
     assert_eq!(serving(&query).await, sorted(blue[1..].to_vec()));
     let spot = cloud.gate().count("DescribeSpotInstanceRequests");
-    assert_eq!(spot, 0, "nobody is Spot");
+    assert_eq!(spot, 0, "there are no Spot Instances");
 
     let (stays, goes) = (cloud.add_spot(), cloud.add_spot());
     let query = in_groups(&["default"]);

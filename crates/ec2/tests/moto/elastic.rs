@@ -30,7 +30,7 @@ async fn an_address_is_taken_from_nobody_who_got_it_meanwhile() {
     let ec2 = connect(settings(&cloud));
     let asked = [id.clone(), "eipalloc-00000000".to_owned()].into();
     let found = ec2.elastic_ips(None, &asked).await.unwrap();
-    assert_eq!(found.len(), 1, "the other is not there");
+    assert_eq!(found.len(), 1, "the unknown ID is omitted");
 
     let free = look(&ec2, &id).await;
     assert_eq!(free.association, None);
@@ -46,7 +46,7 @@ async fn an_address_is_taken_from_nobody_who_got_it_meanwhile() {
     assert_eq!(there.unwrap().instance.as_ref(), Some(&nodes[0]));
     let public = |places: Vec<PrivateAddress>| places.last().and_then(|place| place.public);
     assert_eq!(public(places(&ec2, &nodes[0]).await), Some(here.address));
-    assert_eq!(first[0], places(&ec2, &nodes[0]).await[0], "its own stays");
+    assert_eq!(first[0], places(&ec2, &nodes[0]).await[0], "the primary address is unchanged");
 
     // One leader moves it on while another, who has read the same, sleeps.
     let (second, third) = (places(&ec2, &nodes[1]).await, places(&ec2, &nodes[2]).await);
@@ -54,7 +54,7 @@ async fn an_address_is_taken_from_nobody_who_got_it_meanwhile() {
     assert_eq!(
         cloud.holder(&id).as_ref(),
         Some(&nodes[0]),
-        "it was a question"
+        "a dry run changes nothing"
     );
     ec2.release(&here).await.unwrap();
     assert_eq!(cloud.holder(&id), None);
