@@ -1,4 +1,4 @@
-//! The client: a query goes to all its regions and roles, and their answers become one.
+//! The top-level client, which fans a query out to its regions and roles and merges the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use crate::{lifecycle, pages, spot};
 pub(crate) struct Ec2 {
     settings: Ec2Settings,
     known: Mutex<Discovered>,
-    /// By the regions and roles that are asked.
+    /// One batcher for each combination of regions and roles.
     together: Mutex<BTreeMap<RegionsAndRoles, Arc<Together>>>,
 }
 
 type RegionsAndRoles = (BTreeSet<String>, BTreeSet<String>);
 
-/// Facts of the surroundings, found out when they are first needed.
+/// The lazily initialized default region and per-region clients.
 #[derive(Debug, Default)]
 struct Discovered {
     own_region: Option<String>,
     clients: BTreeMap<RoleAndRegion, Arc<RegionClient>>,
 }
 
-/// A client that has asked nothing yet: credentials and the own region are looked for at the first question, and again at the
-/// next while there are none.
+/// Creates a client without making any requests. Credentials and the default region are resolved on the first call, and
+/// again on each call until they are found.
 pub fn connect(settings: Ec2Settings) -> Arc<dyn AskEc2> {
     Arc::new(Ec2 {
         settings,
@@ -49,23 +49,23 @@ impl AskEc2 for Ec2 {
         let calls = query.calls()?;
         let clients = self.clients(query).await?;
         let calls = &calls;
-        let asked = clients.iter().map(|client| async move {
-            let mut found = Instances::default();
+        let requests = clients.iter().map(|client| async move {
+            let mut instances = Instances::default();
             for filters in calls {
-                pages::instances(client, filters, &mut found).await?;
+                pages::instances(client, filters, &mut instances).await?;
             }
-            let Instances { mut all, spot } = found;
+            let Instances { all: mut by_id, spot } = instances;
             if self.settings.lifecycle {
-                lifecycle::fill_in(client, &mut all).await?;
-                spot::fill_in(client, &spot, &mut all).await?;
+                lifecycle::fill_in(client, &mut by_id).await?;
+                spot::fill_in(client, &spot, &mut by_id).await?;
             }
-            Ok(all)
+            Ok(by_id)
         });
-        let mut all = BTreeMap::new();
-        for found in try_join_all(asked).await? {
-            all.extend(found);
+        let mut by_id = BTreeMap::new();
+        for instances in try_join_all(requests).await? {
+            by_id.extend(instances);
         }
-        Ok(all.into_values().collect())
+        Ok(by_id.into_values().collect())
     }
 
     async fn instances_lately(
@@ -76,18 +76,18 @@ impl AskEc2 for Ec2 {
         let Some(ids) = query.only_ids() else {
             return self.instances(query).await;
         };
-        let client = (query.regions.clone(), query.roles.clone());
-        let mut all = self.together.lock().await;
-        let together = Arc::clone(all.entry(client).or_default());
-        drop(all);
-        let ask = |ids: BTreeSet<String>| async move {
-            let mut found = Vec::new();
+        let key = (query.regions.clone(), query.roles.clone());
+        let mut batchers = self.together.lock().await;
+        let batcher = Arc::clone(batchers.entry(key).or_default());
+        drop(batchers);
+        let fetch = |ids: BTreeSet<String>| async move {
+            let mut instances = Vec::new();
             for query in query.of_ids(&ids) {
-                found.extend(self.instances(&query).await?);
+                instances.extend(self.instances(&query).await?);
             }
-            Ok(found)
+            Ok(instances)
         };
-        together.get(ids, max_age, ask).await
+        batcher.get(ids, max_age, fetch).await
     }
 
     async fn states(
@@ -104,39 +104,39 @@ impl AskEc2 for Ec2 {
         Ok(states)
     }
 
-    async fn regions(&self, first: &str) -> Result<Option<BTreeSet<String>>, SourceError> {
-        let mut known = self.known.lock().await;
-        let own = known.own_region(&self.settings).await;
-        let name = RoleAndRegion {
+    async fn regions(&self, fallback_region: &str) -> Result<Option<BTreeSet<String>>, SourceError> {
+        let mut cache = self.known.lock().await;
+        let default_region = cache.own_region(&self.settings).await;
+        let target = RoleAndRegion {
             role: None,
-            region: own.unwrap_or_else(|_| first.to_owned()),
+            region: default_region.unwrap_or_else(|_| fallback_region.to_owned()),
         };
-        let client = known.client(name, &self.settings).await;
-        drop(known);
+        let client = cache.client(target, &self.settings).await;
+        drop(cache);
         client.regions().await
     }
 }
 
 impl Ec2 {
-    /// The client for the own account in `region`, or else in the own region.
+    /// Returns the client for the agent's own account in `region`, or in the default region.
     pub(crate) async fn in_region(
         &self,
         region: Option<&str>,
     ) -> Result<Arc<RegionClient>, SourceError> {
-        let mut known = self.known.lock().await;
+        let mut cache = self.known.lock().await;
         let region = match region {
             Some(region) => region.to_owned(),
-            None => known.own_region(&self.settings).await?,
+            None => cache.own_region(&self.settings).await?,
         };
-        let name = RoleAndRegion { role: None, region };
-        Ok(known.client(name, &self.settings).await)
+        let target = RoleAndRegion { role: None, region };
+        Ok(cache.client(target, &self.settings).await)
     }
 
     async fn clients(&self, query: &InstanceQuery) -> Result<Vec<Arc<RegionClient>>, SourceError> {
         let settings = &self.settings;
-        let mut known = self.known.lock().await;
+        let mut cache = self.known.lock().await;
         let regions = match query.regions.is_empty() {
-            true => vec![known.own_region(settings).await?],
+            true => vec![cache.own_region(settings).await?],
             false => query.regions.iter().cloned().collect(),
         };
         let roles = match query.roles.is_empty() {
@@ -146,11 +146,11 @@ impl Ec2 {
         let mut clients = Vec::new();
         for region in &regions {
             for role in &roles {
-                let name = RoleAndRegion {
+                let target = RoleAndRegion {
                     role: role.clone(),
                     region: region.clone(),
                 };
-                clients.push(known.client(name, settings).await);
+                clients.push(cache.client(target, settings).await);
             }
         }
         Ok(clients)
@@ -158,8 +158,8 @@ impl Ec2 {
 }
 
 impl Discovered {
-    async fn client(&mut self, name: RoleAndRegion, settings: &Ec2Settings) -> Arc<RegionClient> {
-        if let Some(client) = self.clients.get(&name) {
+    async fn client(&mut self, target: RoleAndRegion, settings: &Ec2Settings) -> Arc<RegionClient> {
+        if let Some(client) = self.clients.get(&target) {
             return Arc::clone(client);
         }
         // Credential providers call STS in the agent's own region, if that is known.
@@ -167,9 +167,9 @@ impl Discovered {
             Some(_) => None,
             None => self.own_region(settings).await.ok(),
         };
-        let home = home.unwrap_or_else(|| name.region.clone());
-        let client = Arc::new(RegionClient::new(name.clone(), home, settings.clone()));
-        self.clients.insert(name, Arc::clone(&client));
+        let home = home.unwrap_or_else(|| target.region.clone());
+        let client = Arc::new(RegionClient::new(target.clone(), home, settings.clone()));
+        self.clients.insert(target, Arc::clone(&client));
         client
     }
 

@@ -1,4 +1,4 @@
-//! Elastic IPs: where they are, and the two calls that move one.
+//! The Elastic IP calls: describe, disassociate and associate.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -13,17 +13,18 @@ use crate::client::Ec2;
 use crate::pages::Pages;
 use crate::region_client::RegionClient;
 
-/// Values in one filter, at most (Amazon EC2 API Reference, `Filter`).
+/// The maximum number of values in one filter (Amazon EC2 API Reference, `Filter`).
 const MAX_VALUES: usize = 200;
 
 const ASSOCIATE: &str = "AssociateAddress";
 const DISASSOCIATE: &str = "DisassociateAddress";
 
-/// What EC2 says of a call that would have been made (Amazon EC2 API Reference, "Error codes").
+/// The error code of a successful dry run (Amazon EC2 API Reference, "Error codes").
 const WOULD_WORK: &str = "DryRunOperation";
-/// What it says when another association is in the way (there).
+/// The error code for an address that already has an association.
 const TAKEN: &str = "Resource.AlreadyAssociated";
-/// What it may say of an association that is over (there). The API Reference calls the call idempotent.
+/// EC2 may return this code for an association that no longer exists, although the API Reference describes
+/// `DisassociateAddress` as idempotent.
 const IS_OVER: &str = "InvalidAssociationID.NotFound";
 
 #[async_trait]
@@ -34,17 +35,17 @@ impl MoveElasticIps for Ec2 {
         ids: &BTreeSet<String>,
     ) -> Result<Vec<ElasticIp>, SourceError> {
         let client = self.in_region(region).await?;
-        let mut found = Vec::new();
-        // Ids in a filter that this region does not have are no error.
+        let mut elastic_ips = Vec::new();
+        // With a filter, IDs that do not exist in this region cause no error.
         for filter in filters("allocation-id", ids) {
             let sdk = client.acquire().await;
-            let asked = sdk.ec2.describe_addresses().filters(filter);
-            let answer = Box::pin(asked.send()).await;
-            let answer = answer.map_err(|error| failed(&client, "DescribeAddresses", &error))?;
-            let addresses = answer.addresses().iter();
-            found.extend(addresses.filter_map(|address| elastic_ip(address, &client.name.region)));
+            let request = sdk.ec2.describe_addresses().filters(filter);
+            let response = Box::pin(request.send()).await;
+            let response = response.map_err(|error| failed(&client, "DescribeAddresses", &error))?;
+            let addresses = response.addresses().iter();
+            elastic_ips.extend(addresses.filter_map(|address| elastic_ip(address, &client.name.region)));
         }
-        Ok(found)
+        Ok(elastic_ips)
     }
 
     async fn private_addresses(
@@ -54,29 +55,29 @@ impl MoveElasticIps for Ec2 {
     ) -> Result<Vec<PrivateAddress>, SourceError> {
         const ACTION: &str = "DescribeNetworkInterfaces";
         let client = self.in_region(region).await?;
-        let what = client.call(&format!("EC2 {ACTION}"));
-        let mut found = Vec::new();
+        let operation = client.call(&format!("EC2 {ACTION}"));
+        let mut interfaces = Vec::new();
         for filter in filters("attachment.instance-id", instances) {
             let mut pages = Pages::default();
             loop {
                 let sdk = client.acquire().await;
-                let asked = sdk.ec2.describe_network_interfaces();
-                let asked = asked.filters(filter.clone()).set_next_token(pages.token());
-                let page = Box::pin(asked.send()).await;
+                let request = sdk.ec2.describe_network_interfaces();
+                let request = request.filters(filter.clone()).set_next_token(pages.token());
+                let page = Box::pin(request.send()).await;
                 let page = page.map_err(|error| failed(&client, ACTION, &error))?;
-                found.extend(page.network_interfaces().iter().cloned());
-                if !pages.go_on(&what, page.next_token())? {
+                interfaces.extend(page.network_interfaces().iter().cloned());
+                if !pages.go_on(&operation, page.next_token())? {
                     break;
                 }
             }
         }
-        found.sort_by_key(|interface| {
+        interfaces.sort_by_key(|interface| {
             let attachment = interface.attachment();
             attachment.and_then(NetworkInterfaceAttachment::device_index)
         });
         let region = &client.name.region;
-        let found = found.iter();
-        Ok(found
+        let interfaces = interfaces.iter();
+        Ok(interfaces
             .flat_map(|interface| private_addresses(interface, region))
             .collect())
     }
@@ -84,12 +85,12 @@ impl MoveElasticIps for Ec2 {
     async fn may_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError> {
         let client = self.in_region(Some(&address.region)).await?;
         let sdk = client.acquire().await;
-        let asked = sdk.ec2.associate_address().dry_run(true);
-        let asked = asked
+        let request = sdk.ec2.associate_address().dry_run(true);
+        let request = request
             .allocation_id(&address.id)
             .network_interface_id(&to.interface)
             .private_ip_address(to.address.to_string());
-        if let Err(error) = Box::pin(asked.send()).await
+        if let Err(error) = Box::pin(request.send()).await
             && code_of(&error) != Some(WOULD_WORK)
         {
             return Err(failed(&client, ASSOCIATE, &error));
@@ -98,9 +99,9 @@ impl MoveElasticIps for Ec2 {
             return Ok(());
         };
         let sdk = client.acquire().await;
-        let asked = sdk.ec2.disassociate_address().dry_run(true);
-        let asked = asked.association_id(&association.id);
-        match Box::pin(asked.send()).await {
+        let request = sdk.ec2.disassociate_address().dry_run(true);
+        let request = request.association_id(&association.id);
+        match Box::pin(request.send()).await {
             Err(error) if code_of(&error) != Some(WOULD_WORK) => {
                 Err(failed(&client, DISASSOCIATE, &error))
             }
@@ -114,9 +115,9 @@ impl MoveElasticIps for Ec2 {
         };
         let client = self.in_region(Some(&address.region)).await?;
         let sdk = client.acquire().await;
-        let call = sdk.ec2.disassociate_address();
-        let call = call.association_id(&association.id).customize();
-        match Box::pin(call.config_override(once()).send()).await {
+        let request = sdk.ec2.disassociate_address();
+        let request = request.association_id(&association.id).customize();
+        match Box::pin(request.config_override(once()).send()).await {
             Err(error) if code_of(&error) != Some(IS_OVER) => {
                 Err(failed(&client, DISASSOCIATE, &error))
             }
@@ -131,15 +132,15 @@ impl MoveElasticIps for Ec2 {
     ) -> Result<Option<Association>, SourceError> {
         let client = self.in_region(Some(&address.region)).await?;
         let sdk = client.acquire().await;
-        let call = sdk.ec2.associate_address();
-        let call = call
+        let request = sdk.ec2.associate_address();
+        let request = request
             .allocation_id(&address.id)
             .network_interface_id(&to.interface)
             .private_ip_address(to.address.to_string())
             .allow_reassociation(false)
             .customize();
-        match Box::pin(call.config_override(once()).send()).await {
-            Ok(answer) => Ok(answer.association_id.map(|id| Association {
+        match Box::pin(request.config_override(once()).send()).await {
+            Ok(response) => Ok(response.association_id.map(|id| Association {
                 id,
                 instance: Some(to.instance.clone()),
             })),
@@ -149,18 +150,18 @@ impl MoveElasticIps for Ec2 {
     }
 }
 
-/// For calls that change something: the client tries none again by itself.
+/// Returns a configuration that disables SDK retries, for mutating calls.
 fn once() -> aws_sdk_ec2::config::Builder {
     aws_sdk_ec2::Config::builder().retry_config(RetryConfig::disabled())
 }
 
-/// Filters for `name`, each with as many of `values` as it can have; any one has to match.
+/// Splits `values` into as many filters called `name` as EC2's limit requires.
 fn filters(name: &str, values: &BTreeSet<String>) -> Vec<Filter> {
     let values: Vec<_> = values.iter().cloned().collect();
-    let some = values.chunks(MAX_VALUES);
-    some.map(|some| {
+    let chunks = values.chunks(MAX_VALUES);
+    chunks.map(|chunk| {
         let filter = Filter::builder().name(name);
-        filter.set_values(Some(some.to_vec())).build()
+        filter.set_values(Some(chunk.to_vec())).build()
     })
     .collect()
 }
@@ -169,43 +170,43 @@ fn code_of<E: ProvideErrorMetadata>(error: &SdkError<E>) -> Option<&str> {
     error.as_service_error()?.code()
 }
 
-/// The error of `action`. One that credentials do not suffice for names the permission.
+/// Converts the error of `action`. An authorization error names the missing permission.
 fn failed<E>(client: &RegionClient, action: &str, error: &SdkError<E>) -> SourceError
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
-    let found = client.failure(&client.call(&format!("EC2 {action}")), error);
-    match found {
-        SourceError::Refused { what, why } if code_of(error) == Some("UnauthorizedOperation") => {
-            let why = format!("the permission ec2:{action} is missing ({why})");
-            SourceError::Refused { what, why }
+    let converted = client.failure(&client.call(&format!("EC2 {action}")), error);
+    match converted {
+        SourceError::Refused { what: operation, why: reason } if code_of(error) == Some("UnauthorizedOperation") => {
+            let reason = format!("the permission ec2:{action} is missing ({reason})");
+            SourceError::Refused { what: operation, why: reason }
         }
-        found => found,
+        converted => converted,
     }
 }
 
-/// Reads one. None when it has no id or address, which EC2 never leaves out of those in a VPC.
-fn elastic_ip(found: &Address, region: &str) -> Option<ElasticIp> {
-    let instance = found.instance_id().filter(|id| !id.is_empty());
-    let association = found.association_id().map(|id| Association {
+/// Converts an SDK address. Returns `None` if the allocation ID or IP is missing, which never happens in a VPC.
+fn elastic_ip(address: &Address, region: &str) -> Option<ElasticIp> {
+    let instance = address.instance_id().filter(|id| !id.is_empty());
+    let association = address.association_id().map(|id| Association {
         id: id.to_owned(),
         instance: instance.map(str::to_owned),
     });
     Some(ElasticIp {
-        id: found.allocation_id()?.to_owned(),
+        id: address.allocation_id()?.to_owned(),
         region: region.to_owned(),
-        address: found.public_ip()?.parse().ok()?,
+        address: address.public_ip()?.parse().ok()?,
         association,
     })
 }
 
-fn private_addresses(found: &NetworkInterface, region: &str) -> Vec<PrivateAddress> {
-    let attachment = found.attachment();
+fn private_addresses(network_interface: &NetworkInterface, region: &str) -> Vec<PrivateAddress> {
+    let attachment = network_interface.attachment();
     let instance = attachment.and_then(|attachment| attachment.instance_id());
-    let place = instance.zip(found.network_interface_id());
-    let addresses = found.private_ip_addresses().iter();
-    let read = addresses.filter_map(|address| {
-        let (instance, interface) = place?;
+    let ids = instance.zip(network_interface.network_interface_id());
+    let addresses = network_interface.private_ip_addresses().iter();
+    let converted = addresses.filter_map(|address| {
+        let (instance, interface) = ids?;
         let association = address.association();
         let public = association.and_then(|association| association.public_ip());
         Some(PrivateAddress {
@@ -217,5 +218,5 @@ fn private_addresses(found: &NetworkInterface, region: &str) -> Vec<PrivateAddre
             public: public.and_then(|public| public.parse().ok()),
         })
     });
-    read.collect()
+    converted.collect()
 }

@@ -1,9 +1,9 @@
-//! Asks EC2 and Auto Scaling, and moves Elastic IPs, by AWS's own clients.
+//! The EC2 and Auto Scaling client, implemented with the AWS SDK.
 //!
-//! [`connect`] makes what others hold as an [`AskEc2`](hafleet_aws::AskEc2). All that it can change is where an Elastic IP is, by
-//! `AssociateAddress` and `DisassociateAddress`.
+//! [`connect`] returns an [`Ec2Api`](hafleet_aws::Ec2Api), which lists instances and moves Elastic IPs. Its only
+//! mutating calls are `AssociateAddress` and `DisassociateAddress`.
 //!
-//! When to ask, and what of an answer to believe, is for others.
+//! Callers decide when to poll and which results to trust.
 
 mod client;
 mod elastic;

@@ -1,5 +1,5 @@
-//! Where the instances of Auto Scaling groups stand. Asked by group, not by instance: a group answers for all its
-//! instances at once.
+//! Looks up Auto Scaling lifecycle states. Queries are per group, because one response covers all of a group's
+//! instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,18 +8,20 @@ use hafleet_aws::{Instance, Lifecycle, SourceError};
 use crate::pages::Pages;
 use crate::region_client::RegionClient;
 
-/// Names in one call, at most (Amazon EC2 Auto Scaling API Reference, `DescribeAutoScalingGroups`).
+/// The maximum number of group names per call (Amazon EC2 Auto Scaling API Reference, `DescribeAutoScalingGroups`).
 const MAX_GROUPS: usize = 50;
 
-/// The states of instances by id, with the groups that answered.
+/// The groups that Auto Scaling returned, and the states of their instances by ID.
 #[derive(Debug, Default)]
 struct Standing {
     groups: BTreeSet<String>,
     states: BTreeMap<String, Lifecycle>,
 }
 
-/// Fills in the lifecycle of the instances that carry a group's tag. One that its group does not list is in the group's warm
-/// pool, which `DescribeAutoScalingGroups` leaves out: an instance that is detached loses the tag.
+/// Sets the lifecycle of the instances that have an Auto Scaling group tag.
+///
+/// A tagged instance that its group does not list is in the warm pool, which `DescribeAutoScalingGroups` omits. It
+/// cannot be a detached instance, because detaching removes the tag.
 pub(crate) async fn fill_in(
     client: &RegionClient,
     instances: &mut BTreeMap<String, Instance>,
@@ -27,15 +29,15 @@ pub(crate) async fn fill_in(
     let groups = instances.values().filter_map(Instance::auto_scaling_group);
     let groups: BTreeSet<_> = groups.map(str::to_owned).collect();
     let groups: Vec<_> = groups.into_iter().collect();
-    let mut standing = Standing::default();
-    for some in groups.chunks(MAX_GROUPS) {
-        of_groups(client, some, &mut standing).await?;
+    let mut group_states = Standing::default();
+    for chunk in groups.chunks(MAX_GROUPS) {
+        of_groups(client, chunk, &mut group_states).await?;
     }
     for (id, instance) in instances {
         let group = instance.auto_scaling_group();
-        // A group that is not there says nothing of anybody.
-        if group.is_some_and(|group| standing.groups.contains(group)) {
-            let state = standing.states.remove(id);
+        // If the group does not exist, the instance's state is unknown.
+        if group.is_some_and(|group| group_states.groups.contains(group)) {
+            let state = group_states.states.remove(id);
             instance.lifecycle = state.or_else(|| Some(Lifecycle(Lifecycle::WARMED.to_owned())));
         }
     }
@@ -45,9 +47,9 @@ pub(crate) async fn fill_in(
 async fn of_groups(
     client: &RegionClient,
     groups: &[String],
-    standing: &mut Standing,
+    group_states: &mut Standing,
 ) -> Result<(), SourceError> {
-    let what = client.call("Auto Scaling DescribeAutoScalingGroups");
+    let operation = client.call("Auto Scaling DescribeAutoScalingGroups");
     let mut pages = Pages::default();
     loop {
         let sdk = client.acquire().await;
@@ -57,17 +59,17 @@ async fn of_groups(
             .set_auto_scaling_group_names(Some(groups.to_vec()))
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| client.failure(&what, &error))?;
+        let page = page.map_err(|error| client.failure(&operation, &error))?;
         for group in page.auto_scaling_groups() {
             let name = group.auto_scaling_group_name().map(str::to_owned);
-            standing.groups.extend(name);
+            group_states.groups.extend(name);
             let states = group.instances().iter().filter_map(|instance| {
                 let state = instance.lifecycle_state()?.as_str().to_owned();
                 Some((instance.instance_id()?.to_owned(), Lifecycle(state)))
             });
-            standing.states.extend(states);
+            group_states.states.extend(states);
         }
-        if !pages.go_on(&what, page.next_token())? {
+        if !pages.go_on(&operation, page.next_token())? {
             return Ok(());
         }
     }

@@ -1,4 +1,4 @@
-//! All pages of `DescribeInstances`, or none.
+//! Pagination of `DescribeInstances` and other calls. An error on any page fails the whole call.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -8,54 +8,54 @@ use hafleet_aws::{Filters, Instance, SourceError};
 use crate::reading;
 use crate::region_client::RegionClient;
 
-/// Instances that were found.
+/// The accumulated results of `DescribeInstances`.
 #[derive(Debug, Default)]
 pub(crate) struct Instances {
-    /// All, by id.
+    /// All instances, by ID.
     pub(crate) all: BTreeMap<String, Instance>,
-    /// Those that EC2 may take away at any time.
+    /// The IDs of the Spot Instances among them.
     pub(crate) spot: BTreeSet<String>,
 }
 
-/// Adds the instances that match all `filters` to `found`.
+/// Adds the instances that match all `filters` to `results`.
 pub(crate) async fn instances(
     client: &RegionClient,
     filters: &Filters,
-    found: &mut Instances,
+    results: &mut Instances,
 ) -> Result<(), SourceError> {
-    let take = |id: &str, instance: &Described| {
-        let read = reading::instance(instance, &client.name.region);
-        found
+    let visit = |id: &str, instance: &Described| {
+        let converted = reading::instance(instance, &client.name.region);
+        results
             .all
-            .extend(read.map(|instance| (id.to_owned(), instance)));
+            .extend(converted.map(|instance| (id.to_owned(), instance)));
         if instance.instance_lifecycle == Some(InstanceLifecycleType::Spot) {
-            found.spot.insert(id.to_owned());
+            results.spot.insert(id.to_owned());
         }
     };
-    each(client, filters, take).await
+    each(client, filters, visit).await
 }
 
-/// The states of those that match all `filters`, by id.
+/// Returns the states of the instances that match all `filters`, by ID.
 pub(crate) async fn states(
     client: &RegionClient,
     filters: &Filters,
 ) -> Result<BTreeMap<String, String>, SourceError> {
-    let mut found = BTreeMap::new();
-    let take = |id: &str, instance: &Described| {
+    let mut states = BTreeMap::new();
+    let visit = |id: &str, instance: &Described| {
         let state = instance.state().and_then(|state| state.name());
-        found.extend(state.map(|state| (id.to_owned(), state.as_str().to_owned())));
+        states.extend(state.map(|state| (id.to_owned(), state.as_str().to_owned())));
     };
-    each(client, filters, take).await?;
-    Ok(found)
+    each(client, filters, visit).await?;
+    Ok(states)
 }
 
-/// Hands each instance of all pages, with its id, to `take`.
+/// Calls `visit` with the ID and description of each instance on every page.
 async fn each(
     client: &RegionClient,
     filters: &Filters,
-    mut take: impl FnMut(&str, &Described),
+    mut visit: impl FnMut(&str, &Described),
 ) -> Result<(), SourceError> {
-    let what = client.call("EC2 DescribeInstances");
+    let operation = client.call("EC2 DescribeInstances");
     let filters = filters.iter().map(|(name, values)| {
         Filter::builder()
             .name(name)
@@ -73,22 +73,22 @@ async fn each(
             .max_results(client.instances_a_page())
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| client.failure(&what, &error))?;
+        let page = page.map_err(|error| client.failure(&operation, &error))?;
         for reservation in page.reservations() {
             for instance in reservation.instances() {
                 let Some(id) = instance.instance_id() else {
-                    return Err(SourceError::malformed(what, "an instance has no ID"));
+                    return Err(SourceError::malformed(operation, "an instance has no ID"));
                 };
-                take(id, instance);
+                visit(id, instance);
             }
         }
-        if !pages.go_on(&what, page.next_token())? {
+        if !pages.go_on(&operation, page.next_token())? {
             return Ok(());
         }
     }
 }
 
-/// Where in a row of pages one is. A page may be empty and not be the last; the last has no token.
+/// The state of a paginated call. Only a missing token marks the last page, because any page may be empty.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
     token: Option<String>,
@@ -96,19 +96,20 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// The token for the next page.
+    /// Returns the token that requests the next page.
     pub(crate) fn token(&self) -> Option<String> {
         self.token.clone()
     }
 
-    /// Takes the token of a page; whether there are more. One that came before would go round for ever.
-    pub(crate) fn go_on(&mut self, what: &str, next: Option<&str>) -> Result<bool, SourceError> {
+    /// Records a page's `next` token and returns whether more pages follow. A repeated token is an error, because it
+    /// would cause an infinite loop.
+    pub(crate) fn go_on(&mut self, operation: &str, next: Option<&str>) -> Result<bool, SourceError> {
         let Some(next) = next.filter(|token| !token.is_empty()) else {
             return Ok(false);
         };
         if !self.seen.insert(next.to_owned()) {
             return Err(SourceError::malformed(
-                what,
+                operation,
                 "a pagination token was repeated",
             ));
         }
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_end_without_a_token_and_never_go_round() {
+    fn pagination_ends_without_token_and_rejects_cycles() {
         let mut pages = Pages::default();
         assert_eq!(pages.token(), None);
         assert_eq!(pages.go_on("EC2", Some("a")), Ok(true));

@@ -1,4 +1,4 @@
-//! Instances of the SDK as ours.
+//! Conversion from the SDK's instance type to [`Instance`].
 
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -8,28 +8,28 @@ use aws_sdk_ec2::types::{
 };
 use hafleet_aws::{Instance, SecurityGroup};
 
-/// Reads one. None when it is not running (EC2's answers may be older than its filters, "Eventual consistency") or has no
-/// id, which EC2 never leaves out.
-pub(crate) fn instance(found: &Described, region: &str) -> Option<Instance> {
-    let state = found.state().and_then(|state| state.name());
+/// Converts an instance. Returns `None` if it has no ID, which never happens, or is not running. EC2 can return such
+/// instances despite the state filter ("Eventual consistency").
+pub(crate) fn instance(described: &Described, region: &str) -> Option<Instance> {
+    let state = described.state().and_then(|state| state.name());
     if state.is_some_and(|state| *state != InstanceStateName::Running) {
         return None;
     }
-    let placement = found.placement();
-    let tags = found.tags().iter();
+    let placement = described.placement();
+    let tags = described.tags().iter();
     let tags = tags.filter_map(|tag| {
         let value = tag.value().unwrap_or_default();
         Some((tag.key()?.to_owned(), value.to_owned()))
     });
     Some(Instance {
-        id: found.instance_id()?.to_owned(),
+        id: described.instance_id()?.to_owned(),
         region: region.to_owned(),
         zone: text(placement.and_then(|placement| placement.availability_zone())),
-        vpc: text(found.vpc_id()),
-        private_ip: address(found.private_ip_address()),
-        public_ip: address(found.public_ip_address()),
-        ipv6: ipv6(found),
-        security_groups: groups(found.security_groups()),
+        vpc: text(described.vpc_id()),
+        private_ip: address(described.private_ip_address()),
+        public_ip: address(described.public_ip_address()),
+        ipv6: ipv6(described),
+        security_groups: groups(described.security_groups()),
         tags: tags.collect(),
         lifecycle: None,
         warning: None,
@@ -44,15 +44,15 @@ fn address<T: FromStr>(text: Option<&str>) -> Option<T> {
     text?.parse().ok()
 }
 
-/// All IPv6 addresses, in the order of the interfaces' device indexes, the primary one of each first. EC2 gives them in no
-/// order.
-fn ipv6(found: &Described) -> Vec<Ipv6Addr> {
-    let mut interfaces: Vec<_> = found.network_interfaces().iter().collect();
+/// Returns all IPv6 addresses, sorted by the interface's device index and with each primary address first. EC2 returns
+/// them in arbitrary order.
+fn ipv6(described: &Described) -> Vec<Ipv6Addr> {
+    let mut interfaces: Vec<_> = described.network_interfaces().iter().collect();
     interfaces.sort_by_key(|interface| {
         let attachment = interface.attachment();
         attachment.and_then(InstanceNetworkInterfaceAttachment::device_index)
     });
-    let of_interfaces = interfaces.iter().flat_map(|interface| {
+    let interface_addresses = interfaces.iter().flat_map(|interface| {
         let addresses = interface.ipv6_addresses().iter();
         let mut addresses: Vec<_> = addresses
             .filter_map(|ipv6| {
@@ -63,23 +63,23 @@ fn ipv6(found: &Described) -> Vec<Ipv6Addr> {
         addresses.sort();
         addresses.into_iter().map(|(_, address)| address)
     });
-    let mut all: Vec<Ipv6Addr> = Vec::new();
-    for ipv6 in of_interfaces.chain(address(found.ipv6_address())) {
-        if !all.contains(&ipv6) {
-            all.push(ipv6);
+    let mut unique: Vec<Ipv6Addr> = Vec::new();
+    for ipv6 in interface_addresses.chain(address(described.ipv6_address())) {
+        if !unique.contains(&ipv6) {
+            unique.push(ipv6);
         }
     }
-    all
+    unique
 }
 
-fn groups(found: &[GroupIdentifier]) -> Vec<SecurityGroup> {
-    let read = |group: &GroupIdentifier| {
+fn groups(identifiers: &[GroupIdentifier]) -> Vec<SecurityGroup> {
+    let convert = |group: &GroupIdentifier| {
         Some(SecurityGroup {
             id: group.group_id()?.to_owned(),
             name: group.group_name().unwrap_or_default().to_owned(),
         })
     };
-    let mut groups: Vec<_> = found.iter().filter_map(read).collect();
+    let mut groups: Vec<_> = identifiers.iter().filter_map(convert).collect();
     groups.sort();
     groups
 }

@@ -1,10 +1,11 @@
+//! Tests of the conversion from SDK instances.
 use aws_sdk_ec2::types::{
     InstanceIpv6Address, InstanceNetworkInterface, InstanceState, Placement, Tag,
 };
 
 use super::*;
 
-/// An interface with `addresses`, of which the last is its primary one.
+/// Builds an interface whose primary address is the last of `addresses`.
 fn interface(index: i32, addresses: &[&str]) -> InstanceNetworkInterface {
     let addresses = addresses.iter().map(|address| {
         InstanceIpv6Address::builder()
@@ -25,8 +26,8 @@ fn group(id: &str, name: &str) -> GroupIdentifier {
 }
 
 #[test]
-fn everything_is_read_in_an_order_of_its_own() {
-    let found = Described::builder()
+fn converts_all_fields_in_stable_order() {
+    let described = Described::builder()
         .instance_id("i-1")
         .private_ip_address("10.0.0.7")
         .public_ip_address("192.0.2.7")
@@ -45,31 +46,31 @@ fn everything_is_read_in_an_order_of_its_own() {
                 .value("blue")
                 .build(),
         );
-    let read = instance(&found.build(), "eu-west-1").unwrap();
-    assert_eq!(read.id, "i-1");
-    assert_eq!(read.zone.as_deref(), Some("eu-west-1a"));
-    assert_eq!(read.private_ip, Some([10, 0, 0, 7].into()));
-    assert_eq!(read.public_ip, Some([192, 0, 2, 7].into()));
-    let ipv6: Vec<_> = read.ipv6.iter().map(ToString::to_string).collect();
-    let in_order = ["2001:db8::2", "2001:db8::1", "2001:db8::3", "2001:db8::9"];
-    assert_eq!(ipv6, in_order);
-    let groups = read.security_groups.iter();
+    let converted = instance(&described.build(), "eu-west-1").unwrap();
+    assert_eq!(converted.id, "i-1");
+    assert_eq!(converted.zone.as_deref(), Some("eu-west-1a"));
+    assert_eq!(converted.private_ip, Some([10, 0, 0, 7].into()));
+    assert_eq!(converted.public_ip, Some([192, 0, 2, 7].into()));
+    let ipv6: Vec<_> = converted.ipv6.iter().map(ToString::to_string).collect();
+    let expected = ["2001:db8::2", "2001:db8::1", "2001:db8::3", "2001:db8::9"];
+    assert_eq!(ipv6, expected);
+    let groups = converted.security_groups.iter();
     let names: Vec<_> = groups.map(|group| group.name.as_str()).collect();
     assert_eq!(names, ["api", "web"]);
-    assert_eq!(read.tags["port"], "81");
-    assert_eq!(read.tags["role"], "");
-    assert_eq!(read.auto_scaling_group(), Some("blue"));
-    assert!(read.is_in_service());
+    assert_eq!(converted.tags["port"], "81");
+    assert_eq!(converted.tags["role"], "");
+    assert_eq!(converted.auto_scaling_group(), Some("blue"));
+    assert!(converted.is_in_service());
 }
 
 #[test]
-fn what_does_not_run_is_no_instance_whatever_the_filter_said() {
-    let is_found = |state: InstanceStateName| {
+fn instances_that_are_not_running_are_skipped() {
+    let is_included = |state: InstanceStateName| {
         let state = InstanceState::builder().name(state).build();
-        let found = Described::builder().instance_id("i-1").state(state);
-        instance(&found.build(), "eu-west-1").is_some()
+        let described = Described::builder().instance_id("i-1").state(state);
+        instance(&described.build(), "eu-west-1").is_some()
     };
-    assert!(is_found(InstanceStateName::Running));
-    assert!(!is_found(InstanceStateName::ShuttingDown));
-    assert!(!is_found(InstanceStateName::Pending));
+    assert!(is_included(InstanceStateName::Running));
+    assert!(!is_included(InstanceStateName::ShuttingDown));
+    assert!(!is_included(InstanceStateName::Pending));
 }

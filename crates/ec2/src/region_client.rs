@@ -1,4 +1,4 @@
-//! One account in one region: the clients that ask there, and how often they may.
+//! The SDK clients and the rate limiter for one account in one region.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -14,7 +14,7 @@ use hafleet_aws::{Ec2Settings, Rate, Reloadable, SourceError, Watch};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Which account, by the role that leads there, and which region.
+/// A region, and the role to assume there. Without a role, the agent's own account is used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RoleAndRegion {
     pub(crate) role: Option<String>,
@@ -40,9 +40,9 @@ pub(crate) struct SdkClients {
 
 impl RegionClient {
     /// Creates a client that loads its configuration at the first call.
-    pub(crate) fn new(name: RoleAndRegion, home_region: String, settings: Ec2Settings) -> Self {
+    pub(crate) fn new(target: RoleAndRegion, home_region: String, settings: Ec2Settings) -> Self {
         Self {
-            name,
+            name: target,
             home_region,
             clients: Reloadable::default(),
             pace: Pace::new(settings.rate),
@@ -85,24 +85,24 @@ impl RegionClient {
         }
     }
 
-    /// Converts the error of the call `what`. If AWS rejected the caller, a later call loads the credentials again.
-    pub(crate) fn failure<E>(&self, what: &str, error: &SdkError<E>) -> SourceError
+    /// Converts the error of `operation`. If AWS rejected the caller, a later call reloads the credentials.
+    pub(crate) fn failure<E>(&self, operation: &str, error: &SdkError<E>) -> SourceError
     where
         E: ProvideErrorMetadata + Error + 'static,
     {
-        let error = SourceError::of_call(what, error);
+        let error = SourceError::of_call(operation, error);
         if matches!(error, SourceError::Refused { .. }) {
             self.clients.reject();
         }
         error
     }
 
-    /// `MaxResults` of `DescribeInstances`.
+    /// Returns the `MaxResults` value for `DescribeInstances`.
     pub(crate) fn instances_a_page(&self) -> i32 {
         i32::from(self.settings.page_size.clamp(5, 1000))
     }
 
-    /// How errors name a call here.
+    /// Describes `action` with its region and role, for error messages.
     pub(crate) fn call(&self, action: &str) -> String {
         let RoleAndRegion { role, region } = &self.name;
         match role {
@@ -111,32 +111,32 @@ impl RegionClient {
         }
     }
 
-    /// All regions that the account has enabled. None where the credentials are known, and do not allow that question.
+    /// Returns the account's enabled regions, or `None` if the credentials lack the permission to list them.
     pub(crate) async fn regions(&self) -> Result<Option<BTreeSet<String>>, SourceError> {
-        let what = self.call("EC2 DescribeRegions");
+        let operation = self.call("EC2 DescribeRegions");
         let sdk = self.acquire().await;
         match Box::pin(sdk.ec2.describe_regions().send()).await {
-            Ok(answer) => {
-                let regions = answer.regions.unwrap_or_default().into_iter();
+            Ok(response) => {
+                let regions = response.regions.unwrap_or_default().into_iter();
                 let regions: BTreeSet<_> =
                     regions.filter_map(|region| region.region_name).collect();
                 match regions.is_empty() {
-                    true => Err(SourceError::malformed(what, "the list of regions is empty")),
+                    true => Err(SourceError::malformed(operation, "the list of regions is empty")),
                     false => Ok(Some(regions)),
                 }
             }
-            Err(SdkError::ServiceError(refusal)) if refusal.raw().status().as_u16() == 403 => {
+            Err(SdkError::ServiceError(error)) if error.raw().status().as_u16() == 403 => {
                 Ok(None)
             }
-            Err(error) => Err(self.failure(&what, &error)),
+            Err(error) => Err(self.failure(&operation, &error)),
         }
     }
 }
 
-/// No rate is lower than a call in this time, also none that is no rate.
+/// The maximum interval between calls, which also applies if the configured rate is invalid.
 const LONGEST_TOKEN: Duration = Duration::from_secs(3600);
 
-/// Calls at a rate.
+/// A rate limiter that delays calls instead of rejecting them.
 #[derive(Debug)]
 pub(crate) struct Pace {
     rate: hafleet_kit::Rate,
@@ -145,20 +145,20 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) fn new(rate: Rate) -> Self {
-        let each = Duration::try_from_secs_f64(1.0 / rate.per_second);
-        let each = each.unwrap_or(LONGEST_TOKEN).min(LONGEST_TOKEN);
+        let interval = Duration::try_from_secs_f64(1.0 / rate.per_second);
+        let interval = interval.unwrap_or(LONGEST_TOKEN).min(LONGEST_TOKEN);
         Self {
-            rate: hafleet_kit::Rate::new(each, each.saturating_mul(rate.burst.max(1))),
+            rate: hafleet_kit::Rate::new(interval, interval.saturating_mul(rate.burst.max(1))),
             whole_at: Mutex::new(None),
         }
     }
 
-    /// Waits for a turn. A caller that is dropped meanwhile has not had one.
+    /// Waits until a call is allowed. Cancelling the wait consumes no token.
     pub(crate) async fn turn(&self) {
-        let mut whole_at = self.whole_at.lock().await;
-        let (after, wait) = self.rate.using(*whole_at, Instant::now());
+        let mut full_at = self.whole_at.lock().await;
+        let (next_full_at, wait) = self.rate.using(*full_at, Instant::now());
         tokio::time::sleep(wait).await;
-        *whole_at = Some(after);
+        *full_at = Some(next_full_at);
     }
 }
 
@@ -166,12 +166,12 @@ impl Pace {
 mod tests {
     use super::*;
 
-    async fn seconds_for(pace: &Pace, calls: u32) -> f64 {
-        let begun = Instant::now();
+    async fn seconds_for(limiter: &Pace, calls: u32) -> f64 {
+        let start = Instant::now();
         for _ in 0..calls {
-            pace.turn().await;
+            limiter.turn().await;
         }
-        begun.elapsed().as_secs_f64()
+        start.elapsed().as_secs_f64()
     }
 
     fn pace() -> Pace {
@@ -182,40 +182,40 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_passes_and_more_come_at_the_rate() {
-        let pace = pace();
-        assert!(seconds_for(&pace, 5).await < 0.01);
-        let more = seconds_for(&pace, 4).await;
-        assert!((1.9..2.1).contains(&more), "{more}");
+    async fn burst_is_immediate_then_rate_applies() {
+        let limiter = pace();
+        assert!(seconds_for(&limiter, 5).await < 0.01);
+        let elapsed = seconds_for(&limiter, 4).await;
+        assert!((1.9..2.1).contains(&elapsed), "{elapsed}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_bucket_fills_again_and_no_higher_than_it_is() {
-        let pace = pace();
-        seconds_for(&pace, 5).await;
+    async fn bucket_refills_only_to_capacity() {
+        let limiter = pace();
+        seconds_for(&limiter, 5).await;
         tokio::time::advance(Duration::from_secs(3600)).await;
-        assert!(seconds_for(&pace, 5).await < 0.01);
-        assert!(seconds_for(&pace, 1).await > 0.4);
+        assert!(seconds_for(&limiter, 5).await < 0.01);
+        assert!(seconds_for(&limiter, 1).await > 0.4);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_no_rate_is_the_lowest() {
+    async fn invalid_rate_waits_at_most_an_hour() {
         for per_second in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-            let pace = Pace::new(Rate {
+            let limiter = Pace::new(Rate {
                 burst: 1,
                 per_second,
             });
-            assert!(seconds_for(&pace, 2).await < 3601.0);
+            assert!(seconds_for(&limiter, 2).await < 3601.0);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gives_up_waiting_has_taken_no_turn() {
-        let pace = pace();
-        seconds_for(&pace, 5).await;
-        let given_up = tokio::time::timeout(Duration::from_millis(100), pace.turn()).await;
-        assert!(given_up.is_err());
-        let next = seconds_for(&pace, 1).await;
+    async fn cancelled_wait_consumes_no_token() {
+        let limiter = pace();
+        seconds_for(&limiter, 5).await;
+        let cancelled = tokio::time::timeout(Duration::from_millis(100), limiter.turn()).await;
+        assert!(cancelled.is_err());
+        let next = seconds_for(&limiter, 1).await;
         assert!(next < 0.45, "{next}");
     }
 }

@@ -1,4 +1,4 @@
-//! Spot Instances that EC2 is about to take away: two minutes before, their requests say so.
+//! Detects Spot Instances that EC2 is about to interrupt. Their Spot requests show this two minutes in advance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use hafleet_aws::{Instance, Lifecycle, SourceError};
 use crate::pages::Pages;
 use crate::region_client::RegionClient;
 
-/// The words of a request whose instance is about to go (Amazon EC2 User Guide, "Spot request status codes").
+/// The status codes that announce an interruption (Amazon EC2 User Guide, "Spot request status codes").
 const MARKED: [&str; 2] = ["marked-for-termination", "marked-for-stop"];
 
 /// Sets the lifecycle of the `spot` instances that EC2 is about to interrupt.
@@ -22,10 +22,10 @@ pub(crate) async fn fill_in(
     if spot.is_empty() {
         return Ok(());
     }
-    let marked = match marked(client).await {
-        Err(SourceError::Refused { what, why }) => {
+    let notices = match marked(client).await {
+        Err(SourceError::Refused { what, why: reason }) => {
             let warning = format!(
-                "Spot Instances get traffic until they are interrupted; grant ec2:DescribeSpotInstanceRequests ({what}: {why})"
+                "Spot Instances get traffic until they are interrupted; grant ec2:DescribeSpotInstanceRequests ({what}: {reason})"
             );
             for id in spot {
                 if let Some(instance) = instances.get_mut(id) {
@@ -34,9 +34,9 @@ pub(crate) async fn fill_in(
             }
             return Ok(());
         }
-        marked => marked?,
+        notices => notices?,
     };
-    for (id, state) in marked {
+    for (id, state) in notices {
         if let Some(instance) = instances.get_mut(&id) {
             instance.lifecycle = Some(Lifecycle(state));
         }
@@ -45,35 +45,35 @@ pub(crate) async fn fill_in(
 }
 
 async fn marked(client: &RegionClient) -> Result<Vec<(String, String)>, SourceError> {
-    let what = client.call("EC2 DescribeSpotInstanceRequests");
+    let operation = client.call("EC2 DescribeSpotInstanceRequests");
     let codes = MARKED.map(str::to_owned).to_vec();
-    let marked = Filter::builder()
+    let filter = Filter::builder()
         .name("status-code")
         .set_values(Some(codes))
         .build();
-    let mut found = Vec::new();
+    let mut notices = Vec::new();
     let mut pages = Pages::default();
     loop {
         let sdk = client.acquire().await;
         let page = sdk
             .ec2
             .describe_spot_instance_requests()
-            .filters(marked.clone())
+            .filters(filter.clone())
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        let page = page.map_err(|error| SourceError::of_call(&what, &error))?;
+        let page = page.map_err(|error| SourceError::of_call(&operation, &error))?;
         for request in page.spot_instance_requests() {
             let code = request.status().and_then(|status| status.code());
             let code = code.filter(|code| MARKED.contains(code));
-            found.extend(
+            notices.extend(
                 request
                     .instance_id()
                     .zip(code)
                     .map(|(id, code)| (id.to_owned(), code.to_owned())),
             );
         }
-        if !pages.go_on(&what, page.next_token())? {
-            return Ok(found);
+        if !pages.go_on(&operation, page.next_token())? {
+            return Ok(notices);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Instances by their ids. Load balancers ask for their own, each for itself; AWS is asked for all of them in one go, and what
-//! it said a moment ago is as good.
+//! Batches and caches lookups by instance ID. Each emulated load balancer polls its own instances, and the batcher
+//! combines these lookups into one AWS query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,21 +8,21 @@ use hafleet_aws::{Instance, SourceError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long an error counts for all who ask.
+/// How long an error is cached.
 const AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// How long others are waited for before AWS is asked.
+/// How long a lookup waits for others to join its batch.
 const GATHERING: Duration = Duration::from_millis(2);
 
-/// Questions to one set of regions and roles.
+/// The batcher for one combination of regions and roles.
 #[derive(Debug, Default)]
 pub(crate) struct Together {
-    /// When each id was last wanted.
+    /// The time at which each ID was last requested.
     wanted: Mutex<BTreeMap<String, Instant>>,
     last: tokio::sync::Mutex<Option<Last>>,
 }
 
-/// The last answer of AWS, with the ids that it is about.
+/// The result of the latest query, and the IDs that it covered.
 #[derive(Debug)]
 struct Last {
     at: Instant,
@@ -31,62 +31,63 @@ struct Last {
 }
 
 impl Together {
-    /// Those of the instances `ids` that there are, as of `max_age` ago or later. `ask` finds all of the ids that it is given.
+    /// Returns the existing instances among `ids`, from a result at most `max_age` old. On a cache miss, calls `fetch`
+    /// with all recently requested IDs.
     ///
-    /// May be dropped at any point; the next one asks.
+    /// This method is cancel safe: the next waiting caller makes the query instead.
     pub(crate) async fn get<F>(
         &self,
         ids: &BTreeSet<String>,
         max_age: Duration,
-        ask: impl FnOnce(BTreeSet<String>) -> F,
+        fetch: impl FnOnce(BTreeSet<String>) -> F,
     ) -> Result<Vec<Instance>, SourceError>
     where
         F: Future<Output = Result<Vec<Instance>, SourceError>>,
     {
         self.want(ids);
-        // The first caller asks for the ids of all that wait here.
-        let mut last = self.last.lock().await;
-        let is_good = |last: &Last| {
-            let max_age = match last.said {
+        // The first caller to get the lock fetches the IDs of all waiting callers.
+        let mut cache = self.last.lock().await;
+        let is_usable = |batch: &Last| {
+            let max_age = match batch.said {
                 Ok(_) => max_age,
                 Err(_) => max_age.min(AFTER_ERROR),
             };
-            last.at.elapsed() <= max_age && last.ids.is_superset(ids)
+            batch.at.elapsed() <= max_age && batch.ids.is_superset(ids)
         };
-        if !last.as_ref().is_some_and(is_good) {
-            // Those that ask at the same moment are among them.
+        if !cache.as_ref().is_some_and(is_usable) {
+            // Let concurrent callers register their IDs.
             tokio::time::sleep(GATHERING).await;
-            let all = self.all_wanted(max_age);
-            let at = Instant::now();
-            let said = ask(all.clone()).await;
-            let by_id = |found: Vec<Instance>| {
-                let found = found.into_iter();
-                found.map(|item| (item.id.clone(), item)).collect()
+            let batch_ids = self.all_wanted(max_age);
+            let fetched_at = Instant::now();
+            let result = fetch(batch_ids.clone()).await;
+            let by_id = |instances: Vec<Instance>| {
+                let instances = instances.into_iter();
+                instances.map(|instance| (instance.id.clone(), instance)).collect()
             };
-            *last = Some(Last {
-                at,
-                ids: all,
-                said: said.map(by_id),
+            *cache = Some(Last {
+                at: fetched_at,
+                ids: batch_ids,
+                said: result.map(by_id),
             });
         }
-        let Some(Last { said, .. }) = &*last else {
+        let Some(Last { said: result, .. }) = &*cache else {
             return Ok(Vec::new());
         };
-        let found = said.as_ref().map_err(Clone::clone)?;
-        Ok(ids.iter().filter_map(|id| found.get(id).cloned()).collect())
+        let instances = result.as_ref().map_err(Clone::clone)?;
+        Ok(ids.iter().filter_map(|id| instances.get(id).cloned()).collect())
     }
 
     fn want(&self, ids: &BTreeSet<String>) {
-        let mut wanted = self.wanted.lock();
+        let mut requested = self.wanted.lock();
         let now = Instant::now();
-        wanted.extend(ids.iter().map(|id| (id.clone(), now)));
+        requested.extend(ids.iter().map(|id| (id.clone(), now)));
     }
 
-    /// Without those that nobody has asked for in a while.
+    /// Returns the recently requested IDs, and evicts the others.
     fn all_wanted(&self, max_age: Duration) -> BTreeSet<String> {
-        let mut wanted = self.wanted.lock();
-        wanted.retain(|_, since| since.elapsed() <= max_age * 4);
-        wanted.keys().cloned().collect()
+        let mut requested = self.wanted.lock();
+        requested.retain(|_, since| since.elapsed() <= max_age * 4);
+        requested.keys().cloned().collect()
     }
 }
 
@@ -124,17 +125,17 @@ mod tests {
     }
 
     impl Aws {
-        /// How many of the instances there are.
+        /// Looks up `ids` and returns the number of instances found.
         async fn get(&self, ids: BTreeSet<String>) -> Result<usize, SourceError> {
-            let found = self.together.get(&ids, AGE, |all| async move {
+            let result = self.together.get(&ids, AGE, |batch_ids| async move {
                 self.asked.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 match self.is_down {
                     true => Err(SourceError::malformed("EC2", "nonsense")),
-                    false => Ok(all.iter().map(|id| instance(id)).collect()),
+                    false => Ok(batch_ids.iter().map(|id| instance(id)).collect()),
                 }
             });
-            found.await.map(|found| found.len())
+            result.await.map(|result| result.len())
         }
 
         fn asked(&self) -> usize {
@@ -147,11 +148,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_who_ask_are_one_question_in_a_while() {
+    async fn concurrent_lookups_share_one_cached_query() {
         let aws = Aws::default();
         for _ in 0..3 {
-            let found = join_all(pairs().map(|ids| aws.get(ids))).await;
-            assert!(found.iter().all(|found| *found == Ok(2)));
+            let results = join_all(pairs().map(|ids| aws.get(ids))).await;
+            assert!(results.iter().all(|results| *results == Ok(2)));
         }
         assert_eq!(aws.asked(), 1);
         assert_eq!(aws.get(["i-new".to_owned()].into()).await, Ok(1));
@@ -162,13 +163,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_error_is_for_all_who_ask_and_soon_forgotten() {
+    async fn errors_are_shared_and_cached_briefly() {
         let aws = Aws {
             is_down: true,
             ..Aws::default()
         };
-        let found = join_all(pairs().map(|ids| aws.get(ids))).await;
-        assert!(found.iter().all(Result::is_err));
+        let results = join_all(pairs().map(|ids| aws.get(ids))).await;
+        assert!(results.iter().all(Result::is_err));
         assert_eq!(aws.asked(), 1);
         tokio::time::sleep(AFTER_ERROR * 2).await;
         assert!(aws.get(["i-a1".to_owned()].into()).await.is_err());

@@ -1,4 +1,4 @@
-//! The client against moto, with faults of the wire between them.
+//! Tests of the client against moto, an AWS mock, through a proxy that injects faults.
 
 #![cfg(test)]
 
@@ -43,8 +43,8 @@ fn in_groups(groups: &[&str]) -> InstanceQuery {
 }
 
 async fn ids(ec2: &Arc<dyn AskEc2>, query: &InstanceQuery) -> Vec<String> {
-    let found = ec2.instances(query).await.unwrap();
-    found.into_iter().map(|instance| instance.id).collect()
+    let instances = ec2.instances(query).await.unwrap();
+    instances.into_iter().map(|instance| instance.id).collect()
 }
 
 fn sorted(mut ids: Vec<String>) -> Vec<String> {
@@ -53,40 +53,40 @@ fn sorted(mut ids: Vec<String>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn instances_are_found_by_everything_that_a_query_can_name() {
+async fn instances_match_every_kind_of_filter() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     let (web, api) = (cloud.add_group("web"), cloud.add_group("api"));
-    let one = cloud.add(&web, &[("role", "front"), ("port", "81")]);
-    let two = cloud.add(&api, &[("role", "back")]);
+    let front = cloud.add(&web, &[("role", "front"), ("port", "81")]);
+    let back = cloud.add(&api, &[("role", "back")]);
     let stopped = cloud.add(&web, &[]);
     cloud.stop(&[&stopped]);
-    let ended = cloud.add(&web, &[]);
-    cloud.remove(&[&ended]);
+    let terminated = cloud.add(&web, &[]);
+    cloud.remove(&[&terminated]);
 
-    let only_one = vec![one.clone()];
-    assert_eq!(ids(&ec2, &in_groups(&[&web])).await, only_one);
-    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, only_one);
-    let both = sorted(vec![one.clone(), two.clone()]);
+    let only_front = vec![front.clone()];
+    assert_eq!(ids(&ec2, &in_groups(&[&web])).await, only_front);
+    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, only_front);
+    let both = sorted(vec![front.clone(), back.clone()]);
     assert_eq!(ids(&ec2, &in_groups(&["web", &api])).await, both);
     assert_eq!(ids(&ec2, &in_groups(&["nobody"])).await, [""; 0]);
     let tagged = InstanceQuery {
         tags: [("role".to_owned(), "f*".to_owned())].into(),
         ..in_groups(&["web", "api"])
     };
-    assert_eq!(ids(&ec2, &tagged).await, only_one);
+    assert_eq!(ids(&ec2, &tagged).await, only_front);
 
-    let found = ec2.instances(&in_groups(&["web"])).await.unwrap();
-    let Instance { vpc, tags, .. } = &found[0];
-    assert_eq!(found[0].zone.as_deref(), Some("eu-west-1a"));
+    let instances = ec2.instances(&in_groups(&["web"])).await.unwrap();
+    let Instance { vpc, tags, .. } = &instances[0];
+    assert_eq!(instances[0].zone.as_deref(), Some("eu-west-1a"));
     assert_eq!(
-        found[0].private_ip.unwrap().to_string(),
-        cloud.private_ip(&one)
+        instances[0].private_ip.unwrap().to_string(),
+        cloud.private_ip(&front)
     );
-    assert!(found[0].public_ip.is_some());
+    assert!(instances[0].public_ip.is_some());
     assert_eq!(tags["port"], "81");
-    assert_eq!(found[0].security_groups[0].name, "web");
-    assert_eq!(found[0].lifecycle, None);
+    assert_eq!(instances[0].security_groups[0].name, "web");
+    assert_eq!(instances[0].lifecycle, None);
     let in_vpc = InstanceQuery {
         vpc: vpc.clone(),
         filters: [(
@@ -100,7 +100,7 @@ async fn instances_are_found_by_everything_that_a_query_can_name() {
 }
 
 #[tokio::test]
-async fn all_pages_are_read_and_a_page_that_fails_fails_the_whole() {
+async fn reads_all_pages_and_fails_if_any_page_fails() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     let web = cloud.add_group("web");
@@ -116,7 +116,7 @@ async fn all_pages_are_read_and_a_page_that_fails_fails_the_whole() {
     ] {
         cloud.gate().set(fault);
         let error = ec2.instances(&query).await.unwrap_err();
-        let is_right = matches!(
+        let is_expected = matches!(
             (fault, &error),
             (Fault::FailingPage, SourceError::Broken { .. })
                 | (
@@ -124,14 +124,14 @@ async fn all_pages_are_read_and_a_page_that_fails_fails_the_whole() {
                     SourceError::Malformed { .. }
                 )
         );
-        assert!(is_right, "{fault:?}: {error:?}");
+        assert!(is_expected, "{fault:?}: {error:?}");
     }
     cloud.mend();
     assert_eq!(ids(&ec2, &query).await.len(), 12);
 }
 
 #[tokio::test]
-async fn five_thousand_instances_are_five_calls() {
+async fn five_thousand_instances_take_five_calls() {
     let cloud = Cloud::start();
     cloud.add(&cloud.add_group("web"), &[("port", "81")]);
     let describe = [("Action", "DescribeInstances")];
@@ -143,44 +143,44 @@ async fn five_thousand_instances_are_five_calls() {
         page_size: 1000,
         ..settings(&cloud)
     });
-    let found = ec2.instances(&in_groups(&["web"])).await.unwrap();
-    let ids: BTreeSet<_> = found.iter().map(|instance| &instance.id).collect();
-    assert_eq!((found.len(), ids.len()), (5000, 5000));
+    let instances = ec2.instances(&in_groups(&["web"])).await.unwrap();
+    let ids: BTreeSet<_> = instances.iter().map(|instance| &instance.id).collect();
+    assert_eq!((instances.len(), ids.len()), (5000, 5000));
     assert_eq!(gate.actions(), ["DescribeInstances"; 5]);
 }
 
 #[tokio::test]
-async fn each_kind_of_failure_is_told_apart() {
+async fn failures_are_classified() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     let query = in_groups(&["web"]);
-    let failing = async |fault| {
+    let error_for = async |fault| {
         cloud.gate().set(fault);
         ec2.instances(&query).await.unwrap_err()
     };
-    let error = failing(Fault::Throttled).await;
+    let error = error_for(Fault::Throttled).await;
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
     assert!(
         error.to_string().contains("RequestLimitExceeded"),
         "{error}"
     );
-    let error = failing(Fault::Denied).await;
+    let error = error_for(Fault::Denied).await;
     assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
-    let words = "EC2 DescribeInstances in eu-west-1 denied access";
-    assert!(error.to_string().starts_with(words), "{error}");
-    let error = failing(Fault::Down).await;
+    let fragment = "EC2 DescribeInstances in eu-west-1 denied access";
+    assert!(error.to_string().starts_with(fragment), "{error}");
+    let error = error_for(Fault::Down).await;
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
     );
-    let error = failing(Fault::OtherPage).await;
+    let error = error_for(Fault::OtherPage).await;
     assert!(matches!(error, SourceError::Malformed { .. }), "{error:?}");
     cloud.gate().set(Fault::Slow);
-    let impatient = connect(Ec2Settings {
+    let short_timeout = connect(Ec2Settings {
         timeout: Duration::from_millis(300),
         ..settings(&cloud)
     });
-    let error = impatient.instances(&query).await.unwrap_err();
+    let error = short_timeout.instances(&query).await.unwrap_err();
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
@@ -190,7 +190,7 @@ async fn each_kind_of_failure_is_told_apart() {
 }
 
 #[tokio::test]
-async fn a_call_is_tried_again_with_pauses() {
+async fn throttled_call_is_retried() {
     let cloud = Cloud::start();
     let ec2 = connect(Ec2Settings {
         attempts: Some(3),
@@ -203,24 +203,24 @@ async fn a_call_is_tried_again_with_pauses() {
 }
 
 #[tokio::test]
-async fn regions_and_accounts_are_put_together() {
+async fn queries_span_regions_and_accounts() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
-    let here = cloud.add(&cloud.add_group("web"), &[]);
-    let there = cloud.add_in("us-east-1", &cloud.add_group_in("us-east-1", "web"), &[]);
+    let local = cloud.add(&cloud.add_group("web"), &[]);
+    let remote = cloud.add_in("us-east-1", &cloud.add_group_in("us-east-1", "web"), &[]);
     let query = InstanceQuery {
         regions: ["eu-west-1".to_owned(), "us-east-1".to_owned()].into(),
         ..in_groups(&["web"])
     };
     assert_eq!(
         ids(&ec2, &query).await,
-        sorted(vec![here.clone(), there.clone()])
+        sorted(vec![local.clone(), remote.clone()])
     );
     let regions = ec2.instances(&query).await.unwrap();
-    let regions: BTreeSet<_> = regions.into_iter().map(|found| found.region).collect();
+    let regions: BTreeSet<_> = regions.into_iter().map(|instance| instance.region).collect();
     assert_eq!(regions, query.regions);
 
-    let (role, theirs) = cloud.add_account("222222222222");
+    let (role, other_account_instance) = cloud.add_account("222222222222");
     let as_role = InstanceQuery {
         roles: [role.clone()].into(),
         ..InstanceQuery::default()
@@ -234,12 +234,12 @@ async fn regions_and_accounts_are_put_together() {
     cloud.gate().set(Fault::RoleDenied);
     let error = ec2.instances(&as_role).await.unwrap_err();
     assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
-    for words in [role.as_str(), "must allow sts:AssumeRole"] {
-        assert!(error.to_string().contains(words), "{error}");
+    for fragment in [role.as_str(), "must allow sts:AssumeRole"] {
+        assert!(error.to_string().contains(fragment), "{error}");
     }
     cloud.mend();
     let denied = cloud.gate().count("AssumeRole");
-    // A refusal counts for some seconds.
+    // A denial is cached for a few seconds.
     let allowed = async {
         while ec2.instances(&as_role).await.is_err() {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -247,7 +247,7 @@ async fn regions_and_accounts_are_put_together() {
     };
     let allowed = tokio::time::timeout(Duration::from_secs(60), allowed).await;
     allowed.expect("AssumeRole is retried");
-    assert_eq!(ids(&ec2, &as_role).await, [theirs]);
+    assert_eq!(ids(&ec2, &as_role).await, [other_account_instance]);
     assert_eq!(cloud.gate().count("AssumeRole"), denied + 1);
     ids(&ec2, &as_role).await;
     let assumed = cloud.gate().count("AssumeRole") - denied;
@@ -255,14 +255,14 @@ async fn regions_and_accounts_are_put_together() {
 }
 
 #[tokio::test]
-async fn credentials_that_have_expired_are_asked_for_anew() {
+async fn expired_credentials_are_refreshed() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 1);
-    let own = cloud.add_account("123456789012").0;
+    let role = cloud.add_account("123456789012").0;
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
-        roles: [own].into(),
+        roles: [role].into(),
         ..InstanceQuery::default()
     };
     assert_eq!(ids(&ec2, &query).await, blue);
@@ -274,23 +274,23 @@ async fn credentials_that_have_expired_are_asked_for_anew() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_off_keeps_nobody_from_asking() {
+async fn clock_skew_is_corrected() {
     let cloud = Cloud::start();
     let ec2 = connect(Ec2Settings {
         attempts: Some(2),
         ..settings(&cloud)
     });
-    let one = cloud.add(&cloud.add_group("web"), &[]);
+    let instance_id = cloud.add(&cloud.add_group("web"), &[]);
     cloud.gate().set(Fault::OtherClock);
-    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [one.as_str()]);
+    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id.as_str()]);
     assert_eq!(cloud.gate().count("DescribeInstances"), 2);
-    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [one]);
-    let asked = cloud.gate().count("DescribeInstances");
-    assert_eq!(asked, 3, "the clock skew is remembered");
+    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id]);
+    let calls = cloud.gate().count("DescribeInstances");
+    assert_eq!(calls, 3, "the clock skew is remembered");
 }
 
 #[tokio::test]
-async fn auto_scaling_says_who_is_in_service() {
+async fn lifecycle_comes_from_auto_scaling() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 3);
@@ -300,9 +300,9 @@ async fn auto_scaling_says_who_is_in_service() {
         ..InstanceQuery::default()
     };
     cloud.set_aside("blue", &blue[0]);
-    let found = ec2.instances(&query).await.unwrap();
-    assert_eq!(found.len(), 3);
-    for instance in found {
+    let instances = ec2.instances(&query).await.unwrap();
+    assert_eq!(instances.len(), 3);
+    for instance in instances {
         assert_eq!(instance.auto_scaling_group(), Some("blue"));
         let state = instance.lifecycle.as_ref().unwrap().0.as_str();
         let expected = if instance.id == blue[0] {
@@ -322,15 +322,15 @@ async fn auto_scaling_says_who_is_in_service() {
         error.to_string().contains("DescribeAutoScalingGroups"),
         "{error}"
     );
-    let other = connect(Ec2Settings {
+    let without_lifecycle = connect(Ec2Settings {
         lifecycle: false,
         ..settings(&cloud)
     });
-    assert_eq!(ids(&other, &query).await.len(), 3);
+    assert_eq!(ids(&without_lifecycle, &query).await.len(), 3);
 }
 
 #[tokio::test]
-async fn who_waits_in_a_warm_pool_or_is_about_to_go_is_not_in_service() {
+async fn warm_pool_and_interrupted_spot_are_not_in_service() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 3);
@@ -340,24 +340,24 @@ async fn who_waits_in_a_warm_pool_or_is_about_to_go_is_not_in_service() {
     };
     cloud.warm(&blue[0]);
     let serving = async |query| {
-        let found = ec2.instances(query).await.unwrap();
-        let serving = found.into_iter().filter(Instance::is_in_service);
+        let instances = ec2.instances(query).await.unwrap();
+        let serving = instances.into_iter().filter(Instance::is_in_service);
         serving.map(|instance| instance.id).collect::<Vec<_>>()
     };
     assert_eq!(serving(&query).await, sorted(blue[1..].to_vec()));
     let spot = cloud.gate().count("DescribeSpotInstanceRequests");
     assert_eq!(spot, 0, "there are no Spot Instances");
 
-    let (stays, goes) = (cloud.add_spot(), cloud.add_spot());
+    let (surviving, interrupted) = (cloud.add_spot(), cloud.add_spot());
     let query = in_groups(&["default"]);
     assert_eq!(serving(&query).await.len(), 2);
-    cloud.interrupt(&goes);
-    assert_eq!(serving(&query).await, [stays]);
+    cloud.interrupt(&interrupted);
+    assert_eq!(serving(&query).await, [surviving]);
 
     cloud.gate().set(Fault::SpotDenied);
-    let unwatched = ec2.instances(&query).await.unwrap();
-    assert_eq!(unwatched.len(), 2);
-    let warning = unwatched[0].warning.as_deref().unwrap();
+    let unchecked = ec2.instances(&query).await.unwrap();
+    assert_eq!(unchecked.len(), 2);
+    let warning = unchecked[0].warning.as_deref().unwrap();
     assert!(
         warning.contains("grant ec2:DescribeSpotInstanceRequests"),
         "{warning}"
@@ -365,11 +365,11 @@ async fn who_waits_in_a_warm_pool_or_is_about_to_go_is_not_in_service() {
 }
 
 #[tokio::test]
-async fn who_stops_waiting_leaves_nothing_half_done() {
+async fn cancelled_query_leaves_client_usable() {
     let cloud = Cloud::start();
     let ec2 = connect(settings(&cloud));
     cloud.gate().set(Fault::Slow);
-    let begun = Instant::now();
+    let start = Instant::now();
     let limit = Duration::from_millis(200);
     let query = in_groups(&["web"]);
     assert!(
@@ -377,13 +377,13 @@ async fn who_stops_waiting_leaves_nothing_half_done() {
             .await
             .is_err()
     );
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    assert!(start.elapsed() < Duration::from_secs(5));
     cloud.mend();
     assert_eq!(ids(&ec2, &query).await, [""; 0]);
 }
 
 #[tokio::test]
-async fn call_times_out_with_its_name_however_many_attempts_are_allowed() {
+async fn operation_timeout_bounds_retries_and_names_the_call() {
     let cloud = Cloud::start();
     let ec2 = connect(Ec2Settings {
         timeout: Duration::from_millis(400),

@@ -1,16 +1,14 @@
-//! Elastic IPs: two clients that want the same, and what is refused.
+//! Tests of Elastic IP moves: races between two clients, and missing permissions.
 
 use hafleet_aws::{ElasticIp, PrivateAddress};
 
 use super::*;
 
-/// An Elastic IP by its id.
 async fn look(ec2: &Arc<dyn AskEc2>, id: &str) -> ElasticIp {
-    let found = ec2.elastic_ips(None, &[id.to_owned()].into()).await;
-    found.unwrap().remove(0)
+    let result = ec2.elastic_ips(None, &[id.to_owned()].into()).await;
+    result.unwrap().remove(0)
 }
 
-/// The private addresses of an instance.
 async fn places(ec2: &Arc<dyn AskEc2>, instance: &str) -> Vec<PrivateAddress> {
     let instances = [instance.to_owned()].into();
     ec2.private_addresses(Some(REGION), &instances)
@@ -19,7 +17,7 @@ async fn places(ec2: &Arc<dyn AskEc2>, instance: &str) -> Vec<PrivateAddress> {
 }
 
 #[tokio::test]
-async fn an_address_is_taken_from_nobody_who_got_it_meanwhile() {
+async fn stale_client_cannot_steal_reassociated_address() {
     let cloud = Cloud::start();
     let group = cloud.add_group("web");
     let nodes = [(); 3].map(|()| cloud.add(&group, &[]));
@@ -28,44 +26,44 @@ async fn an_address_is_taken_from_nobody_who_got_it_meanwhile() {
     }
     let id = cloud.add_elastic_ip();
     let ec2 = connect(settings(&cloud));
-    let asked = [id.clone(), "eipalloc-00000000".to_owned()].into();
-    let found = ec2.elastic_ips(None, &asked).await.unwrap();
-    assert_eq!(found.len(), 1, "the unknown ID is omitted");
+    let ids = [id.clone(), "eipalloc-00000000".to_owned()].into();
+    let existing = ec2.elastic_ips(None, &ids).await.unwrap();
+    assert_eq!(existing.len(), 1, "the unknown ID is omitted");
 
-    let free = look(&ec2, &id).await;
-    assert_eq!(free.association, None);
+    let unassociated = look(&ec2, &id).await;
+    assert_eq!(unassociated.association, None);
     let first = places(&ec2, &nodes[0]).await;
-    let [own, spare] = &first[..] else {
+    let [primary, secondary] = &first[..] else {
         panic!("{first:?}")
     };
-    assert!(own.is_primary && own.public.is_some(), "{own:?}");
-    assert!(!spare.is_primary && spare.public.is_none(), "{spare:?}");
-    let there = ec2.associate(&free, spare).await.unwrap();
-    let here = look(&ec2, &id).await;
-    assert_eq!(here.association, there);
-    assert_eq!(there.unwrap().instance.as_ref(), Some(&nodes[0]));
-    let public = |places: Vec<PrivateAddress>| places.last().and_then(|place| place.public);
-    assert_eq!(public(places(&ec2, &nodes[0]).await), Some(here.address));
+    assert!(primary.is_primary && primary.public.is_some(), "{primary:?}");
+    assert!(!secondary.is_primary && secondary.public.is_none(), "{secondary:?}");
+    let association = ec2.associate(&unassociated, secondary).await.unwrap();
+    let associated = look(&ec2, &id).await;
+    assert_eq!(associated.association, association);
+    assert_eq!(association.unwrap().instance.as_ref(), Some(&nodes[0]));
+    let public = |addresses: Vec<PrivateAddress>| addresses.last().and_then(|address| address.public);
+    assert_eq!(public(places(&ec2, &nodes[0]).await), Some(associated.address));
     assert_eq!(first[0], places(&ec2, &nodes[0]).await[0], "the primary address is unchanged");
 
-    // One leader moves it on while another, who has read the same, sleeps.
+    // One leader moves the address while another leader, which read the same state, is paused.
     let (second, third) = (places(&ec2, &nodes[1]).await, places(&ec2, &nodes[2]).await);
-    ec2.may_move(&here, &second[1]).await.unwrap();
+    ec2.may_move(&associated, &second[1]).await.unwrap();
     assert_eq!(
         cloud.holder(&id).as_ref(),
         Some(&nodes[0]),
         "a dry run changes nothing"
     );
-    ec2.release(&here).await.unwrap();
+    ec2.release(&associated).await.unwrap();
     assert_eq!(cloud.holder(&id), None);
-    assert!(ec2.associate(&here, &second[1]).await.unwrap().is_some());
-    ec2.release(&here).await.unwrap();
-    assert_eq!(ec2.associate(&here, &third[1]).await, Ok(None));
+    assert!(ec2.associate(&associated, &second[1]).await.unwrap().is_some());
+    ec2.release(&associated).await.unwrap();
+    assert_eq!(ec2.associate(&associated, &third[1]).await, Ok(None));
     assert_eq!(cloud.holder(&id).as_ref(), Some(&nodes[1]));
 }
 
 #[tokio::test]
-async fn what_may_not_be_done_is_named_by_its_permission_and_tried_once() {
+async fn denial_names_permission_and_moves_are_not_retried() {
     let cloud = Cloud::start();
     let node = cloud.add(&cloud.add_group("web"), &[]);
     let id = cloud.add_elastic_ip();
@@ -73,20 +71,20 @@ async fn what_may_not_be_done_is_named_by_its_permission_and_tried_once() {
         attempts: Some(3),
         ..settings(&cloud)
     });
-    let place = places(&ec2, &node).await.remove(0);
-    let free = look(&ec2, &id).await;
-    assert!(ec2.associate(&free, &place).await.unwrap().is_some());
-    let here = look(&ec2, &id).await;
+    let target = places(&ec2, &node).await.remove(0);
+    let unassociated = look(&ec2, &id).await;
+    assert!(ec2.associate(&unassociated, &target).await.unwrap().is_some());
+    let associated = look(&ec2, &id).await;
     cloud.gate().set(Fault::ReleaseDenied);
-    for refused in [ec2.may_move(&here, &place).await, ec2.release(&here).await] {
-        let error = refused.unwrap_err();
+    for result in [ec2.may_move(&associated, &target).await, ec2.release(&associated).await] {
+        let error = result.unwrap_err();
         assert!(matches!(error, SourceError::Refused { .. }), "{error:?}");
-        let words = "the permission ec2:DisassociateAddress is missing";
-        assert!(error.to_string().contains(words), "{error}");
+        let fragment = "the permission ec2:DisassociateAddress is missing";
+        assert!(error.to_string().contains(fragment), "{error}");
     }
     cloud.gate().set(Fault::Throttled);
     let before = cloud.gate().count("DisassociateAddress");
-    let error = ec2.release(&here).await.unwrap_err();
+    let error = ec2.release(&associated).await.unwrap_err();
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
     assert_eq!(cloud.gate().count("DisassociateAddress"), before + 1);
 }
