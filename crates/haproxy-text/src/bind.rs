@@ -1,24 +1,25 @@
-//! `bind` lines: where HAProxy listens (Configuration Manual, section 4.2, `bind`).
+//! Parsing of `bind` lines (Configuration Manual, section 4.2, `bind`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use crate::{plain_words, sections};
 
-/// Bind options with which a socket is not what its address says: in another network namespace or on one interface only.
+/// Options that restrict a socket to one interface or network namespace, so that its address alone does not identify
+/// it.
 const ELSEWHERE: [&str; 2] = ["interface", "namespace"];
 
-/// What a `bind` line says.
+/// A parsed `bind` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind<'t> {
-    /// Where it listens, as it is written.
+    /// The listening addresses, as written.
     pub addresses: Vec<&'t str>,
-    /// Its options, each before its value.
+    /// The remaining words: each option, followed by its value if it has one.
     pub options: Vec<&'t str>,
 }
 
 impl<'t> Bind<'t> {
-    /// Reads `line`; none of another.
+    /// Parses `line`, or returns `None` if it is not a `bind` line.
     pub fn read(line: &'t str) -> Option<Self> {
         match plain_words(line).as_slice() {
             ["bind", addresses, options @ ..] => Some(Self {
@@ -29,50 +30,51 @@ impl<'t> Bind<'t> {
         }
     }
 
-    /// Whether it has one of `options`.
+    /// Returns whether the line has any of `options`.
     pub fn has(&self, options: &[&str]) -> bool {
         self.options.iter().any(|option| options.contains(option))
     }
 }
 
-/// One address of a `bind` line whose ports are plain numbers.
+/// One address of a `bind` line whose ports are numeric literals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawBind<'t> {
-    /// The frontend or listen section that it is in; none for lines of a section that stands elsewhere.
+    /// The name of the enclosing `frontend` or `listen` section. `None` if the text is a fragment without a header.
     pub section: Option<&'t str>,
-    /// The line, as it is written.
+    /// The whole line, as written.
     pub line: &'t str,
-    /// The ports, mostly one.
     pub ports: RangeInclusive<u16>,
-    /// The address, if this is TCP on one that every node has by this line alone.
+    /// The IP address, if the line unconditionally binds a TCP socket to it on every node.
     address: Option<IpAddr>,
 }
 
 impl RawBind<'_> {
-    /// Whether connections to `port` would surely be divided between this bind and another on `address`, or on all addresses if
-    /// absent. The system leads those to a single address there, also where somebody else listens on all.
+    /// Returns whether this bind would certainly share connections with another bind on `address` and `port`. `None`
+    /// means the wildcard address.
+    ///
+    /// A specific address does not overlap with the wildcard, because the kernel prefers the more specific socket.
     pub fn divides(&self, address: Option<IpAddr>, port: u16) -> bool {
-        let is_same = match address {
-            None => self.address.is_some_and(|own| own.is_unspecified()),
+        let is_same_address = match address {
+            None => self.address.is_some_and(|bound| bound.is_unspecified()),
             Some(_) => self.address == address,
         };
-        is_same && self.ports.contains(&port)
+        is_same_address && self.ports.contains(&port)
     }
 }
 
-/// The binds in `text`: whole sections, or lines of one.
+/// Returns the binds in `text`, which is either whole sections or the body of one.
 pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
-    let (mut found, mut conditions) = (Vec::new(), 0_usize);
+    let (mut binds, mut if_depth) = (Vec::new(), 0_usize);
     for section in sections(text) {
-        let has_clients = ["frontend", "listen"].contains(&section.kind());
-        let name = section.name().filter(|_| has_clients);
-        let begin = found.len();
+        let is_frontend = ["frontend", "listen"].contains(&section.kind());
+        let name = section.name().filter(|_| is_frontend);
+        let section_start = binds.len();
         for (_, line) in section.lines {
             match plain_words(line).first().copied() {
-                Some(".if") => conditions += 1,
-                Some(".endif") => conditions = conditions.saturating_sub(1),
-                // Nothing of this section listens.
-                Some("disabled") => found[begin..]
+                Some(".if") => if_depth += 1,
+                Some(".endif") => if_depth = if_depth.saturating_sub(1),
+                // A disabled proxy does not listen.
+                Some("disabled") => binds[section_start..]
                     .iter_mut()
                     .for_each(|bind: &mut RawBind<'_>| bind.address = None),
                 _ => {}
@@ -80,34 +82,34 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
             let Some(bind) = Bind::read(line) else {
                 continue;
             };
-            let is_sure = conditions == 0 && !bind.has(&ELSEWHERE);
-            found.extend(bind.addresses.iter().filter_map(|text| {
+            let is_unconditional = if_depth == 0 && !bind.has(&ELSEWHERE);
+            binds.extend(bind.addresses.iter().filter_map(|text| {
                 let (host, port) = text.rsplit_once(':')?;
                 let (first, last) = port.split_once('-').unwrap_or((port, port));
                 Some(RawBind {
                     section: name,
                     line: line.trim(),
                     ports: first.parse().ok()?..=last.parse().ok()?,
-                    address: address(host).filter(|_| is_sure),
+                    address: address(host).filter(|_| is_unconditional),
                 })
             }));
         }
     }
-    found
+    binds
 }
 
-/// The address and the port of a TCP socket, such as `ipv4@192.0.2.1:80`. The address is unspecified where all are meant.
+/// Parses a TCP address and port, such as `ipv4@192.0.2.1:80`. A wildcard yields the unspecified address.
 pub fn place(text: &str) -> Option<(IpAddr, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port > 0)?;
     Some((address(host)?, port))
 }
 
-/// What HAProxy takes `host` for; none of names.
+/// Parses the host part of an address as HAProxy does. Returns `None` for a host name.
 pub fn address(host: &str) -> Option<IpAddr> {
-    let protocols = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
-    let named = protocols.iter().find_map(|name| host.strip_prefix(name));
-    match named.unwrap_or(host) {
+    let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
+    let stripped = prefixes.iter().find_map(|prefix| host.strip_prefix(prefix));
+    match stripped.unwrap_or(host) {
         "" | "*" if host.contains('6') => Some(Ipv6Addr::UNSPECIFIED.into()),
         "" | "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
         host => host.trim_matches(['[', ']']).parse().ok(),
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_surely_divides_connections_does() {
+    fn only_certain_overlaps_are_reported() {
         for line in [
             "bind :80",
             "  bind *:80 name http",
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_known_wherever_they_are_bound() {
+    fn port_ranges_are_parsed_for_specific_addresses() {
         let binds = raw_binds("frontend a\n bind 192.0.2.1:80-81,:x\nbackend b\n");
         let ports: Vec<_> = binds.iter().flat_map(|bind| bind.ports.clone()).collect();
         assert_eq!((ports, binds[0].section), (vec![80, 81], Some("a")));

@@ -1,47 +1,46 @@
-//! Which words of a configuration name files.
+//! Finds the file references in a configuration.
 
 use std::ops::Range;
 
 use super::words;
 
-/// A word of a configuration, or a part of one, that names a file.
+/// A reference to a file, which may be a whole word or part of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedFile<'t> {
-    /// Its line, counted from 1.
+    /// The one-based line number.
     pub line: usize,
-    /// Where its name stands in the whole text, in bytes, without quotes.
+    /// The byte range of the name in the whole text, excluding quotes.
     pub range: Range<usize>,
-    /// The name as it stands there: variables and escapes are not resolved.
+    /// The name as written, with variables and escapes unresolved.
     pub name: &'t str,
-    /// What HAProxy takes the file for.
     pub kind: FileKind,
 }
 
-/// What HAProxy takes a file for.
+/// The purpose for which HAProxy loads a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// Keys and values.
+    /// A map of keys to values.
     Map,
-    /// Patterns of an ACL.
+    /// A list of ACL patterns.
     List,
-    /// A program in Lua.
+    /// A Lua script.
     Lua,
-    /// An answer, or the body of one.
+    /// An HTTP response or response body.
     Page,
     /// A response body in log format (`lf-file`), whose expressions HAProxy evaluates.
     FormatPage,
-    /// What certificates and signatures are checked by: authorities, revocation lists, public keys. It may be a directory.
+    /// CA certificates, revocation lists or public keys used for verification. It may be a directory.
     Authority,
-    /// Certificates with their keys, or one part of them. It may be a directory.
+    /// A certificate, its private key or a related file. It may be a directory.
     Certificate,
-    /// A list of certificates (`crt-list`).
+    /// A `crt-list` file.
     CertificateList,
-    /// Anything else that HAProxy reads when it starts, such as keys of TLS tickets or the configuration of a filter.
+    /// Any other file that HAProxy reads at startup, such as TLS ticket keys or a filter's configuration.
     Other,
 }
 
 impl FileKind {
-    /// Whether a spec can have files of this kind: none of them has secrets.
+    /// Returns whether a spec may include files of this kind, which is the case for kinds without secrets.
     pub fn is_for_spec(self) -> bool {
         matches!(self, Authority | FormatPage | List | Lua | Map | Page)
     }
@@ -49,7 +48,7 @@ impl FileKind {
 
 use FileKind::{Authority, Certificate, CertificateList, FormatPage, List, Lua, Map, Other, Page};
 
-/// Lines that name a file: their first word, and which word behind it is the file.
+/// Keywords with a file argument, and the index of that argument in the line.
 const LINES: [(&str, usize, FileKind); 9] = [
     ("51degrees-data-file", 1, Other),
     ("deviceatlas-json-file", 1, Other),
@@ -62,7 +61,7 @@ const LINES: [(&str, usize, FileKind); 9] = [
     ("wurfl-data-file", 1, Other),
 ];
 
-/// Lines with options that name files: their first word, and how many words stand before the options.
+/// Keywords whose options can refer to files, and the index of the first option in the line.
 const LINES_WITH_OPTIONS: [(&str, usize); 8] = [
     ("bind", 2),
     ("default-bind", 1),
@@ -74,7 +73,7 @@ const LINES_WITH_OPTIONS: [(&str, usize); 8] = [
     ("ssl-f-use", 1),
 ];
 
-/// Options of those lines whose next word is a file.
+/// The options of those keywords whose value is a file.
 const OPTIONS: [(&str, FileKind); 12] = [
     ("ca-file", Authority),
     ("ca-sign-file", Certificate),
@@ -90,89 +89,90 @@ const OPTIONS: [(&str, FileKind); 12] = [
     ("tls-ticket-keys", Other),
 ];
 
-/// The files that `text` names, in its order. What is no file although it stands in the place of one is left out: `@system-ca`,
-/// `virt@hosts`. Of `opt@hosts.map`, the file is `hosts.map`.
+/// Returns the file references in `text`, in order.
+///
+/// Virtual names such as `@system-ca` and `virt@hosts` are skipped. For `opt@hosts.map`, the file is `hosts.map`.
 pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let words: Vec<_> = words::standing(line).collect();
-        let begins_at = found.len();
-        let mut note = |kind, word: &'_ str| {
-            // Each word is a part of the text.
-            let from = word.as_ptr().addr() - text.as_ptr().addr();
-            let range = from..from + word.len();
+        let line_start = files.len();
+        let mut emit = |kind, word: &'_ str| {
+            // Every word is a subslice of `text`, so its address gives its offset.
+            let start = word.as_ptr().addr() - text.as_ptr().addr();
+            let range = start..start + word.len();
             let name = text.get(range.clone()).unwrap_or_default();
-            found.push(NamedFile {
+            files.push(NamedFile {
                 line: index + 1,
                 range,
                 name,
                 kind,
             });
         };
-        by_keywords(&words, &mut note);
-        by_patterns(&words, &mut note);
+        by_keywords(&words, &mut emit);
+        by_patterns(&words, &mut emit);
         for word in &words {
-            by_arguments(word, &mut note);
+            by_arguments(word, &mut emit);
         }
-        if let Some(of_line) = found.get_mut(begins_at..) {
-            of_line.sort_by_key(|file| file.range.start);
+        if let Some(line_files) = files.get_mut(line_start..) {
+            line_files.sort_by_key(|file| file.range.start);
         }
     }
-    found
+    files
 }
 
-/// Notes `word`, if it is the name of a file.
-fn add<'t>(kind: FileKind, word: &'t str, note: &mut impl FnMut(FileKind, &'t str)) {
-    let is_around = |c: char| "\"'\\".contains(c);
-    let word = word.trim().trim_matches(is_around);
+/// Strips quotes and prefixes from `word`, and emits it unless it is a virtual name.
+fn add<'t>(kind: FileKind, word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
+    let is_quoting = |c: char| "\"'\\".contains(c);
+    let word = word.trim().trim_matches(is_quoting);
     let name = match word.split_once('@') {
         Some(("opt" | "file", name)) => name,
         Some(("" | "virt", _)) => return,
         _ => word,
     };
     if !name.is_empty() {
-        note(kind, name);
+        emit(kind, name);
     }
 }
 
-/// Finds files that stand behind a keyword.
-fn by_keywords<'t>(words: &[&'t str], note: &mut impl FnMut(FileKind, &'t str)) {
+/// Finds files that are the argument of a keyword or option.
+fn by_keywords<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
     let Some(first) = words.first().map(|word| words::without_quotes(word)) else {
         return;
     };
-    if let Some((_, at, kind)) = LINES.iter().find(|(line, ..)| *line == first) {
-        if let Some(word) = words.get(*at) {
-            add(*kind, word, note);
+    if let Some((_, index, kind)) = LINES.iter().find(|(keyword, ..)| *keyword == first) {
+        if let Some(word) = words.get(*index) {
+            add(*kind, word, emit);
         }
-    } else if let Some((_, before)) = LINES_WITH_OPTIONS.iter().find(|(line, _)| *line == first) {
-        let mut rest = words.iter().skip(*before);
+    } else if let Some((_, options_start)) = LINES_WITH_OPTIONS.iter().find(|(keyword, _)| *keyword == first) {
+        let mut rest = words.iter().skip(*options_start);
         while let Some(option) = rest.next() {
             let file = OPTIONS.iter().find(|(name, _)| name == option);
             if let Some((_, kind)) = file
                 && let Some(word) = rest.next()
             {
-                add(*kind, word, note);
+                add(*kind, word, emit);
             }
         }
     } else {
-        let answers = ["return", "deny", "tarpit"];
-        let begins_at = match (first, words.get(1)) {
+        let reply_actions = ["return", "deny", "tarpit"];
+        let arguments_start = match (first, words.get(1)) {
             ("http-error", _) => 1,
             ("http-request" | "http-response" | "http-after-response", Some(action))
-                if answers.contains(action) =>
+                if reply_actions.contains(action) =>
             {
                 2
             }
             _ => return,
         };
-        of_answer(words.iter().skip(begins_at), note);
+        of_answer(words.iter().skip(arguments_start), emit);
     }
 }
 
-/// Finds the page of an answer that HAProxy gives itself.
+/// Finds the file of a response that HAProxy generates itself.
 fn of_answer<'a, 't: 'a>(
     mut words: impl Iterator<Item = &'a &'t str>,
-    note: &mut impl FnMut(FileKind, &'t str),
+    emit: &mut impl FnMut(FileKind, &'t str),
 ) {
     while let Some(word) = words.next() {
         match *word {
@@ -180,10 +180,10 @@ fn of_answer<'a, 't: 'a>(
             "errorfile" | "file" | "lf-file" => {
                 if let Some(file) = words.next() {
                     let kind = if *word == "lf-file" { FormatPage } else { Page };
-                    add(kind, file, note);
+                    add(kind, file, emit);
                 }
             }
-            // What stands behind these is no keyword, whatever it is called.
+            // Skip the value, which could look like a keyword.
             "content-type" | "deny_status" | "errorfiles" | "lf-string" | "status" | "string" => {
                 words.next();
             }
@@ -193,44 +193,44 @@ fn of_answer<'a, 't: 'a>(
     }
 }
 
-/// Finds the files of ACLs, with and without names (Configuration Manual, section 7.1, "ACL basics").
-fn by_patterns<'t>(words: &[&'t str], note: &mut impl FnMut(FileKind, &'t str)) {
+/// Finds the pattern files of named and anonymous ACLs (Configuration Manual, section 7.1, "ACL basics").
+fn by_patterns<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_acl = words.first() == Some(&"acl");
     let mut rest = words.iter().skip(if is_acl { 3 } else { 0 }).peekable();
-    // Whether what comes is flags, behind a sample.
-    let mut are_flags = is_acl;
+    // Whether the next word is in the flag list that follows a sample fetch.
+    let mut in_flags = is_acl;
     let mut kind = List;
     while let Some(word) = rest.next() {
         match *word {
             "{" | "!{" => {
                 rest.next();
-                (are_flags, kind) = (true, List);
+                (in_flags, kind) = (true, List);
             }
-            "-M" if are_flags => kind = Map,
-            "-f" if are_flags => {
+            "-M" if in_flags => kind = Map,
+            "-f" if in_flags => {
                 if let Some(file) = rest.next() {
-                    add(kind, file, note);
+                    add(kind, file, emit);
                 }
             }
-            "-m" | "-u" if are_flags => drop(rest.next()),
+            "-m" | "-u" if in_flags => drop(rest.next()),
             "-i" | "-n" => {}
-            _ => are_flags = false,
+            _ => in_flags = false,
         }
     }
 }
 
 /// Finds the files of converters and actions in `word`, such as `map_dom(/etc/haproxy/hosts.map,none)`.
-fn by_arguments<'t>(word: &'t str, note: &mut impl FnMut(FileKind, &'t str)) {
+fn by_arguments<'t>(word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     for (open, _) in word.match_indices('(') {
-        let (before, behind) = word.split_at(open);
-        let name = before.trim_end_matches(is_name).len();
-        let mut arguments = behind.trim_start_matches('(').split([',', ')']);
-        let (kind, argument) = match before.split_at(name).1 {
+        let (before, after) = word.split_at(open);
+        let name_start = before.trim_end_matches(is_name).len();
+        let mut arguments = after.trim_start_matches('(').split([',', ')']);
+        let (kind, argument) = match before.split_at(name_start).1 {
             "map" | "set-map" | "add-map" | "del-map" => (Map, arguments.next()),
             name if name.starts_with("map_") => (Map, arguments.next()),
             "add-acl" | "del-acl" => (List, arguments.next()),
-            // A secret or a variable may stand there too.
+            // The key may also be a secret or a variable.
             "jwt_verify" => {
                 let key = arguments.nth(1);
                 (Authority, key.filter(|key| key.contains(".pem")))
@@ -238,7 +238,7 @@ fn by_arguments<'t>(word: &'t str, note: &mut impl FnMut(FileKind, &'t str)) {
             _ => continue,
         };
         if let Some(argument) = argument {
-            add(kind, argument, note);
+            add(kind, argument, emit);
         }
     }
 }
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_told_from_all_else() {
+    fn finds_only_file_references() {
         let cases: [(&str, &[(FileKind, &str)]); 36] = [
             ("lua-load /etc/a.lua 10 b.lua", &[(Lua, "/etc/a.lua")]),
             (" \"lua-load-per-thread\" 'a.lua'", &[(Lua, "a.lua")]),
@@ -368,12 +368,12 @@ mod tests {
     }
 
     #[test]
-    fn files_are_told_with_their_lines_whatever_stands_around_them() {
+    fn line_numbers_handle_crlf_conditionals_and_unicode() {
         let text = "global\r\n\tlua-load a.lua\r\n.if defined(X)\n acl ä path,map(b.map) -f c.lst\n.endif\n\nerrorfile 503 d.http";
-        let found = named_files(text);
-        let found: Vec<_> = found.iter().map(|file| (file.line, file.name)).collect();
+        let files = named_files(text);
+        let files: Vec<_> = files.iter().map(|file| (file.line, file.name)).collect();
         let expected = [(2, "a.lua"), (4, "b.map"), (4, "c.lst"), (7, "d.http")];
-        assert_eq!(found, expected);
+        assert_eq!(files, expected);
         assert_eq!(named_files(""), []);
     }
 }

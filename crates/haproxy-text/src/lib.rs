@@ -1,8 +1,10 @@
-//! HAProxy's own text, as people write it: its sections, what proxies inherit, and the words of a line,
-//! which [`quote_word`] writes.
+//! A lightweight parser for HAProxy's configuration syntax.
 //!
-//! Whatever has to be understood of a configuration that stands in text is read through here, so that all of hafleet reads it
-//! alike.
+//! [`sections`] splits a configuration into [`Section`]s, and [`Inheritance`] tracks what they inherit from `defaults`.
+//! [`split`] tokenizes a line, and [`quote_word`] quotes a value as one word. [`Bind`], [`Server`] and [`named_files`]
+//! interpret specific lines.
+//!
+//! All of hafleet parses configuration text through this crate, so that it is interpreted consistently.
 
 mod bind;
 mod files;
@@ -20,7 +22,7 @@ pub use quote::{format_literal, quote_word};
 pub use server::Server;
 pub use words::{split, without_blanks, without_comment};
 
-/// Words that begin a section (Configuration Manual, table of contents, and the list in HAProxy 3.x).
+/// The keywords that start a section (Configuration Manual, table of contents, and the list in HAProxy 3.x).
 const SECTIONS: [&str; 21] = [
     "acme",
     "backend",
@@ -45,47 +47,45 @@ const SECTIONS: [&str; 21] = [
     "userlist",
 ];
 
-/// Whether a line that begins with `word` begins a section.
 pub fn begins_section(word: &str) -> bool {
     SECTIONS.contains(&word)
 }
 
-/// A section of a configuration.
+/// A section of a configuration, or the preamble before the first section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Section<'t> {
-    /// The words of its first line, such as `frontend web from shared`; none for what stands before the first section.
+    /// The words of the first line, such as `frontend web from shared`. Empty for the preamble.
     pub header: Vec<&'t str>,
-    /// The number of that line in the whole, counted from 0.
+    /// The zero-based line number of the header.
     pub line: usize,
-    /// The lines below it, with their numbers in the whole, counted from 0.
+    /// The lines of the body, each with its zero-based line number in the whole text.
     pub lines: Vec<(usize, &'t str)>,
 }
 
 impl<'t> Section<'t> {
-    /// What it is, such as `frontend`; nothing for what stands before the first section.
+    /// Returns the section keyword, such as `frontend`, or an empty string for the preamble.
     pub fn kind(&self) -> &'t str {
         self.header.first().copied().unwrap_or_default()
     }
 
-    /// Its name, if it has one.
     pub fn name(&self) -> Option<&'t str> {
         self.header.get(1).copied().filter(|name| *name != "from")
     }
 
-    /// The `defaults` section that it names.
+    /// Returns the name of the `defaults` section after `from`, if any.
     pub fn parent(&self) -> Option<&'t str> {
-        let named = self.header.windows(2).skip(1).find(|two| two[0] == "from");
-        named.map(|two| two[1])
+        let from_clause = self.header.windows(2).skip(1).find(|pair| pair[0] == "from");
+        from_clause.map(|pair| pair[1])
     }
 
-    /// Whether a part of it, or of what stands behind it, is there on a condition only (`.if`).
+    /// Returns whether the body has a directive such as `.if`, which can make this section or later ones conditional.
     pub fn has_conditions(&self) -> bool {
         let mut lines = self.lines.iter();
         lines.any(|(_, line)| line.trim_start().starts_with('.'))
     }
 }
 
-/// The sections of `text`, in its order.
+/// Splits `text` into sections. The first one is always the preamble, even if it is empty.
 pub fn sections(text: &str) -> Vec<Section<'_>> {
     let mut sections = vec![Section {
         header: Vec::new(),
@@ -108,29 +108,30 @@ pub fn sections(text: &str) -> Vec<Section<'_>> {
     sections
 }
 
-/// What `text` says that concerns the proxy `name`: its own sections, and all that are no proxy's, without comments.
+/// Returns the words of `text` that can affect the proxy `name`: those of its own sections and of all non-proxy
+/// sections, without comments.
 pub fn about<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
-    let is_about = |section: &Section<'_>| {
+    let is_relevant = |section: &Section<'_>| {
         let is_proxy = ["backend", "frontend", "listen"].contains(&section.kind());
         !is_proxy || section.name() == Some(name)
     };
-    let sections = sections(text).into_iter().filter(is_about);
-    let lines = sections.flat_map(|section| {
-        let below = section.lines.into_iter();
-        let below = below.flat_map(|(_, line)| plain_words(line));
-        section.header.into_iter().chain(below)
+    let sections = sections(text).into_iter().filter(is_relevant);
+    let words = sections.flat_map(|section| {
+        let body = section.lines.into_iter();
+        let body = body.flat_map(|(_, line)| plain_words(line));
+        section.header.into_iter().chain(body)
     });
-    lines.collect()
+    words.collect()
 }
 
-/// The words of a line up to its comment. A word in quotes that needs none is there without them; all else is as it stands, with
-/// quotes and escapes.
+/// Splits a line into words, dropping its comment. Redundant quotes around a word are removed; all other quotes and
+/// escapes are kept.
 pub fn plain_words(line: &str) -> Vec<&str> {
     words::standing(line).map(words::without_quotes).collect()
 }
 
-/// What proxies inherit: what the `defaults` section says that they name, or else the one before them (Configuration Manual,
-/// section 4, "Proxies").
+/// Tracks the settings `T` that proxies inherit, from the `defaults` section that they name or else the preceding one
+/// (Configuration Manual, section 4, "Proxies").
 #[derive(Debug)]
 pub struct Inheritance<'t, T> {
     named: BTreeMap<&'t str, T>,
@@ -147,7 +148,7 @@ impl<T: Default> Default for Inheritance<'_, T> {
 }
 
 impl<'t, T: Clone + Default> Inheritance<'t, T> {
-    /// What `section` begins with.
+    /// Returns the settings that `section` inherits.
     pub fn of(&self, section: &Section<'_>) -> T {
         match section.parent() {
             Some(parent) => self.named.get(parent).cloned().unwrap_or_default(),
@@ -156,14 +157,14 @@ impl<'t, T: Clone + Default> Inheritance<'t, T> {
         }
     }
 
-    /// Notes what the `defaults` section `section` says, for all that follow. Of others nothing is inherited.
-    pub fn note(&mut self, section: &Section<'t>, says: &T) {
+    /// Records the `settings` of a `defaults` section for later sections. Ignores other kinds of section.
+    pub fn note(&mut self, section: &Section<'t>, settings: &T) {
         if section.kind() != "defaults" {
             return;
         }
-        self.newest = says.clone();
+        self.newest = settings.clone();
         if let Some(name) = section.name() {
-            self.named.insert(name, says.clone());
+            self.named.insert(name, settings.clone());
         }
     }
 }
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_about_a_proxy_is_told_from_what_is_about_others() {
+    fn proxy_is_unaffected_by_other_proxies() {
         let text = "global\n maxconn 5\nbackend a\n server s :1 # one\nbackend b\n server s :2\n";
         let other = text.replace(":2", ":3 # two");
         assert_eq!(about(text, "a"), about(&other, "a"));
@@ -182,16 +183,16 @@ mod tests {
     }
 
     #[test]
-    fn sections_know_their_names_and_what_they_inherit() {
+    fn sections_have_names_and_inherit_defaults() {
         let text = "# mine\ndefaults\n  a\ndefaults one from two # x\n  b\nfrontend web\n  c\n\nbackend app from one\nbackend lost from gone\n";
         let sections = sections(text);
         let mut inheritance = Inheritance::default();
-        let mut told = Vec::new();
+        let mut actual = Vec::new();
         for section in &sections {
-            let mut says: String = inheritance.of(section);
-            says.extend(section.lines.iter().map(|(_, line)| line.trim()));
-            inheritance.note(section, &says);
-            told.push((section.kind(), section.name(), section.parent(), says));
+            let mut settings: String = inheritance.of(section);
+            settings.extend(section.lines.iter().map(|(_, line)| line.trim()));
+            inheritance.note(section, &settings);
+            actual.push((section.kind(), section.name(), section.parent(), settings));
         }
         let expected = [
             ("", None, None, "# mine"),
@@ -201,13 +202,13 @@ mod tests {
             ("backend", Some("app"), Some("one"), "b"),
             ("backend", Some("lost"), Some("gone"), ""),
         ];
-        let expected = expected.map(|(kind, name, parent, says)| (kind, name, parent, says.into()));
-        assert_eq!(told, expected);
+        let expected = expected.map(|(kind, name, parent, settings)| (kind, name, parent, settings.into()));
+        assert_eq!(actual, expected);
         assert_eq!(sections[3].lines, [(6, "  c"), (7, "")]);
     }
 
     #[test]
-    fn names_in_quotes_are_names() {
+    fn redundant_quotes_are_removed_from_names() {
         let text = "frontend \"web\" from 'plain one' # \"x\"\nbackend 'app'\nhealthcheck h\nbackend a\\ b\n";
         let sections = sections(text);
         let headers: Vec<_> = sections

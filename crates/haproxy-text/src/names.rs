@@ -1,16 +1,16 @@
-//! What HAProxy takes for a name.
+//! Validation of HAProxy identifiers and host names.
 
-/// Whether `text` can name a proxy, a server or a cookie (Configuration Manual, section 4, "Proxies").
+/// Returns whether `text` is a valid name for a proxy, server or cookie (Configuration Manual, section 4, "Proxies").
 pub fn is_name(text: &str) -> bool {
     is_made_of(text, "-_.:")
 }
 
-/// Whether `text` can be looked up as the host name of a server.
+/// Returns whether `text` is a valid host name for a server.
 pub fn is_host_name(text: &str) -> bool {
     text.len() <= 253 && is_made_of(text, "-_.")
 }
 
-fn is_made_of(text: &str, marks: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || marks.contains(c);
+fn is_made_of(text: &str, punctuation: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
     !text.is_empty() && text.chars().all(is_allowed)
 }

@@ -1,20 +1,20 @@
-//! The one place where a value becomes a word of HAProxy's configuration.
+//! Quoting of values for HAProxy's configuration. All of hafleet quotes through this module.
 //!
-//! HAProxy splits a line into words at spaces, expands `$NAME` and `\x41`, and ends the line at `#`, unless quotes say
-//! otherwise (Configuration Manual, section 2.2, "Quoting and escaping"). Inside single quotes nothing but the single
-//! quote itself has a meaning; so whatever is not plainly harmless goes there.
+//! Outside quotes, HAProxy splits words at spaces, interprets `$NAME` and `\x41`, and starts a comment at `#`
+//! (Configuration Manual, section 2.2, "Quoting and escaping"). Inside single quotes only the single quote is special,
+//! so any value with a potentially special character is single-quoted.
 
-/// Characters that mean nothing to HAProxy's parser anywhere in a word.
+/// Returns whether `c` has no special meaning anywhere in a word.
 fn is_plain(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-_./:,=@+*%()[]?&~!|<>^;".contains(c)
 }
 
-/// A character that no quoting can carry: HAProxy reads lines, and its strings end at NUL.
+/// Returns whether `c` cannot be quoted. HAProxy's parser is line-based and its strings are NUL-terminated.
 fn is_unspeakable(c: char) -> bool {
     c.is_control()
 }
 
-/// `value` as exactly one word, or nothing when it has a control character.
+/// Quotes `value` as exactly one word. Returns `None` if it contains a control character.
 pub fn quote_word(value: &str) -> Option<String> {
     if value.chars().any(is_unspeakable) {
         return None;
@@ -25,8 +25,8 @@ pub fn quote_word(value: &str) -> Option<String> {
     Some(format!("'{}'", value.replace('\'', r"'\''")))
 }
 
-/// `value` where HAProxy expects a log-format string, so that it stands for itself (Configuration Manual, section
-/// 8.2.4, "Custom log format": `%` begins a variable and `%%` is a percent sign).
+/// Escapes `value` as literal text in a log-format string, where `%` starts a variable (Configuration Manual, section
+/// 8.2.4, "Custom log format").
 pub fn format_literal(value: &str) -> String {
     value.replace('%', "%%")
 }
@@ -39,7 +39,7 @@ mod tests {
     use crate::split;
 
     #[test]
-    fn harmless_words_stay_readable() {
+    fn quotes_only_when_needed() {
         assert_eq!(quote_word("192.0.2.1:80").unwrap(), "192.0.2.1:80");
         assert_eq!(quote_word("a b").unwrap(), "'a b'");
         assert_eq!(quote_word("").unwrap(), "''");
@@ -48,7 +48,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_value_is_one_word_or_refused(value in any::<String>()) {
+        fn any_value_round_trips_or_is_rejected(value in any::<String>()) {
             match quote_word(&value) {
                 None => prop_assert!(value.chars().any(char::is_control)),
                 Some(quoted) => {

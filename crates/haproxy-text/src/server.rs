@@ -1,51 +1,51 @@
-//! `server` lines (Configuration Manual, section 5.2).
+//! Parsing of `server` lines (Configuration Manual, section 5.2).
 
-/// What a `server` line says, with what it inherits.
+/// A parsed `server` line, including the options that it inherits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server<'t> {
-    /// Its name.
     pub name: &'t str,
-    /// Its address, as it is written.
+    /// The address, as written.
     pub address: &'t str,
-    /// Words that `add server` takes too, each with its value if it has one, and what HAProxy concludes from them for the health
-    /// check.
+    /// The options that the Runtime API's `add server` also accepts, with their values. Includes the health check
+    /// options that HAProxy infers from them.
     pub known: Vec<(&'t str, Option<&'t str>)>,
-    /// All other words.
+    /// All remaining words.
     pub others: Vec<&'t str>,
 }
 
 impl<'t> Server<'t> {
-    /// Reads the `words` behind `server`; `defaults` are those of `default-server`. None without an address.
+    /// Parses the `words` after `server`, preceded by the `default-server` options in `defaults`. Returns `None` if the
+    /// address is missing.
     pub fn read(defaults: &[&'t str], words: &[&'t str]) -> Option<Self> {
-        let &[name, address, ref own @ ..] = words else {
+        let &[name, address, ref own_options @ ..] = words else {
             return None;
         };
-        let (mut known, mut others) = (Vec::new(), Vec::new());
-        let mut words = defaults.iter().chain(own).copied();
+        let (mut dynamic_options, mut other_words) = (Vec::new(), Vec::new());
+        let mut words = defaults.iter().chain(own_options).copied();
         while let Some(word) = words.next() {
             match values_behind(word) {
-                Some(0) => known.push((word, None)),
-                Some(_) => known.push((word, Some(words.next().unwrap_or_default()))),
-                None => others.push(word),
+                Some(0) => dynamic_options.push((word, None)),
+                Some(_) => dynamic_options.push((word, Some(words.next().unwrap_or_default()))),
+                None => other_words.push(word),
             }
         }
-        let has = |word: &str| known.iter().any(|(known, _)| *known == word);
-        let is_proxied = has("send-proxy") || has("send-proxy-v2");
-        let concluded = [("check-ssl", has("ssl")), ("check-send-proxy", is_proxied)];
-        let concludes = has("check") && !has("port");
-        let concluded = concluded.map(|(word, is_so)| (word, concludes && is_so && !has(word)));
-        let concluded = concluded.into_iter().filter(|(_, is_so)| *is_so);
-        known.extend(concluded.map(|(word, _)| (word, None)));
+        let has = |word: &str| dynamic_options.iter().any(|(option, _)| *option == word);
+        let sends_proxy = has("send-proxy") || has("send-proxy-v2");
+        let implied = [("check-ssl", has("ssl")), ("check-send-proxy", sends_proxy)];
+        let check_inherits = has("check") && !has("port");
+        let implied = implied.map(|(word, applies)| (word, check_inherits && applies && !has(word)));
+        let implied = implied.into_iter().filter(|(_, applies)| *applies);
+        dynamic_options.extend(implied.map(|(word, _)| (word, None)));
         Some(Self {
             name,
             address,
-            known,
-            others,
+            known: dynamic_options,
+            others: other_words,
         })
     }
 }
 
-/// Words of a server that `add server` takes as well, and how many values follow each.
+/// The server options that `add server` accepts, and the number of values that each takes.
 const OPTIONS: [(&str, usize); 45] = [
     ("backup", 0),
     ("ca-file", 1),
@@ -94,8 +94,8 @@ const OPTIONS: [(&str, usize); 45] = [
     ("weight", 1),
 ];
 
-/// How many values follow `word` of a server; none for a word that `add server` does not take.
+/// Returns the number of values that the option `word` takes, or `None` if `add server` does not accept it.
 fn values_behind(word: &str) -> Option<usize> {
-    let (_, values) = OPTIONS.iter().find(|(known, _)| *known == word)?;
+    let (_, values) = OPTIONS.iter().find(|(option, _)| *option == word)?;
     Some(*values)
 }

@@ -1,7 +1,7 @@
-//! The words of a line.
+//! Splits configuration lines into words, following HAProxy's quoting rules.
 
-/// The words of a line as they stand there, up to its comment: with quotes and escapes, and with the blanks that these make a part of
-/// a word (Configuration Manual, section 2.2, "Quoting and escaping").
+/// Returns the words before the line's comment, as written. They keep their quotes, escapes and quoted whitespace
+/// (Configuration Manual, section 2.2, "Quoting and escaping").
 pub(super) fn standing(line: &str) -> impl Iterator<Item = &str> {
     let mut rest = line;
     std::iter::from_fn(move || {
@@ -11,23 +11,23 @@ pub(super) fn standing(line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The first word of `text`, nothing where a comment or nothing is left, and what stands behind it.
+/// Splits `text` into its first word and the remainder. The word is empty at a comment or the end of the line.
 fn first(text: &str) -> (&str, &str) {
     let text = text.trim_start_matches(is_blank);
     text.split_at(end_of_first(text))
 }
 
-/// Where the word ends with which `text` begins: at a blank or a comment outside quotes.
+/// Returns the offset of the first unquoted whitespace or `#`, or the length of `text`.
 fn end_of_first(text: &str) -> usize {
     let mut quote = None;
     let mut chars = text.char_indices();
-    while let Some((at, c)) = chars.next() {
+    while let Some((offset, c)) = chars.next() {
         match (c, quote) {
             ('\'' | '"', None) => quote = Some(c),
             (_, Some(open)) if c == open => quote = None,
             ('\\', None | Some('"')) => drop(chars.next()),
-            ('#', None) => return at,
-            (_, None) if is_blank(c) => return at,
+            ('#', None) => return offset,
+            (_, None) if is_blank(c) => return offset,
             _ => {}
         }
     }
@@ -38,7 +38,7 @@ fn is_blank(c: char) -> bool {
     c == ' ' || ('\t'..='\r').contains(&c)
 }
 
-/// `line` with one blank between its words, and none around them: lines that are alike in this differ in blanks alone.
+/// Trims `line` and separates its words with single spaces, for comparisons that ignore formatting.
 pub fn without_blanks(line: &str) -> String {
     let mut parts = Vec::new();
     let (mut word, mut rest) = first(line);
@@ -50,25 +50,25 @@ pub fn without_blanks(line: &str) -> String {
     parts.join(" ")
 }
 
-/// `line` up to its comment.
+/// Returns the part of `line` before its comment.
 pub fn without_comment(line: &str) -> &str {
     let mut rest = line;
     loop {
-        let (word, behind) = first(rest);
+        let (word, remainder) = first(rest);
         if word.is_empty() {
-            return &line[..line.len() - behind.len()];
+            return &line[..line.len() - remainder.len()];
         }
-        rest = behind;
+        rest = remainder;
     }
 }
 
-/// Splits a line as HAProxy does: into the words that it has up to its comment, with quotes taken off and escapes resolved. Variables
-/// stay as they are written.
+/// Splits a line into words as HAProxy does: drops the comment, removes quotes and resolves escapes. Variables are not
+/// expanded.
 pub fn split(line: &str) -> Vec<String> {
     standing(line).map(meant).collect()
 }
 
-/// `word` without its quotes, where nothing in it needs them; any other as it stands.
+/// Removes the quotes around `word` if its content does not need them.
 pub(super) fn without_quotes(word: &str) -> &str {
     let inner = ['"', '\''].into_iter().find_map(|quote| {
         let inner = word.strip_prefix(quote)?.strip_suffix(quote)?;
@@ -78,41 +78,42 @@ pub(super) fn without_quotes(word: &str) -> &str {
     inner.unwrap_or(word)
 }
 
-/// What HAProxy reads where `word` stands.
+/// Removes the quotes and resolves the escapes in `word`.
 fn meant(word: &str) -> String {
-    let (mut meant, mut quote) = (String::new(), None);
+    let (mut unescaped, mut quote) = (String::new(), None);
     let mut chars = word.chars();
     while let Some(c) = chars.next() {
         match (c, quote) {
             ('\'' | '"', None) => quote = Some(c),
             (_, Some(open)) if c == open => quote = None,
-            ('\\', None | Some('"')) => escape(&mut meant, &mut chars),
-            _ => meant.push(c),
+            ('\\', None | Some('"')) => escape(&mut unescaped, &mut chars),
+            _ => unescaped.push(c),
         }
     }
-    meant
+    unescaped
 }
 
-/// What stands for another character behind a backslash; before any other the backslash stays.
+/// Consumes the escape sequence after a backslash, and appends its character to `word`. An unknown sequence keeps its
+/// backslash.
 fn escape(word: &mut String, rest: &mut std::str::Chars<'_>) {
-    let mut ahead = rest.clone();
-    let meant = match ahead.next() {
+    let mut lookahead = rest.clone();
+    let decoded = match lookahead.next() {
         Some(c @ (' ' | '\\' | '#' | '\'' | '"' | '$')) => Some(c),
         Some('n') => Some('\n'),
         Some('r') => Some('\r'),
         Some('t') => Some('\t'),
         Some('x') => {
-            let digits = ahead.as_str().get(..2);
+            let digits = lookahead.as_str().get(..2);
             let code = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-            ahead.nth(1);
+            lookahead.nth(1);
             code.filter(u8::is_ascii).map(char::from)
         }
         _ => None,
     };
-    match meant {
+    match decoded {
         Some(c) => {
             word.push(c);
-            *rest = ahead;
+            *rest = lookahead;
         }
         None => word.push('\\'),
     }
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_read_as_haproxy_reads_it() {
+    fn splits_lines_like_haproxy() {
         let cases: [(&str, &[&str]); 8] = [
             (
                 "\tserver  a\t192.0.2.1:80 ",
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_count_in_quotes_alone() {
+    fn only_quoted_whitespace_is_preserved() {
         let line = " http-response  set-header X \"a  b\"\t'c  d' e\\  #  old  one ";
         let expected = "http-response set-header X \"a  b\" 'c  d' e\\  # old one";
         assert_eq!(without_blanks(line), expected);
