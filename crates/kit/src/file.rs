@@ -106,7 +106,7 @@ impl Drop for Staged {
 
 /// A content that is in its place, and perhaps not on the disk.
 #[derive(Debug)]
-#[must_use = "a crash of the machine can take it away"]
+#[must_use = "the file can be lost in a system crash until it is synced"]
 pub struct Unsynced {
     file: File,
     place: Place,

@@ -92,7 +92,8 @@ impl Place {
             Some(leader) => Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 format!(
-                    "a link of the user {leader} leads to files of others there, and root does not follow it: name the place itself"
+                    "the path has a symlink of user {leader} that points to another user's files, \
+                     which root does not follow: specify the target path directly"
                 ),
             )),
             None => Ok(Self { directory, name }),
@@ -226,7 +227,8 @@ impl Place {
         match has_others && owner != 0 && found.uid() != owner {
             true => Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                "the file has another name elsewhere, and its directory is not its owner's: put a copy in its place",
+                "the file has multiple hard links and does not belong to the owner of its \
+                 directory: replace it with a copy",
             )),
             false => Ok(()),
         }
