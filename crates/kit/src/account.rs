@@ -1,35 +1,33 @@
-//! The users of this machine, as `/etc/passwd` has them (passwd(5)). Those that only a directory service knows are not there.
+//! Local Unix users from `/etc/passwd` (passwd(5)). Users from directory services such as LDAP are not included.
 
 use std::fmt;
 use std::fs;
 
-/// A user.
+/// An entry of `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
-    /// Its name.
     pub name: String,
-    /// Its user id.
     pub uid: u32,
-    /// The id of its first group.
+    /// The ID of the primary group.
     pub gid: u32,
 }
 
 impl Account {
-    /// All that the machine has; none where the file cannot be read.
+    /// Returns all local users, or an empty list if the file cannot be read.
     pub fn all() -> Vec<Self> {
         Self::read(&fs::read_to_string("/etc/passwd").unwrap_or_default())
     }
 
-    /// Those in `text`, which is such a file's.
+    /// Parses `text` in passwd format, skipping malformed lines.
     pub fn read(text: &str) -> Vec<Self> {
-        let read = text.lines().filter_map(|line| {
+        let accounts = text.lines().filter_map(|line| {
             let mut fields = line.split(':');
             let name = fields.next()?.to_owned();
             let uid = fields.nth(1)?.parse().ok()?;
             let gid = fields.next()?.parse().ok()?;
             Some(Self { name, uid, gid })
         });
-        read.collect()
+        accounts.collect()
     }
 }
 

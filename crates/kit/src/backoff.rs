@@ -1,11 +1,11 @@
-//! Pauses that grow while something fails. Pure: chance comes in as a value.
+//! Exponential backoff and jitter. The functions are deterministic: the caller supplies the randomness.
 
 use std::time::Duration;
 
-/// Doubling a pause more often than this gives one that nobody waits for.
+/// Bounds the exponent. Further doubling would give impractically long delays.
 const MAX_DOUBLINGS: u32 = 16;
 
-/// How long to wait before the next attempt: each pause is twice as long as the one before, up to the longest.
+/// A retry delay that doubles after each failure, up to a maximum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
@@ -14,32 +14,32 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses from `first` to `longest`.
-    pub const fn new(first: Duration, longest: Duration) -> Self {
+    pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
-            first,
-            longest,
+            first: initial,
+            longest: max,
             failures: 0,
         }
     }
 
-    /// An attempt has failed: the pause before the next one.
+    /// Records a failure and returns the delay before the next attempt.
     pub fn failed(&mut self) -> Duration {
         let doublings = self.failures.min(MAX_DOUBLINGS);
         self.failures = self.failures.saturating_add(1);
         self.first.saturating_mul(1 << doublings).min(self.longest)
     }
 
-    /// An attempt went well: the next pause is the first one again.
+    /// Restores the initial delay, after a success.
     pub fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// `pause` or up to half of it less, so that many that failed together do not return together. `chance` is from 0 to 1.
+/// Scales `delay` to between 50% and 100%, so that clients that failed together do not retry together. `random` is
+/// between 0 and 1.
 #[must_use]
-pub fn spread(pause: Duration, chance: f64) -> Duration {
-    pause.mul_f64(0.5 + chance.clamp(0.0, 1.0) / 2.0)
+pub fn spread(delay: Duration, random: f64) -> Duration {
+    delay.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
 }
 
 #[cfg(test)]
@@ -47,10 +47,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_begin_again() {
+    fn delay_doubles_up_to_max_and_resets() {
         let mut backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(12));
-        let pauses: Vec<_> = (0..4).map(|_| backoff.failed().as_secs()).collect();
-        assert_eq!(pauses, [5, 10, 12, 12]);
+        let delays: Vec<_> = (0..4).map(|_| backoff.failed().as_secs()).collect();
+        assert_eq!(delays, [5, 10, 12, 12]);
         backoff.failures = u32::MAX;
         assert_eq!(backoff.failed().as_secs(), 12);
         backoff.reset();
@@ -58,8 +58,8 @@ mod tests {
     }
 
     #[test]
-    fn half_of_a_pause_is_left_to_chance() {
-        let spread = |chance| spread(Duration::from_secs(2), chance).as_millis();
-        assert_eq!([0.0, 0.5, 1.0, 7.0].map(spread), [1000, 1500, 2000, 2000]);
+    fn jitter_removes_at_most_half_of_delay() {
+        let jittered = |random| spread(Duration::from_secs(2), random).as_millis();
+        assert_eq!([0.0, 0.5, 1.0, 7.0].map(jittered), [1000, 1500, 2000, 2000]);
     }
 }

@@ -1,8 +1,8 @@
-//! Files that are written whole or not at all: after a crash at any point there is the old content or the new.
+//! Atomic, symlink-safe file operations. After a crash, a replaced file has either its old or its new content.
 //!
-//! All that changes files goes through here, since it may be root who runs it, in the directory of somebody else. That one can put
-//! links in the place of anything there at any moment. So each function holds the directory open that it works in, and gives what
-//! it has made to others by what it has open, never by a name.
+//! All file modifications must use this module, because hafleet may run as root in a directory that another user owns.
+//! That user can replace any entry with a symlink at any time. Each function therefore works relative to an open
+//! directory, and changes ownership through file descriptors rather than paths.
 
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Write as _};
@@ -14,12 +14,12 @@ use rustix::fs::OFlags;
 use crate::occupy;
 use crate::place::Place;
 
-/// The mode of files that everyone may read.
+/// The mode of world-readable files.
 pub const PUBLIC: u32 = 0o644;
 /// The mode of files that only their owner may read.
 pub const PRIVATE: u32 = 0o600;
 
-/// A content that is on the disk and has no place yet. It is gone when this is dropped.
+/// A temporary file that has been written but not yet moved to its destination. Dropping it deletes the file.
 #[derive(Debug)]
 pub struct Staged {
     file: File,
@@ -28,10 +28,10 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// Writes `content` into `directory`, synced. `mode` is less what the process's umask takes away.
+    /// Writes `content` to a temporary file in `directory` and syncs it. The umask applies to `mode`.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Returns any I/O error.
     pub fn in_directory(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
         occupy(|| {
             let staged = Self::unsynced(directory, content, mode)?;
@@ -41,43 +41,43 @@ impl Staged {
     }
 
     fn unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
-        let mut place = Place::of(&directory.join("new"))?;
-        let made = tempfile::Builder::new().make_in(directory, |path| {
-            place.name = path.file_name().unwrap_or_default().to_owned();
-            place.make_file(mode)
+        let mut location = Place::of(&directory.join("new"))?;
+        let created = tempfile::Builder::new().make_in(directory, |path| {
+            location.name = path.file_name().unwrap_or_default().to_owned();
+            location.make_file(mode)
         });
-        let (file, path) = made?.keep().map_err(|error| error.error)?;
-        let mut staged = Self { file, place, path };
+        let (file, path) = created?.keep().map_err(|error| error.error)?;
+        let mut staged = Self { file, place: location, path };
         staged.file.write_all(content)?;
         Ok(staged)
     }
 
-    /// Where it is for now.
+    /// Returns the temporary path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The file, open for reading and writing.
+    /// Returns the file, which is open for reading and writing.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// Gives it to whom the file with the metadata `other` belongs, for the same to read.
+    /// Copies the owner, group and permissions from `other`.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Returns any I/O error.
     pub fn make_like(&self, other: &Metadata) -> io::Result<()> {
-        let own = self.file.metadata()?;
-        if (own.uid(), own.gid()) != (other.uid(), other.gid()) {
+        let current = self.file.metadata()?;
+        if (current.uid(), current.gid()) != (other.uid(), other.gid()) {
             fchown(&self.file, Some(other.uid()), Some(other.gid()))?;
         }
         self.file.set_permissions(other.permissions())
     }
 
-    /// Puts it in the place of `path`, which has to be in the same directory.
+    /// Atomically replaces `path`, which must be in the same directory.
     ///
     /// # Errors
-    /// When the system refuses; what was at `path` is there still.
+    /// Returns any I/O error. If the rename fails, `path` is unchanged.
     pub fn replace(self, path: &Path) -> io::Result<()> {
         occupy(|| {
             self.place.rename(&self.place.beside(path)?)?;
@@ -85,10 +85,10 @@ impl Staged {
         })
     }
 
-    /// Gives it the name `path`, in the same directory, which nothing has yet.
+    /// Moves the file to `path`, which must be in the same directory and must not exist.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AlreadyExists`] when something has, which is left alone; or when the system refuses.
+    /// Returns [`io::ErrorKind::AlreadyExists`] without changing an existing file, or any other I/O error.
     pub fn name(self, path: &Path) -> io::Result<()> {
         occupy(|| {
             self.place.link(&self.place.beside(path)?)?;
@@ -99,12 +99,12 @@ impl Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        // It has another name by now, or nobody wants it.
+        // Either the file has its final name by now, or it is being discarded.
         let _ = occupy(|| self.place.remove());
     }
 }
 
-/// A content that is in its place, and perhaps not on the disk.
+/// A file that is at its destination but may not be durable yet.
 #[derive(Debug)]
 #[must_use = "the file can be lost in a system crash until it is synced"]
 pub struct Unsynced {
@@ -113,10 +113,10 @@ pub struct Unsynced {
 }
 
 impl Unsynced {
-    /// Has the disk keep it.
+    /// Syncs the file and its directory.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Returns any I/O error.
     pub fn sync(self) -> io::Result<()> {
         occupy(|| {
             self.file.sync_all()?;
@@ -125,32 +125,33 @@ impl Unsynced {
     }
 }
 
-/// Writes `content` in the place of what is at `path`, if anything is.
+/// Atomically and durably creates or replaces the file at `path`.
 ///
 /// # Errors
-/// When the system refuses; what was at `path` is there still.
+/// Returns any I/O error. An existing file is never partially overwritten.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     occupy(|| Staged::in_directory(directory_of(path), content, mode)?.replace(path))
 }
 
-/// The same, but the disk need not have it yet: until [`Unsynced::sync`], a crash of the machine can leave anything at `path`.
+/// Like [`write()`], but without syncing. Until [`UnsyncedFile::sync`], a system crash can leave arbitrary content at
+/// `path`.
 ///
 /// # Errors
-/// When the system refuses; what was at `path` is there still.
+/// See [`write()`].
 pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<Unsynced> {
     occupy(|| {
         let staged = Staged::unsynced(directory_of(path), content, mode)?;
-        let place = staged.place.beside(path)?;
-        staged.place.rename(&place)?;
+        let location = staged.place.beside(path)?;
+        staged.place.rename(&location)?;
         let file = staged.file.try_clone()?;
-        Ok(Unsynced { file, place })
+        Ok(Unsynced { file, place: location })
     })
 }
 
-/// The same, for whom the file with the metadata `like` belongs to, and for the same to read.
+/// Like [`write()`], but copies the owner, group and permissions from `like`.
 ///
 /// # Errors
-/// When the system refuses; what was at `path` is there still.
+/// See [`write()`].
 pub fn write_like(path: &Path, content: &[u8], like: &Metadata) -> io::Result<()> {
     occupy(|| {
         let staged = Staged::in_directory(directory_of(path), content, PRIVATE)?;
@@ -159,42 +160,43 @@ pub fn write_like(path: &Path, content: &[u8], like: &Metadata) -> io::Result<()
     })
 }
 
-/// Writes a file that is not there yet.
+/// Atomically creates a file that must not exist yet.
 ///
 /// # Errors
-/// [`io::ErrorKind::AlreadyExists`] when there is one, which is left alone; or when the system refuses.
+/// Returns [`io::ErrorKind::AlreadyExists`] without changing an existing file, or any other I/O error.
 pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     occupy(|| Staged::in_directory(directory_of(path), content, mode)?.name(path))
 }
 
-/// Where `path` leads to, without links. There need be nothing yet.
+/// Resolves all symlinks in `path`. The last component need not exist.
 ///
 /// # Errors
-/// When its directory is not there, or the system refuses.
+/// Fails if the parent directory does not exist, or on any other I/O error.
 pub fn resolve(path: &Path) -> io::Result<PathBuf> {
     occupy(|| Place::behind(path)?.path())
 }
 
-/// Opens the file at `path` for reading and writing.
+/// Opens an existing file for reading and writing.
 ///
 /// # Errors
-/// When there is none, or the system refuses.
+/// Fails if the file does not exist, or on any other I/O error.
 pub fn open(path: &Path) -> io::Result<File> {
     occupy(|| Place::behind(path)?.open(OFlags::RDWR))
 }
 
-/// The same; an empty one is made if there is none.
+/// Opens a file for reading and writing, creating it if necessary.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn open_or_make(path: &Path, mode: u32) -> io::Result<File> {
     occupy(|| made(path, OFlags::RDWR, mode))
 }
 
-/// The same; nothing is in it then. For what nobody reads meanwhile, and need not outlast a crash.
+/// Creates or truncates a file. This is not atomic, so use it only for files that have no concurrent readers and need
+/// not survive a crash.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn create(path: &Path, mode: u32) -> io::Result<File> {
     occupy(|| {
         let file = open_or_make(path, mode)?;
@@ -203,34 +205,35 @@ pub fn create(path: &Path, mode: u32) -> io::Result<File> {
     })
 }
 
-/// Opens the file at `path` to write at its end, and makes it if there is none.
+/// Opens a file for appending, creating it if necessary.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn append(path: &Path, mode: u32) -> io::Result<File> {
     occupy(|| made(path, OFlags::WRONLY | OFlags::APPEND, mode))
 }
 
 fn made(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
-    let place = Place::behind(path)?;
-    match place.make_file(mode) {
+    let location = Place::behind(path)?;
+    match location.make_file(mode) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => place.open(flags),
+        _ => location.open(flags),
     }
 }
 
-/// Makes the directory `path` and those above it. What root makes in a directory of another user is that user's.
+/// Creates a directory and its missing parents. A directory that root creates inside another user's directory belongs
+/// to that user.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn make_directory(path: &Path) -> io::Result<()> {
     make_directory_with(path, 0o777)
 }
 
-/// The same; those that are made have this mode, less what the process's umask takes away.
+/// Like [`create_dir_all`], with the given `mode` for new directories. The umask applies.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn make_directory_with(path: &Path, mode: u32) -> io::Result<()> {
     occupy(|| {
         if path.is_dir() {
@@ -239,15 +242,15 @@ pub fn make_directory_with(path: &Path, mode: u32) -> io::Result<()> {
         make_directory_with(directory_of(path), mode)?;
         match Place::of(path)?.make_directory(mode) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            made => made,
+            result => result,
         }
     })
 }
 
-/// The same; nobody but its owner may enter it from now on, also where it was there.
+/// Like [`create_dir_all`], but restricts the directory to its owner, even if it already exists.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn make_private_directory(path: &Path) -> io::Result<()> {
     occupy(|| {
         make_directory_with(path, 0o700)?;
@@ -256,70 +259,69 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
     })
 }
 
-/// Gives the file or directory `path` to another user, and to another group if one is named. A link itself is given, not what it
-/// leads to.
+/// Changes the owner of `path`, and optionally its group. Does not follow a symlink at `path`.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn give(path: &Path, user: u32, group: Option<u32>) -> io::Result<()> {
     occupy(|| Place::of(path)?.give(user, group))
 }
 
-/// Makes a symbolic link at `path`, where nothing is yet, that leads to `target`.
+/// Creates a symlink to `target` at `path`, which must not exist.
 ///
 /// # Errors
-/// When the system refuses.
+/// Returns any I/O error.
 pub fn point_to(target: &Path, path: &Path) -> io::Result<()> {
     occupy(|| Place::of(path)?.point_to(target))
 }
 
-/// Gives the file at `path` the second name `other`, which nothing has yet.
+/// Creates a hard link to `path` at `destination`, which must not exist.
 ///
 /// # Errors
-/// When the system refuses.
-pub fn link(path: &Path, other: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.link(&Place::of(other)?))
+/// Returns any I/O error.
+pub fn link(path: &Path, destination: &Path) -> io::Result<()> {
+    occupy(|| Place::of(path)?.link(&Place::of(destination)?))
 }
 
-/// Gives what is at `path` the name `other`, in the place of what has that.
+/// Renames `path` to `destination`, replacing any existing file.
 ///
 /// # Errors
-/// When the system refuses.
-pub fn rename(path: &Path, other: &Path) -> io::Result<()> {
-    occupy(|| Place::of(path)?.rename(&Place::of(other)?))
+/// Returns any I/O error.
+pub fn rename(path: &Path, destination: &Path) -> io::Result<()> {
+    occupy(|| Place::of(path)?.rename(&Place::of(destination)?))
 }
 
 /// Removes the file at `path`.
 ///
 /// # Errors
-/// When there is none, or the system refuses.
+/// Fails if the file does not exist, or on any other I/O error.
 pub fn remove(path: &Path) -> io::Result<()> {
     occupy(|| Place::of(path)?.remove())
 }
 
-/// Removes the file or directory at `path`, with all that is in it.
+/// Removes a file, or a directory and its contents.
 ///
 /// # Errors
-/// When there is nothing, or the system refuses; some of it may be gone then.
+/// Fails if `path` does not exist, or on any other I/O error. Some entries may already have been removed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
     occupy(|| Place::of(path)?.remove_all())
 }
 
-/// What somebody other than root can change of the program `path`, a whole path without links: the file itself, or a directory above
-/// it, where another file could take its place.
+/// Returns `path` or its closest ancestor that a non-root user can modify, and could thus use to replace the file.
+/// `path` must be absolute and free of symlinks.
 pub fn open_to_others(path: &Path) -> Option<&Path> {
-    let is_roots = |part: &Path| std::fs::metadata(part).is_ok_and(|found| is_roots(&found));
-    path.ancestors().find(|part| !is_roots(part))
+    let is_protected = |part: &Path| std::fs::metadata(part).is_ok_and(|metadata| is_roots(&metadata));
+    path.ancestors().find(|part| !is_protected(part))
 }
 
-/// Whether root alone can change what has this metadata.
-pub fn is_roots(found: &Metadata) -> bool {
-    let (others, group) = (0o002, 0o020);
-    let is_open = found.mode() & others != 0 || found.mode() & group != 0 && found.gid() != 0;
-    found.uid() == 0 && !is_open
+/// Returns whether only root can modify a file with this `metadata`.
+pub fn is_roots(metadata: &Metadata) -> bool {
+    let (other_write, group_write) = (0o002, 0o020);
+    let is_shared = metadata.mode() & other_write != 0 || metadata.mode() & group_write != 0 && metadata.gid() != 0;
+    metadata.uid() == 0 && !is_shared
 }
 
-/// Where a file is, or is to be.
+/// Returns the parent directory of `path`, or `.` if it has none.
 pub fn directory_of(path: &Path) -> &Path {
     let parent = path.parent();
     let parent = parent.filter(|parent| !parent.as_os_str().is_empty());

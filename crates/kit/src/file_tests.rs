@@ -1,3 +1,4 @@
+//! Tests of the file operations. Those that involve another user run only as root.
 use super::*;
 
 use std::fs;
@@ -5,8 +6,8 @@ use std::os::unix::fs::symlink;
 
 const STRANGER: u32 = 99;
 
-/// A directory of a stranger's with the directory `own` in it, and beside it one of root's with the file `victim`. None where the
-/// tests do not run as root.
+/// Creates `home` and `home/own`, which belong to another user, and `etc/victim`, which belongs to root. Returns `None`
+/// unless the tests run as root.
 fn home_of_a_stranger() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     let root = tempfile::tempdir().unwrap();
     if fs::metadata(root.path()).unwrap().uid() != 0 {
@@ -22,19 +23,19 @@ fn home_of_a_stranger() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     Some((root, home, etc))
 }
 
-/// A link that the stranger has made.
+/// Creates a symlink that belongs to the other user.
 fn strangers_link(target: &Path, path: &Path) {
     symlink(target, path).unwrap();
     std::os::unix::fs::lchown(path, Some(STRANGER), Some(STRANGER)).unwrap();
 }
 
 #[test]
-fn a_file_is_replaced_with_its_mode_and_nothing_else_is_left() {
+fn write_sets_mode_and_leaves_no_temporary_files() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a");
     write_new(&path, b"one", PRIVATE).unwrap();
-    let taken = write_new(&path, b"two", PUBLIC).unwrap_err();
-    assert_eq!(taken.kind(), io::ErrorKind::AlreadyExists);
+    let error = write_new(&path, b"two", PUBLIC).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
     assert_eq!(fs::read(&path).unwrap(), b"one");
     write(&path, b"three", PUBLIC).unwrap();
     let mode = fs::metadata(&path).unwrap().permissions().mode();
@@ -44,48 +45,48 @@ fn a_file_is_replaced_with_its_mode_and_nothing_else_is_left() {
 }
 
 #[test]
-fn what_is_removed_goes_with_all_below_it_and_links_lead_nowhere() {
+fn remove_all_is_recursive_and_does_not_follow_symlinks() {
     let directory = tempfile::tempdir().unwrap();
-    let at = |name: &str| directory.path().join(name);
-    make_directory(&at("a/b/c")).unwrap();
-    fs::write(at("kept"), "x").unwrap();
-    symlink(at("kept"), at("a/b/link")).unwrap();
-    symlink(directory.path(), at("a/b/c/up")).unwrap();
-    remove_all(&at("a")).unwrap();
-    assert!(!at("a").exists() && at("kept").exists());
-    let missing = remove_all(&at("a")).unwrap_err();
+    let path = |name: &str| directory.path().join(name);
+    make_directory(&path("a/b/c")).unwrap();
+    fs::write(path("kept"), "x").unwrap();
+    symlink(path("kept"), path("a/b/link")).unwrap();
+    symlink(directory.path(), path("a/b/c/up")).unwrap();
+    remove_all(&path("a")).unwrap();
+    assert!(!path("a").exists() && path("kept").exists());
+    let missing = remove_all(&path("a")).unwrap_err();
     assert_eq!(missing.kind(), io::ErrorKind::NotFound);
 }
 
 #[test]
-fn what_root_makes_in_somebodys_directory_is_theirs() {
+fn files_created_by_root_belong_to_directory_owner() {
     let Some((_root, home, _)) = home_of_a_stranger() else {
         return;
     };
-    let below = home.join("a/b");
-    make_directory(&below).unwrap();
-    make_directory(&below).unwrap();
-    write(&below.join("c"), b"x", PRIVATE).unwrap();
-    append(&below.join("d"), PRIVATE).unwrap();
+    let nested = home.join("a/b");
+    make_directory(&nested).unwrap();
+    make_directory(&nested).unwrap();
+    write(&nested.join("c"), b"x", PRIVATE).unwrap();
+    append(&nested.join("d"), PRIVATE).unwrap();
     for path in ["a", "a/b", "a/b/c", "a/b/d"].map(|name| home.join(name)) {
-        let made = fs::metadata(path).unwrap();
-        assert_eq!((made.uid(), made.gid()), (STRANGER, STRANGER));
+        let metadata = fs::metadata(path).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (STRANGER, STRANGER));
     }
 }
 
-/// What the stranger can do between two steps of root's: the file is another one by then, or its directory is.
+/// Between two of root's steps, the other user replaces the staged file and its directory with symlinks.
 #[test]
-fn what_was_put_in_the_place_of_a_file_meanwhile_is_left_alone() {
+fn symlink_race_does_not_affect_target() {
     let Some((_root, home, etc)) = home_of_a_stranger() else {
         return;
     };
     let (own, victim) = (home.join("own"), etc.join("victim"));
     let before = fs::metadata(&victim).unwrap();
-    let theirs = fs::metadata(&own).unwrap();
+    let user_metadata = fs::metadata(&own).unwrap();
     let staged = Staged::in_directory(&own, b"new", PRIVATE).unwrap();
     fs::remove_file(staged.path()).unwrap();
     strangers_link(&victim, staged.path());
-    staged.make_like(&theirs).unwrap();
+    staged.make_like(&user_metadata).unwrap();
     fs::rename(&own, home.join("moved")).unwrap();
     strangers_link(&etc, &own);
     staged.replace(&own.join("victim")).unwrap();
@@ -96,35 +97,35 @@ fn what_was_put_in_the_place_of_a_file_meanwhile_is_left_alone() {
 }
 
 #[test]
-fn root_follows_no_strangers_link_to_files_of_others() {
+fn root_rejects_user_symlinks_to_foreign_files() {
     let Some((_root, home, etc)) = home_of_a_stranger() else {
         return;
     };
-    let (led, file) = (home.join("led"), home.join("file"));
-    strangers_link(&etc, &led);
-    strangers_link(&etc.join("victim"), &file);
-    let named = led.join("victim");
-    let refused = [
-        write(&named, b"x", PUBLIC),
-        write_new(&led.join("new"), b"x", PUBLIC),
-        append(&file, PUBLIC).map(drop),
-        create(&file, PUBLIC).map(drop),
-        open(&named).map(drop),
-        give(&named, STRANGER, None),
-        remove(&named),
-        remove_all(&named),
-        rename(&named, &home.join("own/taken")),
-        link(&named, &home.join("own/taken")),
-        make_directory(&led.join("new")),
-        make_private_directory(&led),
-        point_to(&file, &led.join("new")),
+    let (dir_link, file_link) = (home.join("led"), home.join("file"));
+    strangers_link(&etc, &dir_link);
+    strangers_link(&etc.join("victim"), &file_link);
+    let victim_path = dir_link.join("victim");
+    let results = [
+        write(&victim_path, b"x", PUBLIC),
+        write_new(&dir_link.join("new"), b"x", PUBLIC),
+        append(&file_link, PUBLIC).map(drop),
+        create(&file_link, PUBLIC).map(drop),
+        open(&victim_path).map(drop),
+        give(&victim_path, STRANGER, None),
+        remove(&victim_path),
+        remove_all(&victim_path),
+        rename(&victim_path, &home.join("own/taken")),
+        link(&victim_path, &home.join("own/taken")),
+        make_directory(&dir_link.join("new")),
+        make_private_directory(&dir_link),
+        point_to(&file_link, &dir_link.join("new")),
     ];
-    for refused in refused {
-        assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+    for result in results {
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
-    // The file itself is what is replaced, and its link is what is given.
-    give(&file, STRANGER, None).unwrap();
-    write(&file, b"x", PUBLIC).unwrap();
+    // These operations act on the symlink itself, not on its target.
+    give(&file_link, STRANGER, None).unwrap();
+    write(&file_link, b"x", PUBLIC).unwrap();
     let victim = fs::metadata(etc.join("victim")).unwrap();
     assert_eq!(victim.uid(), 0);
     assert_eq!(fs::read(etc.join("victim")).unwrap(), b"root's");
@@ -132,20 +133,20 @@ fn root_follows_no_strangers_link_to_files_of_others() {
 }
 
 #[test]
-fn a_second_name_of_roots_file_is_neither_given_nor_written() {
+fn hard_link_to_root_file_is_rejected() {
     let Some((_root, home, etc)) = home_of_a_stranger() else {
         return;
     };
-    let name = home.join("name");
-    fs::hard_link(etc.join("victim"), &name).unwrap();
-    assert!(give(&name, STRANGER, None).is_err());
-    assert!(append(&name, PUBLIC).is_err());
-    assert!(create(&name, PUBLIC).is_err());
+    let link_path = home.join("name");
+    fs::hard_link(etc.join("victim"), &link_path).unwrap();
+    assert!(give(&link_path, STRANGER, None).is_err());
+    assert!(append(&link_path, PUBLIC).is_err());
+    assert!(create(&link_path, PUBLIC).is_err());
     assert_eq!(fs::read(etc.join("victim")).unwrap(), b"root's");
 }
 
 #[test]
-fn links_of_roots_and_ones_own_lead_where_they_say() {
+fn trusted_symlinks_are_followed() {
     let Some((_root, home, etc)) = home_of_a_stranger() else {
         return;
     };
@@ -163,10 +164,10 @@ fn links_of_roots_and_ones_own_lead_where_they_say() {
     assert_eq!(fs::read(home.join("own/a")).unwrap(), b"ab");
     symlink("loop", etc.join("loop")).unwrap();
     assert!(write(&etc.join("loop/x"), b"", PUBLIC).is_err());
-    // Where the kernel alone knows the way.
+    // Only the kernel can resolve the magic links in `/proc`.
     let directory = File::open(home.join("own")).unwrap();
-    let number = std::os::fd::AsRawFd::as_raw_fd(&directory);
-    let path = PathBuf::from(format!("/proc/self/fd/{number}/c"));
+    let fd = std::os::fd::AsRawFd::as_raw_fd(&directory);
+    let path = PathBuf::from(format!("/proc/self/fd/{fd}/c"));
     write(&path, b"c", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/c")).unwrap(), b"c");
 }

@@ -1,12 +1,12 @@
-//! Small machinery that several crates need, once.
+//! Small utilities that several hafleet crates share.
 //!
-//! - [`account`]: the users of this machine.
-//! - [`backoff`]: pauses that grow while something fails.
-//! - [`rate`]: how often something may happen.
-//! - [`steps`]: long pieces of work, and how long their steps take.
-//! - [`file`]: files that are written whole or not at all, and where nobody can lead root elsewhere.
-//! - [`memory`]: that a program gives back what it does not use.
-//! - [`words`]: text for people.
+//! - [`account`]: local Unix users.
+//! - [`backoff`]: exponential backoff and jitter.
+//! - [`rate`]: rate limiting.
+//! - [`steps`]: timing of multi-step operations, and blocking in async code.
+//! - [`file`]: atomic file operations that are safe against symlink attacks.
+//! - [`memory`]: allocator tuning that reduces memory use.
+//! - [`display`]: formatting of text for terminals.
 
 #![cfg_attr(
     test,

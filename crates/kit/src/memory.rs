@@ -1,11 +1,11 @@
-//! How much memory a program keeps that it does not use any more.
+//! Tunes glibc's allocator to retain less unused memory.
 //!
-//! glibc gives threads heaps of their own, and each keeps what the largest piece of work there has taken. An agent works on large
-//! pieces now and then, in one thread or another: a page of figures, a spec of thousands of servers. How many heaps there are can
-//! only be said in the environment, before a program begins.
+//! glibc creates per-thread arenas, and each one retains its peak allocation. An agent occasionally handles large data,
+//! such as a statistics page or a spec with thousands of servers, on arbitrary threads. The number of arenas is
+//! therefore limited, which is done through the environment before the process starts.
 //!
-//! With one heap, threads that compute at the same time wait for each other: a change of a large spec takes up to twice as long. Each
-//! further one costs some 10 MB.
+//! With a single arena, threads contend for it, and a change to a large spec takes up to twice as long. Each additional
+//! arena costs about 10 MB.
 
 use std::env;
 use std::ffi::OsStr;
@@ -15,21 +15,24 @@ use std::process::Command;
 const NAME: &str = "GLIBC_TUNABLES";
 const VALUE: &str = "glibc.malloc.arena_max=2:glibc.malloc.mmap_threshold=8388608:glibc.malloc.trim_threshold=2097152";
 
-/// Begins this program again, as the same process and with two heaps. Returns at once where it has begun so, or somebody has set it up
-/// otherwise; and where it cannot be begun again, since it then just takes more memory.
+/// Re-executes the current process with a limit of two arenas.
+///
+/// Returns if `GLIBC_TUNABLES` is already set, by an earlier call or by the user. Also returns if `exec` fails, because
+/// the only consequence is higher memory use.
 pub fn keep_little() {
     let (Ok(program), None) = (env::current_exe(), env::var_os(NAME)) else {
         return;
     };
-    let mut words = env::args_os();
+    let mut args = env::args_os();
     let mut command = Command::new(program);
-    if let Some(name) = words.next() {
+    if let Some(name) = args.next() {
         command.arg0(name);
     }
-    let _ = command.args(words).env(NAME, VALUE).exec();
+    let _ = command.args(args).env(NAME, VALUE).exec();
 }
 
-/// Whether an environment variable is from [`keep_little`], and not for other programs.
+/// Returns whether [`reexec_with_tuned_malloc`] set this environment variable, in which case child processes should not
+/// inherit it.
 pub fn is_ours(name: &OsStr, value: &OsStr) -> bool {
     name == NAME && value == VALUE
 }

@@ -1,7 +1,7 @@
-//! How often something may happen.
+//! Rate limiting with the generic cell rate algorithm (GCRA, ITU-T I.371).
 //!
-//! The generic cell rate algorithm (ITU-T I.371): all that is kept is the time at which the allowance will be whole again. It works
-//! on any clock, so that tests can pause it.
+//! The algorithm is equivalent to a token bucket, but its only state is the time at which the bucket is full again. It
+//! works with any clock, so tests can pause time.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,36 +11,37 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Above so many keys, those that are allowed everything again are forgotten.
+/// Above this number of keys, those with a full bucket are evicted.
 const MAX_KEPT: usize = 10_000;
 
-/// A rate, and how much of it may be used at once.
+/// The parameters of a rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
-    /// What one use costs.
+    /// The time in which one token is replenished.
     each: Duration,
-    /// What may be used up at once.
+    /// The capacity of the bucket, as the time that it takes to fill.
     burst: Duration,
 }
 
 impl Rate {
-    /// One in `each`; as many at once as fit in `burst`.
-    pub const fn new(each: Duration, burst: Duration) -> Self {
-        Self { each, burst }
+    /// Creates a quota of one event per `interval`, with bursts of `burst / interval` events.
+    pub const fn new(interval: Duration, burst: Duration) -> Self {
+        Self { each: interval, burst }
     }
 
-    /// Uses it once at `now`. `whole_at` is when the allowance is whole again, none if it is. Returns when it will be after that,
-    /// and how long to wait before the use.
-    pub fn using<I>(self, whole_at: Option<I>, now: I) -> (I, Duration)
+    /// Reserves a token at `now`. `full_at` is the time at which the bucket is full again, or `None` if it is full.
+    ///
+    /// Returns the new value of `full_at`, and how long to wait before using the token.
+    pub fn using<I>(self, full_at: Option<I>, now: I) -> (I, Duration)
     where
         I: Copy + Ord + Add<Duration, Output = I> + Sub<I, Output = Duration>,
     {
-        let after = whole_at.map_or(now, |at| at.max(now)) + self.each;
-        (after, (after - now).saturating_sub(self.burst))
+        let next_full_at = full_at.map_or(now, |at| at.max(now)) + self.each;
+        (next_full_at, (next_full_at - now).saturating_sub(self.burst))
     }
 }
 
-/// The same rate for each of many keys. Those that came long ago cost nothing.
+/// A rate limiter with a separate bucket per key. Idle keys are evicted.
 #[derive(Debug)]
 pub struct Rates<K> {
     rate: Rate,
@@ -48,13 +49,13 @@ pub struct Rates<K> {
 }
 
 impl<K: Eq + Hash> Rates<K> {
-    /// `per_second` for each key, and twice as many in a burst.
+    /// Allows `per_second` events per key, with bursts of twice as many.
     pub fn new(per_second: NonZeroU32) -> Self {
         let second = Duration::from_secs(1);
         Self::of(Rate::new(second / per_second.get(), second * 2))
     }
 
-    /// `per_minute` for each key, all of them in a burst if need be.
+    /// Allows `per_minute` events per key, all of which may come in one burst.
     pub fn per_minute(per_minute: NonZeroU32) -> Self {
         let minute = Duration::from_secs(60);
         Self::of(Rate::new(minute / per_minute.get(), minute))
@@ -67,22 +68,22 @@ impl<K: Eq + Hash> Rates<K> {
         }
     }
 
-    /// Whether [`Rates::allow`] would say yes to `key` at `now`. Nothing counts.
+    /// Returns whether [`KeyedRateLimiter::allow`] would succeed, without consuming a token.
     pub fn would_allow(&self, key: &K, now: Instant) -> bool {
-        let whole_at = self.whole_at.lock();
-        let (_, wait) = self.rate.using(whole_at.get(key).copied(), now);
+        let full_at = self.whole_at.lock();
+        let (_, wait) = self.rate.using(full_at.get(key).copied(), now);
         wait.is_zero()
     }
 
-    /// Whether `key` may once more, at `now`. If so, it counts.
+    /// Consumes a token for `key` if one is available at `now`, and returns whether it did.
     pub fn allow(&self, key: K, now: Instant) -> bool {
-        let mut whole_at = self.whole_at.lock();
-        if whole_at.len() > MAX_KEPT {
-            whole_at.retain(|_, at| *at > now);
+        let mut full_at = self.whole_at.lock();
+        if full_at.len() > MAX_KEPT {
+            full_at.retain(|_, at| *at > now);
         }
-        let (after, wait) = self.rate.using(whole_at.get(&key).copied(), now);
+        let (next_full_at, wait) = self.rate.using(full_at.get(&key).copied(), now);
         if wait.is_zero() {
-            whole_at.insert(key, after);
+            full_at.insert(key, next_full_at);
         }
         wait.is_zero()
     }
@@ -93,42 +94,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_and_then_as_many_as_are_allowed() {
-        let rates = Rates::new(NonZeroU32::new(10).unwrap());
-        let begun = Instant::now();
-        let allowed = |at: Duration| (0..100).filter(|_| rates.allow("a", begun + at)).count();
+    fn per_second_limit_allows_burst_then_steady_rate() {
+        let limiter = Rates::new(NonZeroU32::new(10).unwrap());
+        let start = Instant::now();
+        let allowed = |at: Duration| (0..100).filter(|_| limiter.allow("a", start + at)).count();
         assert_eq!(allowed(Duration::ZERO), 20);
         assert_eq!(allowed(Duration::from_millis(500)), 5);
         assert_eq!(allowed(Duration::from_millis(599)), 0);
         assert_eq!(allowed(Duration::from_secs(60)), 20);
-        assert!(rates.allow("b", begun));
+        assert!(limiter.allow("b", start));
     }
 
     #[test]
-    fn a_minutes_worth_at_once_and_then_one_now_and_then() {
-        let rates = Rates::per_minute(NonZeroU32::new(10).unwrap());
-        let begun = Instant::now();
+    fn per_minute_limit_allows_burst_then_steady_rate() {
+        let limiter = Rates::per_minute(NonZeroU32::new(10).unwrap());
+        let start = Instant::now();
         let allowed = |at: u64| {
-            let at = begun + Duration::from_secs(at);
-            assert_eq!(rates.would_allow(&"a", at), rates.would_allow(&"a", at));
+            let at = start + Duration::from_secs(at);
+            assert_eq!(limiter.would_allow(&"a", at), limiter.would_allow(&"a", at));
             let allowed =
-                (0..100).take_while(|_| rates.would_allow(&"a", at) && rates.allow("a", at));
+                (0..100).take_while(|_| limiter.would_allow(&"a", at) && limiter.allow("a", at));
             allowed.count()
         };
         assert_eq!(allowed(0), 10);
-        assert!(!rates.would_allow(&"a", begun) && rates.would_allow(&"b", begun));
+        assert!(!limiter.would_allow(&"a", start) && limiter.would_allow(&"b", start));
         assert_eq!(allowed(5), 0);
         assert_eq!(allowed(6), 1);
         assert_eq!(allowed(90), 10);
     }
 
     #[test]
-    fn those_that_came_once_are_not_kept() {
-        let rates = Rates::new(NonZeroU32::new(1_000).unwrap());
-        let begun = Instant::now();
-        for visitor in 0..50_000_u32 {
-            assert!(rates.allow(visitor, begun + Duration::from_millis(visitor.into())));
+    fn idle_keys_are_evicted() {
+        let limiter = Rates::new(NonZeroU32::new(1_000).unwrap());
+        let start = Instant::now();
+        for client in 0..50_000_u32 {
+            assert!(limiter.allow(client, start + Duration::from_millis(client.into())));
         }
-        assert!(rates.whole_at.lock().len() <= MAX_KEPT + 1);
+        assert!(limiter.whole_at.lock().len() <= MAX_KEPT + 1);
     }
 }

@@ -1,22 +1,20 @@
-//! Long pieces of work: how long each of their steps takes, and how they leave their thread to others.
+//! Helpers for long operations: timing their steps, and blocking without stalling other tasks.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-/// Something that took time.
+/// A timed step of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// What it was, in some words.
     pub name: &'static str,
-    /// When it began, by the machine's clock.
+    /// The wall-clock start time.
     pub begun: SystemTime,
-    /// How long it took.
     pub took: Duration,
 }
 
-/// Measures steps that follow one another.
+/// Measures consecutive steps.
 #[derive(Debug, Default)]
 pub struct Stopwatch {
     done: Vec<Step>,
@@ -24,41 +22,43 @@ pub struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// Ends the step that runs, and begins the step `name`.
+    /// Finishes the current step and starts the step `name`.
     pub fn begin(&mut self, name: &'static str) {
         self.end();
         self.running = Some((name, SystemTime::now(), Instant::now()));
     }
 
-    /// Notes that the step `name` ends now, after `took`.
-    pub fn done(&mut self, name: &'static str, took: Duration) {
+    /// Finishes the current step, and records a step `name` that ended just now after `duration`.
+    pub fn done(&mut self, name: &'static str, duration: Duration) {
         self.end();
-        if let Some(begun) = SystemTime::now().checked_sub(took) {
-            self.done.push(Step { name, begun, took });
+        if let Some(started_at) = SystemTime::now().checked_sub(duration) {
+            self.done.push(Step { name, begun: started_at, took: duration });
         }
     }
 
-    /// Ends the step that runs, and gives all since the last call.
+    /// Finishes the current step, and returns all steps since the previous call.
     pub fn take(&mut self) -> Vec<Step> {
         self.end();
         std::mem::take(&mut self.done)
     }
 
     fn end(&mut self) {
-        if let Some((name, begun, since)) = self.running.take() {
-            let took = since.elapsed();
-            self.done.push(Step { name, begun, took });
+        if let Some((name, started_at, start)) = self.running.take() {
+            let duration = start.elapsed();
+            self.done.push(Step { name, begun: started_at, took: duration });
         }
     }
 }
 
-/// Runs `body` in place, which occupies its thread: it waits for a disk, which may hang, or computes for as long as a large spec takes
-/// to be read and rendered. Other tasks of this thread go to another one meanwhile: peers take an agent that does not answer
-/// them within a second or two for gone.
+/// Runs blocking code, such as disk I/O or rendering a large spec, without stalling other tasks.
+///
+/// The worker thread's other tasks move to another thread in the meantime. This matters because peers consider an agent
+/// dead if it does not respond within a second or two. Unlike tokio's function, this one does not panic on a
+/// current-thread runtime.
 pub fn occupy<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(body),
-        // A runtime with one thread has no other to hand them to; agents have more.
+        // There is no other worker to take over the tasks. Agents always use a multi-threaded runtime.
         _ => body(),
     }
 }

@@ -1,9 +1,9 @@
-//! Text for people: figures as they write them, and what others wrote, on its way to a terminal.
+//! Formatting for terminals: human-readable durations, and escaping of untrusted text.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// `40 s`, `6 min`, `3 h`, `12 days`: two of a unit are the least of it.
+/// Formats a duration such as `40 s`, `6 min`, `3 h` or `12 days`, in the largest unit that gives at least 2.
 pub fn span(seconds: u64) -> String {
     match seconds {
         ..=119 => format!("{seconds} s"),
@@ -13,28 +13,28 @@ pub fn span(seconds: u64) -> String {
     }
 }
 
-/// `text` with what a terminal would obey written out, as JSON writes it (`\u001b`): control characters but those in `kept`, and
-/// those that turn the direction of writing. So JSON text means the same afterwards.
+/// Escapes the characters that a terminal would interpret: bidirectional overrides, and control characters other than
+/// those in `kept`. The escapes use JSON syntax (`\u001b`), so JSON text keeps its meaning.
 pub fn visible<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
-    let is_obeyed = |character: char| {
-        let turns = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        (character.is_control() && !kept.contains(&character)) || turns
+    let needs_escape = |character: char| {
+        let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        (character.is_control() && !kept.contains(&character)) || is_bidi_control
     };
-    if !text.contains(is_obeyed) {
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let mut written = String::with_capacity(text.len() + 16);
+    let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {
         match character {
-            shown if !is_obeyed(shown) => written.push(shown),
-            '\n' => written.push_str("\\n"),
-            '\r' => written.push_str("\\r"),
-            '\t' => written.push_str("\\t"),
-            // Nothing fails to be written into a string.
-            hidden => drop(write!(written, "\\u{:04x}", u32::from(hidden))),
+            printable if !needs_escape(printable) => escaped.push(printable),
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            '\t' => escaped.push_str("\\t"),
+            // Writing to a `String` cannot fail.
+            control => drop(write!(escaped, "\\u{:04x}", u32::from(control))),
         }
     }
-    Cow::Owned(written)
+    Cow::Owned(escaped)
 }
 
 #[cfg(test)]
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_have_one_unit() {
+    fn durations_use_a_single_unit() {
         assert_eq!(
             [119, 120, 7_200, 172_800].map(span),
             ["119 s", "2 min", "2 h", "2 days"]
@@ -50,10 +50,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_terminal_would_obey_is_written_out() {
-        let sent = "a\u{1b}]0;b\u{7}\u{9b}2J\u{7f}\r\n\tc\u{202e}d\u{2066} ü ש";
-        let shown = "a\\u001b]0;b\\u0007\\u009b2J\\u007f\\r\\n\\tc\\u202ed\\u2066 ü ש";
-        assert_eq!(visible(sent, &[]), shown);
+    fn control_characters_are_escaped() {
+        let input = "a\u{1b}]0;b\u{7}\u{9b}2J\u{7f}\r\n\tc\u{202e}d\u{2066} ü ש";
+        let expected = "a\\u001b]0;b\\u0007\\u009b2J\\u007f\\r\\n\\tc\\u202ed\\u2066 ü ש";
+        assert_eq!(visible(input, &[]), expected);
         assert_eq!(visible("one\n\ttwo\r", &['\n', '\t']), "one\n\ttwo\\r");
     }
 }
