@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "the directory of a build is the builder's own"
+    reason = "the build directory belongs to the user who builds"
 )]
 
 use std::error::Error;

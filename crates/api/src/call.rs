@@ -53,7 +53,7 @@ impl Intent {
 pub fn caller<T>(request: &Request<T>) -> Result<&Caller, Status> {
     let caller = request.extensions().get::<Caller>();
     caller.ok_or_else(|| {
-        Status::unauthenticated("no client certificate was shown; see `hafleet pki issue`")
+        Status::unauthenticated("no client certificate was presented; see `hafleet pki issue`")
     })
 }
 
@@ -72,7 +72,7 @@ pub fn author<T>(request: &Request<T>) -> Result<String, Status> {
 pub fn calling_node<T>(request: &Request<T>) -> Result<NodeId, Status> {
     match &caller(request)?.identity.principal {
         Principal::Node(node) => Ok(node.clone()),
-        Principal::Person { .. } => Err(Status::permission_denied("only nodes call this")),
+        Principal::Person { .. } => Err(Status::permission_denied("only nodes may call this method")),
     }
 }
 
@@ -111,7 +111,7 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
 ) -> Result<T, Failure> {
     let absent = || Failure::InvalidArgument {
         field,
-        problem: "it is missing".into(),
+        problem: "a value is required".into(),
     };
     optional(field, text)?.ok_or_else(absent)
 }

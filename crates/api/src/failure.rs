@@ -15,7 +15,7 @@ const DOMAIN: &str = "hafleet";
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Failure {
     /// The spec is not valid.
-    #[error("the spec is not valid")]
+    #[error("the spec is invalid")]
     InvalidSpec(Findings),
     /// An argument other than the spec is wrong.
     #[error("{field}: {problem}")]
@@ -27,7 +27,7 @@ pub enum Failure {
     },
     /// The caller's role does not allow the call.
     #[error(
-        "{caller} may not call {method}: that takes the role {needed}. Ask an administrator for a certificate with it"
+        "{caller} may not call {method}: the {needed} role is required. Ask an admin for a certificate with that role"
     )]
     Denied {
         /// Who called.
@@ -38,25 +38,26 @@ pub enum Failure {
         needed: &'static str,
     },
     /// No such revision is kept here.
-    #[error("there is no revision {0}; `hafleet spec history` lists those that are kept")]
+    #[error("there is no revision {0}; `hafleet spec history` lists the retained revisions")]
     UnknownRevision(Revision),
     /// There is no spec yet.
     #[error(
-        "the fleet has no spec yet; `hafleet apply FILE` gives it one, or `hafleet adopt --merge` where load balancers were taken over"
+        "the fleet has no spec yet; run `hafleet apply FILE`, or `hafleet adopt --merge` if the \
+         load balancers were adopted"
     )]
     NoSpec,
     /// No such node is known.
-    #[error("there is no node {0}; `hafleet nodes` lists those that are known")]
+    #[error("there is no node {0}; `hafleet nodes` lists the known nodes")]
     UnknownNode(NodeId),
     /// No such certificate is the fleet's.
-    #[error("the fleet has no certificate {0}; `hafleet certificate list` shows those that it has")]
+    #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
     /// No live node has an issuer, or the one that was asked has none.
-    #[error("{0}: give the fleet one by `hafleet pki issuer`, with its authority's key")]
+    #[error("{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key")]
     NoIssuer(String),
     /// Live agents are of versions that do not know what is asked for.
     #[error(
-        "agents that run are of an earlier version, and would not understand it: upgrade {0} first"
+        "some agents run an older version that does not support this: upgrade {0} first"
     )]
     Outdated(String),
     /// The caller's certificate is temporary, and the call would extend their access. The text completes the message.
@@ -66,26 +67,29 @@ pub enum Failure {
     TemporaryCertificate(&'static str),
     /// The node serves no dashboard.
     #[error(
-        "node {0} serves no dashboard: run `hafleet dashboard`, which needs nothing there, or set http.dashboard = true in its agent.toml"
+        "node {0} does not serve the dashboard: run `hafleet dashboard`, which needs no setup on \
+         the node, or set http.dashboard = true in its agent.toml"
     )]
     NoDashboard(NodeId),
     /// The caller's certificate is not to be renewed yet.
     #[error(
-        "an issuer renews a certificate in the last third of its life, and that begins at {from}; `hafleet pki renew` does it at any time, with the authority's key"
+        "the fleet renews a certificate only in the last third of its lifetime, which starts at \
+         {from}; `hafleet pki renew` with the root CA's key works at any time"
     )]
     NotRenewable {
         /// From when on.
         from: jiff::Timestamp,
     },
     /// No such join token is kept.
-    #[error("there is no join token {0}; `hafleet pki token list` shows those that are good")]
+    #[error("there is no join token {0}; `hafleet pki token list` shows the valid tokens")]
     UnknownToken(String),
     /// No such list of revoked certificates is held.
-    #[error("this node holds no list of revoked certificates of authority {0:?}")]
+    #[error("this node has no revocation list for CA {0:?}")]
     UnknownRevocations(String),
     /// The spec uses the certificate.
     #[error(
-        "the spec uses {name} ({}): take it out of the spec first, or remove it with --force where each node has a file of that name", users.join(", ")
+        "the spec uses {name} ({}): remove it from the spec first, or use --force if every node has \
+         a file with that name", users.join(", ")
     )]
     CertificateInUse {
         /// Which one.
@@ -95,11 +99,12 @@ pub enum Failure {
     },
     /// The node that leads is a witness, and none that could check is there.
     #[error(
-        "this node is a witness without HAProxy, and no live node with one answers, so nobody can check: {0}; try again when one is back"
+        "this node is a witness without HAProxy, and no live node with HAProxy responded to \
+         validate the spec: {0}; retry when one is available"
     )]
     NoHaproxy(String),
     /// The block would meet those whom nobody wants to block.
-    #[error("{network} is not blocked: {why}. --force blocks it all the same")]
+    #[error("{network} was not blocked: {why}. Use --force to block it anyway")]
     LocksOut {
         /// What was to be blocked.
         network: Network,
@@ -108,12 +113,12 @@ pub enum Failure {
     },
     /// The node is live.
     #[error(
-        "node {0} is live, and only the dead are forgotten: `hafleet node leave {0}` has it leave, or stop its agent first"
+        "node {0} is live, and only dead nodes can be removed: run `hafleet node leave {0}`, or stop its agent first"
     )]
     NodeLive(NodeId),
     /// The node does not run what the fleet runs.
     #[error(
-        "node {node}: {own}; `hafleet node follow-fleet {node}` has it run the fleet's spec again"
+        "node {node}: {own}; run `hafleet node follow-fleet {node}` to restore the fleet's spec"
     )]
     HasOwnConfiguration {
         /// Which node.
@@ -125,7 +130,7 @@ pub enum Failure {
     #[error("no rollout is in progress; `hafleet apply FILE --canary` starts a canary")]
     NoRollout,
     /// A person has begun it for some nodes, and it goes no further by itself.
-    #[error("it was begun by hand and has no waves: promote it or abort it")]
+    #[error("the canary was started manually and has no waves: promote it or abort it")]
     NoWaves,
     /// Another spec goes out in waves.
     #[error(
@@ -141,7 +146,7 @@ pub enum Failure {
     },
     /// The spec would go out in waves, and the caller's program cannot know that.
     #[error(
-        "this fleet changes in waves, which your program does not know: install hafleet {} to apply",
+        "this fleet rolls out changes in waves, which your client does not support: install hafleet {} to apply",
         env!("CARGO_PKG_VERSION")
     )]
     CannotFollow,
@@ -155,11 +160,12 @@ pub enum Failure {
     WouldUndo(String),
     /// Nobody would be left.
     #[error(
-        "no other live node would be left to go on with: stop the agent of {0} in place of having it leave"
+        "no other live node would remain: stop the agent on {0} instead of leaving the fleet"
     )]
     LastNode(NodeId),
     /// The expected revision is not the current one.
-    #[error("the current revision is {}, not {expected}; look at `hafleet spec diff {expected}` and apply again with --expect {}", words(*.current), words(*.current))]
+    #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
+         apply again with --expect {}", words(*.current), words(*.current))]
     Conflict {
         /// What the caller expected.
         expected: Revision,
@@ -168,7 +174,9 @@ pub enum Failure {
     },
     /// Too few nodes are live.
     #[error(
-        "{live} of {known} known nodes are live, and a write needs {needed}; missing: {}; bring nodes back, or force the write with --force-without-majority; those that will not return cease to count with `hafleet node remove NODE --force-without-majority`",
+        "{live} of {known} known nodes are live, and a write needs {needed}; missing: {}; restore \
+         nodes, or force the write with --force-without-majority; remove permanently lost nodes with \
+         `hafleet node remove NODE --force-without-majority`",
         named(missing)
     )]
     NoMajority {
@@ -182,7 +190,7 @@ pub enum Failure {
         missing: Vec<String>,
     },
     /// Nobody leads, or the leader could not be reached.
-    #[error("no leader took the write: {reason}; try again in a few seconds")]
+    #[error("no leader accepted the write: {reason}; try again in a few seconds")]
     NoLeader {
         /// Why.
         reason: String,

@@ -54,13 +54,13 @@ impl Gate {
             .get_bin(ON_BEHALF_OF_BIN)
             .and_then(|value| value.to_bytes().ok());
         let certificate = certificate.ok_or_else(|| {
-            Status::invalid_argument(format!("{ON_BEHALF_OF_BIN} cannot be read"))
+            Status::invalid_argument(format!("cannot decode {ON_BEHALF_OF_BIN}"))
         })?;
         let certificate = CertificateDer::from(certificate.to_vec());
         let identity = self.credentials.vouch_for_person(&certificate);
         let identity = identity.map_err(|refusal| {
             Status::permission_denied(format!(
-                "node {node} hands on a call of somebody who may not: {refusal}; {}",
+                "node {node} forwarded a call with an invalid user certificate: {refusal}; {}",
                 refusal.remedy()
             ))
         })?;
@@ -128,7 +128,7 @@ impl Gate {
 
     fn admit(&self, path: &str, caller: &Caller) -> Result<Method, Status> {
         let method = access::method(path)
-            .ok_or_else(|| Status::unimplemented(format!("this agent has no method {path}")))?;
+            .ok_or_else(|| Status::unimplemented(format!("this agent does not implement {path}")))?;
         access::allow(caller, method)?;
         Ok(method)
     }
@@ -151,7 +151,8 @@ fn of_an_earlier_version(caller: &Caller, headers: &HeaderMap) -> Option<Status>
     let node = caller.identity.node_id()?;
     headers.get(ON_BEHALF_OF)?;
     Some(Status::permission_denied(format!(
-        "node {node} hands on a call without its caller's certificate, as agents of an earlier version do: upgrade it, and until then ask a node that is"
+        "node {node} forwarded a call without the user's certificate, as older agents do: upgrade \
+         it, and use an upgraded node until then"
     )))
 }
 
@@ -271,7 +272,7 @@ where
         };
         let Some(connected) = request.extensions_mut().remove::<Caller>() else {
             return refuse(Status::unauthenticated(
-                "no client certificate was shown; see `hafleet pki issue`",
+                "no client certificate was presented; see `hafleet pki issue`",
             ));
         };
         let recorder = Arc::clone(&self.gate.recorder);

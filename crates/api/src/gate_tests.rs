@@ -276,15 +276,15 @@ async fn a_node_cannot_speak_for_whom_the_authority_does_not_vouch() {
     let taken_back = CertificateDer::from_pem_slice(pem.certificate_pem.as_bytes()).unwrap();
     let refused = [
         (
-            "another authority",
+            "another root CA",
             certificate(&authority("shop"), &ada, now),
         ),
         ("another fleet", certificate(&authority("other"), &ada, now)),
         ("expired", certificate(&scene.authority, &ada, years_ago)),
         ("a node", certificate(&scene.authority, &lb1(), now)),
         ("revoked", taken_back),
-        ("nonsense", CertificateDer::from(vec![1, 2, 3])),
-        ("nothing", CertificateDer::from(Vec::new())),
+        ("malformed", CertificateDer::from(vec![1, 2, 3])),
+        ("empty", CertificateDer::from(Vec::new())),
     ];
     for (why, shown) in refused {
         let node = scene.caller(&lb1());
@@ -304,7 +304,7 @@ async fn a_node_cannot_speak_for_whom_the_authority_does_not_vouch() {
     assert_eq!(
         code,
         Code::Ok,
-        "the other certificate of the same person counts"
+        "the user's other certificate is still valid"
     );
 }
 
@@ -345,5 +345,5 @@ async fn what_hands_on_shows_the_certificate_of_whoever_asked() {
 
     let mut request = tonic::Request::new(());
     vouching::vouch(&mut request);
-    assert!(request.metadata().is_empty(), "nobody asked");
+    assert!(request.metadata().is_empty(), "there is no caller outside the scope");
 }

@@ -63,7 +63,7 @@ async fn converse(stream: VisitorStream, router: Router) {
         .max_buf_size(MAX_HEAD_LEN)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%remote, %error, "an HTTP connection broke");
+        tracing::debug!(%remote, %error, "HTTP connection failed");
     }
 }
 

@@ -112,7 +112,7 @@ impl OverrideWrite {
     pub fn state(author: String, request: v1::SetServerStateRequest) -> Result<Self, Failure> {
         let state = match request.state() {
             v1::ServerState::Unspecified => {
-                return Err(wrong("state", "it is missing: ready, drain or maint"));
+                return Err(wrong("state", "a value is required: ready, drain or maint"));
             }
             v1::ServerState::Ready => AdminState::Ready,
             v1::ServerState::Drain => AdminState::Drain,
@@ -120,7 +120,7 @@ impl OverrideWrite {
         };
         let lasting = lasting(request.lasting)?;
         if state == AdminState::Ready && lasting.is_some() {
-            let words = "ready takes back what was asked, which is not for a while";
+            let words = "ready clears the override, so it cannot have a duration";
             return Err(wrong("lasting", words));
         }
         Ok(Self {
@@ -138,14 +138,14 @@ impl OverrideWrite {
     /// # Errors
     /// Which field is wrong.
     pub fn weight(author: String, request: v1::SetServerWeightRequest) -> Result<Self, Failure> {
-        let heavy = |weight| wrong("weight", format!("{weight} is too much: 0 to {MAX_WEIGHT}"));
+        let heavy = |weight| wrong("weight", format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"));
         let weight = request.weight.map(|weight| match u16::try_from(weight) {
             Ok(small) if weight <= MAX_WEIGHT => Ok(small),
             _ => Err(heavy(weight)),
         });
         let (weight, lasting) = (weight.transpose()?, lasting(request.lasting)?);
         if weight.is_none() && lasting.is_some() {
-            let words = "without a weight, what was asked is taken back, which is not for a while";
+            let words = "omitting the weight clears the override, so it cannot have a duration";
             return Err(wrong("lasting", words));
         }
         Ok(Self {
@@ -194,7 +194,7 @@ impl OverrideWrite {
             return Err(wrong(
                 "document",
                 format!(
-                    "conflicts of {kind} are not dismissed: those of spec, overrides and secrets are"
+                    "cannot dismiss conflicts of {kind}: only those of spec, overrides and secrets can be dismissed"
                 ),
             ));
         }
@@ -240,7 +240,7 @@ pub fn lasting(lasting: Option<pbjson_types::Duration>) -> Result<Option<Duratio
     .ok_or_else(|| {
         wrong(
             "lasting",
-            "it has to be more than nothing, and at most 366 days",
+            "must be greater than zero and at most 366 days",
         )
     })
 }

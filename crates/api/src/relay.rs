@@ -237,7 +237,8 @@ impl Call {
     ) -> Result<Response<Body>, Status> {
         let cut = Failure::NoLeader {
             reason: format!(
-                "{node} does not answer this node, and no other could pass the call on: a path between them is cut"
+                "{node} is unreachable from this node, and no other node could forward the call: \
+                 the network is partitioned"
             ),
         };
         let mut last = Err(Status::from(cut));
@@ -315,7 +316,7 @@ fn not_answered(leader: &NodeId, status: &Status, telling: &str) -> Status {
     }
     let why = status.message();
     Failure::TimedOut(format!(
-        "leader {leader} went away during the call ({why}), so it may or may not be done; `{telling}` tells"
+        "lost contact with leader {leader} during the call ({why}), so the outcome is unknown; check with `{telling}`"
     ))
     .into()
 }

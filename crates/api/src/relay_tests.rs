@@ -244,6 +244,6 @@ async fn what_a_node_says_of_itself_is_passed_on_by_no_other() {
     let mut scene = Scene::new(&[Err("nobody")], None);
     scene.service = Relay::new(Arc::new(Cut(channel))).layer(scene.here.clone());
     let refused = scene.refused("AcceptLeave", b"\x08\x01").await.unwrap();
-    assert!(refused.message().contains("is cut"), "{refused}");
+    assert!(refused.message().contains("is partitioned"), "{refused}");
     assert_eq!((scene.calls(), seen.lock().unwrap().len()), (0, 0));
 }

@@ -35,7 +35,7 @@ pub(crate) type OnlyAdmitted = fn(Request<()>) -> Result<Request<()>, Status>;
 pub(crate) fn only_admitted(request: Request<()>) -> Result<Request<()>, Status> {
     match request.extensions().get::<Admitted>() {
         Some(Admitted) => Ok(request),
-        None => Err(Status::unauthenticated("nobody has checked who calls")),
+        None => Err(Status::unauthenticated("the caller has not been authenticated")),
     }
 }
 

@@ -59,7 +59,7 @@ fn duration(field: &'static str, given: &pbjson_types::Duration) -> Result<Durat
         }
         _ => Err(Failure::InvalidArgument {
             field,
-            problem: format!("{} s is not a time of 0 s to 100 years", given.seconds),
+            problem: format!("{} s is out of range: use 0 s to 100 years", given.seconds),
         }),
     }
 }
@@ -76,22 +76,22 @@ fn invalid(field: &'static str, problem: impl Into<String>) -> Failure {
 /// # Errors
 /// When a field is missing or out of its range.
 pub fn check(message: Option<Check>) -> Result<Check, Failure> {
-    let check = message.ok_or_else(|| invalid("check", "it is missing"))?;
+    let check = message.ok_or_else(|| invalid("check", "a value is required"))?;
     let named = |field, name: &str| match name {
-        "" => Err(invalid(field, "it is missing")),
+        "" => Err(invalid(field, "a value is required")),
         _ => Ok(()),
     };
     match &check {
         Check::RollingRestart(check) => {
             named("rolling_restart.backend", &check.backend)?;
             if check.at_a_time == 0 {
-                let words = "it has to be 1 or more";
+                let words = "must be at least 1";
                 return Err(invalid("rolling_restart.at_a_time", words));
             }
             share("rolling_restart.min_up_millionths", check.min_up_millionths)?;
         }
         Check::RestartImpact(check) if check.servers.is_empty() => {
-            return Err(invalid("restart_impact.servers", "it is empty"));
+            return Err(invalid("restart_impact.servers", "must not be empty"));
         }
         Check::RestartImpact(check) => few("restart_impact.servers", &check.servers)?,
         Check::Up(check) => {
@@ -117,7 +117,7 @@ fn few(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     match servers.len() {
         0..=MAX_SERVERS => Ok(()),
         found => {
-            let problem = format!("{found} servers are named, and {MAX_SERVERS} are the most");
+            let problem = format!("too many servers: {found}, but the limit is {MAX_SERVERS}");
             Err(invalid(field, problem))
         }
     }
@@ -125,7 +125,7 @@ fn few(field: &'static str, servers: &[String]) -> Result<(), Failure> {
 
 fn least(field: &'static str, given: Option<v1::LeastServers>) -> Result<(), Failure> {
     match given.map(|given| given.least) {
-        Some(None) => Err(invalid(field, "it is missing")),
+        Some(None) => Err(invalid(field, "a value is required")),
         Some(Some(Least::Millionths(millionths))) => share(field, millionths),
         Some(Some(Least::Count(_))) | None => Ok(()),
     }
@@ -222,12 +222,12 @@ mod tests {
     #[test]
     fn what_a_question_lacks_is_named() {
         let words = |message| super::check(message).unwrap_err().to_string();
-        assert_eq!(words(None), "check: it is missing");
+        assert_eq!(words(None), "check: a value is required");
         let check = v1::RollingRestartCheck {
             backend: "app".into(),
             ..v1::RollingRestartCheck::default()
         };
-        assert!(words(Some(Check::RollingRestart(check))).contains("at_a_time: it has to be 1"));
+        assert!(words(Some(Check::RollingRestart(check))).contains("at_a_time: must be at least 1"));
         let check = v1::RollingRestartCheck {
             backend: "app".into(),
             at_a_time: 1,

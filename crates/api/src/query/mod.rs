@@ -94,7 +94,7 @@ impl QueryService {
 /// Does `work` on a thread that nobody else waits for.
 #[expect(
     clippy::disallowed_methods,
-    reason = "what is read has a bounded length, and what is written a bounded size"
+    reason = "the sizes of the expression and of the result are bounded"
 )]
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     let done = tokio::task::spawn_blocking(work).await;
