@@ -1,4 +1,4 @@
-//! Compiles the administration API with protox, so that no protoc is needed on the machine.
+//! Compiles the protobuf definitions with protox, so that building does not require protoc.
 
 #![allow(
     clippy::disallowed_methods,
@@ -14,21 +14,21 @@ use protox::prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto};
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");
     println!("cargo:rerun-if-changed={}", root.display());
-    // For the table of who may call what. The code of this one is made where it is spoken.
+    // Only the access table's tests need these descriptors. The code is generated in the crate that uses the protocol.
     let peer = protox::compile([root.join("hafleet/v1/peer.proto")], [&root])?;
     let join = protox::compile([root.join("hafleet/v1/join.proto")], [&root])?;
     let protocols = ["admin", "query"].map(|name| root.join(format!("hafleet/v1/{name}.proto")));
     let files = protox::compile(protocols, [root])?;
     let descriptors = files.encode_to_vec();
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out.join("api.descriptors"), &descriptors)?;
-    std::fs::write(out.join("peer.descriptors"), peer.encode_to_vec())?;
-    // Questions and answers are generated where they are used, in the crate below.
-    let below = files
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out_dir.join("api.descriptors"), &descriptors)?;
+    std::fs::write(out_dir.join("peer.descriptors"), peer.encode_to_vec())?;
+    // The query types are generated in `hafleet-query`, so refer to them as extern types.
+    let query_files = files
         .file
         .iter()
         .filter(|file| file.name().ends_with("query.proto"));
-    let below: Vec<_> = below
+    let query_types: Vec<_> = query_files
         .flat_map(|file| {
             let messages = file.message_type.iter().map(DescriptorProto::name);
             messages.chain(file.enum_type.iter().map(EnumDescriptorProto::name))
@@ -40,10 +40,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             )
         })
         .collect();
-    let code = tonic_prost_build::configure();
-    below
+    let builder = tonic_prost_build::configure();
+    query_types
         .iter()
-        .fold(code, |code, (name, path)| code.extern_path(name, path))
+        .fold(builder, |builder, (name, path)| builder.extern_path(name, path))
         .extern_path(".google.protobuf", "::pbjson_types")
         .compile_well_known_types(true)
         .skip_debug([
@@ -61,7 +61,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .preserve_proto_field_names()
         .emit_fields()
         .ignore_unknown_fields()
-        .exclude(below.iter().map(|(name, _)| name))
+        .exclude(query_types.iter().map(|(name, _)| name))
         .build(&[".hafleet.v1"])?;
     Ok(())
 }

@@ -1,28 +1,28 @@
-//! Who may call what: one table for every service that an agent serves.
+//! The access table: which callers may use each method, and which node handles it.
 
 use hafleet_identity::{Caller, Principal, Role};
 use hafleet_model::spec::Standing;
 
 use crate::Failure;
 
-/// Who may call a method.
+/// The callers that may use a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needed {
-    /// Whoever has a certificate of the fleet.
+    /// Any holder of a certificate from this fleet.
     Anyone,
-    /// People with this role or a higher one. A node may hand on what such a person has asked of it.
+    /// Users with at least this role, either directly or through a node that forwards the call.
     Role(Role),
-    /// Nodes in their own name, and no person.
+    /// Only nodes acting on their own behalf.
     Node,
-    /// Nodes in their own name, and people with this role or a higher one.
+    /// Nodes acting on their own behalf, and users with at least this role.
     NodeOr(Role),
-    /// Nodes of which a person with this role or a higher one has asked it, and no person. It is about the node that calls, so
-    /// no other passes it on.
+    /// Only nodes acting on behalf of a user with at least this role. The call concerns the calling node, so no other
+    /// node may relay it.
     NodeFor(Role),
 }
 
 impl Needed {
-    /// The word for it in refusals.
+    /// Returns the name of the required role, for error messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Anyone => "none",
@@ -31,7 +31,7 @@ impl Needed {
         }
     }
 
-    /// Whether it is for those who may change something.
+    /// Returns whether the rule requires a role that can make changes.
     fn is_audited(self) -> bool {
         match self {
             Self::Role(role) | Self::NodeOr(role) | Self::NodeFor(role) => role > Role::Viewer,
@@ -39,15 +39,15 @@ impl Needed {
         }
     }
 
-    /// Whether `caller` may, who is there or has asked a node that is.
-    fn allows(self, caller: &Principal, is_handed_on: bool) -> bool {
+    /// Returns whether `caller` satisfies the rule. `is_forwarded` means that a node made the call on their behalf.
+    fn allows(self, caller: &Principal, is_forwarded: bool) -> bool {
         match (self, caller) {
             (Self::Anyone, _) | (Self::Node | Self::NodeOr(_), Principal::Node(_)) => true,
-            (Self::Role(needed) | Self::NodeOr(needed), Principal::Person { role, .. }) => {
-                *role >= needed
+            (Self::Role(required) | Self::NodeOr(required), Principal::Person { role, .. }) => {
+                *role >= required
             }
-            (Self::NodeFor(needed), Principal::Person { role, .. }) => {
-                is_handed_on && *role >= needed
+            (Self::NodeFor(required), Principal::Person { role, .. }) => {
+                is_forwarded && *role >= required
             }
             (Self::Role(_) | Self::NodeFor(_), Principal::Node(_))
             | (Self::Node, Principal::Person { .. }) => false,
@@ -59,19 +59,18 @@ const VIEWER: Needed = Needed::Role(Role::Viewer);
 const OPERATOR: Needed = Needed::Role(Role::Operator);
 const ADMIN: Needed = Needed::Role(Role::Admin);
 
-/// Which agent answers a method.
+/// The node that handles a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnsweredBy {
-    /// The one that was asked.
+    /// The node that received the call.
     ThisNode,
-    /// The leader; `telling` is the command that tells whether something was done when no answer came.
     Leader {
-        /// Such as `hafleet spec history`.
+        /// The command that shows whether the call took effect if the response is lost, such as `hafleet spec history`.
         telling: &'static str,
     },
-    /// The node that stands in a field of the message; the one that was asked if it is empty.
+    /// The node that the request names, or the receiving node if that field is empty.
     NamedNode {
-        /// The field's number, 1 or 2.
+        /// The protobuf field number of the node ID: 1 or 2.
         field: u32,
     },
 }
@@ -80,9 +79,8 @@ const HERE: AnsweredBy = AnsweredBy::ThisNode;
 const FIRST: AnsweredBy = AnsweredBy::NamedNode { field: 1 };
 const SECOND: AnsweredBy = AnsweredBy::NamedNode { field: 2 };
 
-/// The leader, and the command that tells what it did.
-const fn leader(telling: &'static str) -> AnsweredBy {
-    AnsweredBy::Leader { telling }
+const fn leader(verify_command: &'static str) -> AnsweredBy {
+    AnsweredBy::Leader { telling: verify_command }
 }
 
 const SPECS: AnsweredBy = leader("hafleet spec history");
@@ -94,11 +92,11 @@ const BLOCKS: AnsweredBy = leader("hafleet blocks");
 const ROLLOUT: AnsweredBy = leader("hafleet rollout");
 const DNS: AnsweredBy = leader("hafleet dns");
 
-/// The methods of one service: who may call each, and who answers it.
+/// The name, access rule and handling node of each method of a service.
 type Methods = &'static [(&'static str, Needed, AnsweredBy)];
 
-/// Who may call each method of each service. A method that is not here may be called by nobody, and a test compares the
-/// table with the descriptors of all services.
+/// The access table. Calls to unlisted methods are rejected, and a test compares the table with the service
+/// descriptors.
 pub const SERVICES: [(&str, Methods); 6] = [
     ("hafleet.v1.Admin", ADMIN_METHODS),
     ("hafleet.v1.Query", QUERY_METHODS),
@@ -191,7 +189,7 @@ const QUERY_METHODS: Methods = &[
     ("GetPart", Needed::NodeOr(Role::Viewer), HERE),
 ];
 
-/// What agents say to each other (`proto/hafleet/v1/peer.proto`).
+/// The agent-to-agent protocol (`proto/hafleet/v1/peer.proto`).
 const PEER_METHODS: Methods = &[
     ("Gossip", Needed::Node, HERE),
     ("GossipBothWays", Needed::Node, HERE),
@@ -212,89 +210,87 @@ const HEALTH_METHODS: Methods = &[
 
 const REFLECTION_METHODS: Methods = &[("ServerReflectionInfo", Needed::Anyone, HERE)];
 
-/// What callers of lb-agent ask for (`hafleet-gateways`): to change what the whole fleet serves, as `ApplySpec` does.
+/// An lb-agent request (see `hafleet-gateways`) that reconfigures the whole fleet, like `ApplySpec`.
 pub const RELOAD_FLEET: Method = Method {
     name: "POST /reloadHaproxy",
     needed: ADMIN,
     answered_by: HERE,
 };
-/// To change what this node serves. A node may itself, which is what somebody on its machine is taken for.
+/// An lb-agent request that reconfigures only this node. Nodes are allowed, because a local caller acts as the node.
 pub const RELOAD_NODE: Method = Method {
     name: "POST /reloadHaproxy",
     needed: Needed::NodeOr(Role::Admin),
     answered_by: HERE,
 };
-/// To see the states of servers.
+/// An lb-agent request for the states of servers.
 pub const GET_BACKENDS: Method = Method {
     name: "/getBackends",
     needed: Needed::NodeOr(Role::Viewer),
     answered_by: HERE,
 };
 
-/// What programs written for Elastic Load Balancing ask for: to see load balancers.
+/// The read-only actions of the Elastic Load Balancing API.
 pub const ELB_DESCRIBE: Method = Method {
     name: "ELB Describe",
     needed: VIEWER,
     answered_by: HERE,
 };
-/// To change them, as `EditSpec` does.
+/// The Elastic Load Balancing actions that modify load balancers, like `EditSpec`.
 pub const ELB_CHANGE: Method = Method {
     name: "ELB Change",
     needed: ADMIN,
     answered_by: HERE,
 };
 
-/// A method in the table.
+/// An entry of the access table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Method {
-    /// Its name without the service's.
+    /// The method name, without the service name.
     pub name: &'static str,
-    /// Who may call it.
     pub needed: Needed,
-    /// Who answers it.
     pub answered_by: AnsweredBy,
 }
 
-/// Methods that change nothing, and have HAProxy and templates read what the caller sends.
+/// Read-only methods that are always audited, because they pass the caller's input to HAProxy and the template engine.
 const READING: [&str; 2] = ["CheckSpec", "PlanSpec"];
 
 /// Methods that evaluate either the stored spec or one that the caller sends.
 const OPTIONAL_SPEC: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether an allowed call is audited when its handler notes a subject, which is the caller's spec.
+    /// Returns whether an allowed call is audited if its handler records a subject, which is the caller's spec.
     pub fn is_audited_with_subject(self) -> bool {
         OPTIONAL_SPEC.contains(&self.name)
     }
 
-    /// Whether a call goes into the audit log even if it was allowed.
+    /// Returns whether allowed calls are audited. Denied calls always are.
     pub fn is_audited(self) -> bool {
         self.needed.is_audited() || READING.contains(&self.name)
     }
 }
 
-/// Finds the method that a request's path, `/package.Service/Method`, names.
+/// Looks up a method by its request path, `/package.Service/Method`.
 pub fn method(path: &str) -> Option<Method> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let (_, methods) = SERVICES.iter().find(|(name, _)| *name == service)?;
-    let found = methods.iter().find(|(name, ..)| *name == method)?;
-    let (name, needed, answered_by) = *found;
+    let entry = methods.iter().find(|(name, ..)| *name == method)?;
+    let (name, rule, handled_by) = *entry;
     Some(Method {
         name,
-        needed,
-        answered_by,
+        needed: rule,
+        answered_by: handled_by,
     })
 }
 
-/// Lets `caller` through to `method`, or says why not.
+/// Checks that `caller` may call `method`.
 ///
 /// # Errors
-/// [`Failure::Denied`] with the role that is needed.
+/// Returns [`Failure::Denied`], which names the required role.
 pub fn allow(caller: &Caller, method: Method) -> Result<(), Failure> {
-    let is_handed_on = caller.via.is_some();
+    let is_forwarded = caller.via.is_some();
     if method
         .needed
-        .allows(&caller.identity.principal, is_handed_on)
+        .allows(&caller.identity.principal, is_forwarded)
     {
         return Ok(());
     }
@@ -305,7 +301,7 @@ pub fn allow(caller: &Caller, method: Method) -> Result<(), Failure> {
     })
 }
 
-/// What `caller` may do with the text of a spec that they send.
+/// Returns whether `caller` may apply a spec that they submit, or only preview it.
 pub fn standing(caller: &Caller) -> Standing {
     match ADMIN.allows(&caller.identity.principal, caller.via.is_some()) {
         true => Standing::MayApply,

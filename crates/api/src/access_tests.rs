@@ -1,4 +1,4 @@
-//! The table against the descriptors of everything that an agent serves.
+//! Tests of the access table, including its consistency with the service descriptors.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use super::*;
 
-/// The methods of all services, read from the descriptors that they are made from.
+/// Returns the sorted method names of each service, according to the descriptors.
 pub(crate) fn served() -> BTreeMap<String, Vec<String>> {
     let descriptors = [
         crate::v1::DESCRIPTORS,
@@ -33,19 +33,19 @@ pub(crate) fn served() -> BTreeMap<String, Vec<String>> {
     served
 }
 
-/// Everybody who can have a certificate of the fleet.
+/// Returns a node, followed by one user for each role.
 pub(crate) fn everybody() -> Vec<Principal> {
-    let person = |role| Principal::Person {
+    let user = |role| Principal::Person {
         name: PersonName::new("ada").unwrap(),
         role,
     };
-    let mut everybody = vec![Principal::Node(NodeId::new("lb1").unwrap())];
-    everybody.extend(Role::ALL.map(person));
-    everybody
+    let mut principals = vec![Principal::Node(NodeId::new("lb1").unwrap())];
+    principals.extend(Role::ALL.map(user));
+    principals
 }
 
 #[test]
-fn the_table_has_every_method_of_every_service_and_no_other() {
+fn table_matches_service_descriptors() {
     let mut table = BTreeMap::new();
     for (service, methods) in SERVICES {
         let mut methods: Vec<_> = methods
@@ -59,7 +59,7 @@ fn the_table_has_every_method_of_every_service_and_no_other() {
 }
 
 #[test]
-fn every_path_is_found_and_nothing_else_is() {
+fn lookup_requires_exact_path() {
     for (service, methods) in served() {
         for name in methods {
             assert_eq!(method(&format!("/{service}/{name}")).unwrap().name, name);
@@ -82,53 +82,53 @@ fn every_path_is_found_and_nothing_else_is() {
 }
 
 #[test]
-fn who_may_what_in_words() {
-    let may = |path: &str| {
-        let needed = method(path).unwrap().needed;
+fn sample_methods_allow_expected_callers() {
+    let allowed_callers = |path: &str| {
+        let rule = method(path).unwrap().needed;
         let allowed = everybody()
             .into_iter()
-            .filter(|who| needed.allows(who, false));
-        allowed.map(|who| who.to_string()).collect::<Vec<_>>()
+            .filter(|principal| rule.allows(principal, false));
+        allowed.map(|principal| principal.to_string()).collect::<Vec<_>>()
     };
     let [node, viewer, operator, admin] =
         ["node lb1", "ada (viewer)", "ada (operator)", "ada (admin)"];
     assert_eq!(
-        may("/hafleet.v1.Admin/GetStatus"),
+        allowed_callers("/hafleet.v1.Admin/GetStatus"),
         [viewer, operator, admin]
     );
-    assert_eq!(may("/hafleet.v1.Admin/DrainNode"), [operator, admin]);
-    assert_eq!(may("/hafleet.v1.Admin/ListAudit"), [operator, admin]);
-    assert_eq!(may("/hafleet.v1.Admin/ApplySpec"), [admin]);
-    assert_eq!(may("/hafleet.v1.Admin/PublishFound"), [node]);
-    assert_eq!(may("/hafleet.v1.Admin/ShareCounts"), [node]);
-    assert!(may("/hafleet.v1.Admin/AcceptLeave").is_empty());
-    assert_eq!(may("/hafleet.v1.Peer/StoreDocument"), [node]);
+    assert_eq!(allowed_callers("/hafleet.v1.Admin/DrainNode"), [operator, admin]);
+    assert_eq!(allowed_callers("/hafleet.v1.Admin/ListAudit"), [operator, admin]);
+    assert_eq!(allowed_callers("/hafleet.v1.Admin/ApplySpec"), [admin]);
+    assert_eq!(allowed_callers("/hafleet.v1.Admin/PublishFound"), [node]);
+    assert_eq!(allowed_callers("/hafleet.v1.Admin/ShareCounts"), [node]);
+    assert!(allowed_callers("/hafleet.v1.Admin/AcceptLeave").is_empty());
+    assert_eq!(allowed_callers("/hafleet.v1.Peer/StoreDocument"), [node]);
     assert_eq!(
-        may("/grpc.health.v1.Health/Check"),
+        allowed_callers("/grpc.health.v1.Health/Check"),
         [node, viewer, operator, admin]
     );
 }
 
 #[test]
-fn what_was_changed_or_read_is_noted() {
-    let noted = ADMIN_METHODS.iter().filter(|(name, ..)| {
+fn only_spec_evaluation_is_always_audited_for_viewers() {
+    let audited = ADMIN_METHODS.iter().filter(|(name, ..)| {
         let method = method(&format!("/hafleet.v1.Admin/{name}"));
         method.is_some_and(Method::is_audited)
     });
-    let for_viewers: Vec<_> = noted
-        .filter(|(_, needed, _)| *needed == VIEWER)
+    let for_viewers: Vec<_> = audited
+        .filter(|(_, rule, _)| *rule == VIEWER)
         .map(|(name, ..)| *name)
         .collect();
     assert_eq!(for_viewers, ["CheckSpec", "PlanSpec"]);
 }
 
-/// But what it could do without asking: it has the key of the fleet's issuer.
+/// The two exceptions grant nothing new, because a node already holds the key of the intermediate CA.
 #[test]
-fn no_node_may_change_anything_in_its_own_name() {
+fn nodes_cannot_make_changes_on_their_own_behalf() {
     let node = &everybody()[0];
-    let changing = ADMIN_METHODS.iter();
-    let changing =
-        changing.filter(|(_, needed, _)| needed.is_audited() && needed.allows(node, false));
-    let names: Vec<_> = changing.map(|(name, ..)| *name).collect();
+    let mutating = ADMIN_METHODS.iter();
+    let mutating =
+        mutating.filter(|(_, rule, _)| rule.is_audited() && rule.allows(node, false));
+    let names: Vec<_> = mutating.map(|(name, ..)| *name).collect();
     assert_eq!(names, ["PutIssuer", "CertifyPerson"]);
 }

@@ -1,4 +1,4 @@
-//! What goes into the audit log: who tried what, from where, and how it ended.
+//! Audit log records: the caller, address, method and outcome of a call.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,28 +10,28 @@ use crate::convert::timestamp;
 use crate::v1;
 use crate::v1::audit_record::Outcome as Ended;
 
-/// Where records go; the agent keeps them.
+/// The sink for audit records, implemented by the agent.
 pub trait Recorder: Send + Sync + 'static {
-    /// Takes a record. It must not block for long: a caller waits for it.
+    /// Stores a record. It must not block for long, because the RPC waits for it.
     fn record(&self, record: v1::AuditRecord);
 
-    /// Takes a record of somebody at `remote` who was turned away, and of whom no more is known. There may be thousands a second.
+    /// Stores a record of a rejected, unauthenticated client at `remote`. It may be called thousands of times per
+    /// second.
     fn record_stranger(&self, remote: IpAddr, record: v1::AuditRecord);
 }
 
-/// How an attempt ended.
+/// The result of an audited call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It was done.
     Done,
-    /// The caller may not, and why.
+    /// The caller was not authorized, for the given reason.
     Denied(String),
-    /// It was allowed and did not succeed, and why.
+    /// The caller was authorized, but the call failed for the given reason.
     Failed(String),
 }
 
 impl Outcome {
-    /// What the headers of an answer say. A call without an answer to stream ends in them.
+    /// Reads the outcome from response headers. A failed call has no body, so its gRPC status is in the headers.
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         match Status::from_header_map(headers) {
             None => Self::Done,
@@ -44,25 +44,25 @@ impl Outcome {
     }
 }
 
-/// A call that will be in the log.
+/// An audit record for a call that is still in progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Attempt {
     caller: String,
     address: String,
     via: String,
     method: String,
-    /// The user of this machine for whom it is done; empty where the caller has shown a key.
+    /// The local Unix user on whose behalf the call is made. Empty if the caller authenticated with a key.
     pub(crate) user: String,
-    /// What it is about.
+    /// The object of the call, such as a node ID.
     pub(crate) subject: String,
-    /// The revision that it made.
+    /// The revision that the call created.
     pub(crate) revision: String,
-    /// The id of that revision's trace.
+    /// The trace ID of that revision.
     pub(crate) trace_id: String,
 }
 
 impl Attempt {
-    /// `caller` calls the method at `path`.
+    /// Starts a record for a call by `caller` to the method at `path`.
     pub(crate) fn new(caller: &Caller, path: &str) -> Self {
         let method = path.strip_prefix("/hafleet.v1.Admin/").unwrap_or(path);
         Self {
@@ -73,7 +73,7 @@ impl Attempt {
                 .as_ref()
                 .map(ToString::to_string)
                 .unwrap_or_default(),
-            // A path is the caller's to choose.
+            // The caller controls the path, so limit its length.
             method: method.chars().take(120).collect(),
             user: String::new(),
             subject: String::new(),
@@ -82,7 +82,7 @@ impl Attempt {
         }
     }
 
-    /// Somebody at `remote`, of whom no more is known, calls `path`.
+    /// Starts a record for a call by an unauthenticated client at `remote`.
     pub(crate) fn of_stranger(remote: SocketAddr, path: &str) -> Self {
         Self {
             caller: "nobody known".to_owned(),
@@ -99,8 +99,8 @@ impl Attempt {
     pub(crate) fn ended(self, outcome: Outcome) -> v1::AuditRecord {
         let (outcome, message) = match outcome {
             Outcome::Done => (Ended::Done, String::new()),
-            Outcome::Denied(why) => (Ended::Denied, why),
-            Outcome::Failed(why) => (Ended::Failed, why),
+            Outcome::Denied(reason) => (Ended::Denied, reason),
+            Outcome::Failed(reason) => (Ended::Failed, reason),
         };
         v1::AuditRecord {
             at: Some(timestamp(jiff::Timestamp::now().as_millisecond())),

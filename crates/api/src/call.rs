@@ -1,4 +1,4 @@
-//! What a request says beside its message: who calls, and what the audit log is to say of it; and fields as they are read.
+//! Helpers for RPC handlers: access to the caller and the audit context, and parsing of request fields.
 
 use std::time::Duration;
 
@@ -9,24 +9,23 @@ use tonic::{Request, Response, Status};
 use crate::Failure;
 use crate::gate::Note;
 
-/// The answer to a call.
+/// The result of an RPC handler.
 pub type Answer<T> = Result<Response<T>, Status>;
 
-/// Who writes, why, and whether without a majority.
+/// The author and options of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Intent {
-    /// Who, as their certificate names them.
+    /// The principal in the caller's certificate.
     pub author: String,
-    /// Why, in their words.
+    /// The author's reason for the change.
     pub comment: String,
-    /// Write even without a live majority.
+    /// Whether to write even without a quorum.
     pub force: bool,
-    /// How long they were at it before they asked.
+    /// The time that the client spent preparing the request.
     pub spent: Duration,
 }
 
 impl Intent {
-    /// What `author` wants, in the words of a request.
     pub fn new(author: String, comment: String, force: bool) -> Self {
         Self {
             author,
@@ -36,20 +35,20 @@ impl Intent {
         }
     }
 
-    /// The same after so long a preparation; none where that is no length of time.
-    pub fn after(self, spent: Option<pbjson_types::Duration>) -> Self {
-        let spent = spent.and_then(|spent| spent.try_into().ok());
+    /// Sets the preparation time. A missing or invalid duration counts as zero.
+    pub fn after(self, elapsed: Option<pbjson_types::Duration>) -> Self {
+        let elapsed = elapsed.and_then(|elapsed| elapsed.try_into().ok());
         Self {
-            spent: spent.unwrap_or_default(),
+            spent: elapsed.unwrap_or_default(),
             ..self
         }
     }
 }
 
-/// Who calls.
+/// Returns the authenticated caller.
 ///
 /// # Errors
-/// When nobody has shown a certificate.
+/// Fails if the client presented no certificate.
 pub fn caller<T>(request: &Request<T>) -> Result<&Caller, Status> {
     let caller = request.extensions().get::<Caller>();
     caller.ok_or_else(|| {
@@ -57,18 +56,18 @@ pub fn caller<T>(request: &Request<T>) -> Result<&Caller, Status> {
     })
 }
 
-/// Who a write is by.
+/// Returns the caller's name, for use as the author of a write.
 ///
 /// # Errors
-/// As [`caller`].
+/// See [`caller`].
 pub fn author<T>(request: &Request<T>) -> Result<String, Status> {
     Ok(caller(request)?.identity.principal.to_string())
 }
 
-/// The node that calls for itself.
+/// Returns the ID of a node that calls on its own behalf.
 ///
 /// # Errors
-/// When it is a person who calls.
+/// Fails if the caller is a user.
 pub fn calling_node<T>(request: &Request<T>) -> Result<NodeId, Status> {
     match &caller(request)?.identity.principal {
         Principal::Node(node) => Ok(node.clone()),
@@ -76,16 +75,16 @@ pub fn calling_node<T>(request: &Request<T>) -> Result<NodeId, Status> {
     }
 }
 
-/// What the audit log will say of a request.
+/// Returns the context through which a handler adds details to the request's audit record.
 pub fn note<T>(request: &Request<T>) -> Note {
-    let note = request.extensions().get::<Note>();
-    note.cloned().unwrap_or_default()
+    let context = request.extensions().get::<Note>();
+    context.cloned().unwrap_or_default()
 }
 
-/// The value of `field`; none when it is empty.
+/// Parses an optional request field. Returns `None` if `text` is empty.
 ///
 /// # Errors
-/// When `text` is not one.
+/// Fails if `text` is invalid.
 pub fn optional<T: std::str::FromStr<Err: std::fmt::Display>>(
     field: &'static str,
     text: &str,
@@ -101,10 +100,10 @@ pub fn optional<T: std::str::FromStr<Err: std::fmt::Display>>(
         })
 }
 
-/// The value of `field`.
+/// Parses a required request field.
 ///
 /// # Errors
-/// When `text` is empty, or is not one.
+/// Fails if `text` is empty or invalid.
 pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     field: &'static str,
     text: &str,

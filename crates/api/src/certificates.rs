@@ -1,4 +1,4 @@
-//! Messages about the fleet's certificates. None that is answered has a key in it.
+//! Conversions and redacted `Debug` output for certificate messages. Responses never contain private keys.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::convert::timestamp;
 use crate::v1;
 
 impl fmt::Debug for v1::PutCertificateRequest {
-    /// All but the PEM, which has a key in it.
+    /// Omits the PEM, which contains a private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PutCertificateRequest")
             .field("name", &self.name)
@@ -20,7 +20,7 @@ impl fmt::Debug for v1::PutCertificateRequest {
 }
 
 impl fmt::Debug for v1::PutIssuerRequest {
-    /// All but the key.
+    /// Omits the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PutIssuerRequest")
             .field("certificate_pem", &self.certificate_pem)
@@ -31,7 +31,7 @@ impl fmt::Debug for v1::PutIssuerRequest {
 }
 
 impl fmt::Debug for v1::PutCertificateIssuerRequest {
-    /// All but the keys.
+    /// Omits the HMAC key and the account key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PutCertificateIssuerRequest")
             .field("directory", &self.directory)
@@ -62,16 +62,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_shown_without_its_key() {
+    fn debug_output_omits_keys() {
         let request = v1::PutCertificateRequest {
             name: "www.pem".into(),
             pem: "-----BEGIN PRIVATE KEY-----".into(),
             ..Default::default()
         };
-        let shown = format!("{request:?}");
+        let output = format!("{request:?}");
         assert!(
-            shown.contains("www.pem") && !shown.contains("PRIVATE"),
-            "{shown}"
+            output.contains("www.pem") && !output.contains("PRIVATE"),
+            "{output}"
         );
         let request = v1::PutIssuerRequest {
             key_pem: "-----BEGIN PRIVATE KEY-----".into(),
@@ -83,7 +83,7 @@ mod tests {
             account_key_pem: "-----BEGIN PRIVATE KEY-----".into(),
             ..Default::default()
         };
-        let shown = format!("{request:?}");
-        assert!(!shown.contains("PRIVATE") && !shown.contains("SECRET"));
+        let output = format!("{request:?}");
+        assert!(!output.contains("PRIVATE") && !output.contains("SECRET"));
     }
 }

@@ -1,4 +1,4 @@
-//! Domain types as messages of the wire, and back where an agent reads what another one answered.
+//! Conversions from domain types to protobuf messages, and the reverse where an agent reads a peer's response.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ pub use hafleet_query::wire::timestamp;
 use crate::v1;
 
 impl v1::NodeDetail {
-    /// Connections that clients have to its HAProxy, in all processes; none where it does not answer.
+    /// Returns the client connections of the current and all old HAProxy processes, or `None` if HAProxy did not
+    /// respond.
     pub fn connections(&self) -> Option<u64> {
         let old = self.old_processes.iter();
         let old: u64 = old.map(|old| u64::from(old.connections)).sum();
@@ -22,9 +23,9 @@ impl v1::NodeDetail {
     }
 }
 
-/// A length of time as protobuf has it.
-pub fn duration(lasting: Duration) -> pbjson_types::Duration {
-    lasting.into()
+/// Converts a duration to its protobuf type.
+pub fn duration(value: Duration) -> pbjson_types::Duration {
+    value.into()
 }
 
 impl From<(Header, Provenance)> for v1::DismissedConflict {
@@ -37,12 +38,12 @@ impl From<(Header, Provenance)> for v1::DismissedConflict {
 }
 
 impl From<OwnConfiguration> for v1::OwnConfiguration {
-    fn from(own: OwnConfiguration) -> Self {
+    fn from(configuration: OwnConfiguration) -> Self {
         Self {
-            author: own.author,
-            comment: own.comment,
-            since: Some(timestamp(own.since_ms)),
-            error: own.error.unwrap_or_default(),
+            author: configuration.author,
+            comment: configuration.comment,
+            since: Some(timestamp(configuration.since_ms)),
+            error: configuration.error.unwrap_or_default(),
         }
     }
 }
@@ -149,11 +150,11 @@ impl From<Finding> for v1::Finding {
 
 impl From<v1::Finding> for Finding {
     fn from(finding: v1::Finding) -> Self {
-        let known = |number: u64| (number != 0).then_some(number);
+        let non_zero = |number: u64| (number != 0).then_some(number);
         Self {
             path: finding.path,
-            line: known(finding.line),
-            column: known(finding.column),
+            line: non_zero(finding.line),
+            column: non_zero(finding.column),
             message: finding.message,
         }
     }
@@ -195,14 +196,14 @@ impl From<Promotion> for v1::Promotion {
 }
 
 impl From<Unanswered> for v1::UnansweredRequests {
-    fn from(one: Unanswered) -> Self {
-        let change = one.change.map(|revision| revision.to_string());
+    fn from(unanswered: Unanswered) -> Self {
+        let change = unanswered.change.map(|revision| revision.to_string());
         Self {
-            name: one.name,
-            frontend: one.is_frontend,
-            requests: one.requests,
-            unanswered: one.unanswered,
-            since: Some(timestamp(one.since_ms)),
+            name: unanswered.name,
+            frontend: unanswered.is_frontend,
+            requests: unanswered.requests,
+            unanswered: unanswered.unanswered,
+            since: Some(timestamp(unanswered.since_ms)),
             began_with: change.unwrap_or_default(),
         }
     }

@@ -1,4 +1,4 @@
-//! Errors of the administration API: their canonical codes and details, and the way back at the client.
+//! API errors, their conversion to gRPC statuses with error details, and helpers for clients that read those details.
 
 use std::collections::HashMap;
 
@@ -8,54 +8,47 @@ use hafleet_model::{NodeId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// The domain of all ErrorInfo details (google.rpc.ErrorInfo).
+/// The domain of all `google.rpc.ErrorInfo` details.
 const DOMAIN: &str = "hafleet";
 
-/// Why a call was not done. Nothing was changed, unless the text says otherwise.
+/// The error of an RPC. Nothing was changed unless the message says otherwise.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Failure {
-    /// The spec is not valid.
     #[error("the spec is invalid")]
     InvalidSpec(Findings),
-    /// An argument other than the spec is wrong.
+    /// A request field other than the spec is invalid.
     #[error("{field}: {problem}")]
     InvalidArgument {
-        /// Which field of the request.
         field: &'static str,
-        /// What was found, and what is allowed.
+        /// The invalid value and the allowed values.
         problem: String,
     },
-    /// The caller's role does not allow the call.
+    /// The caller's role does not permit the call.
     #[error(
         "{caller} may not call {method}: the {needed} role is required. Ask an admin for a certificate with that role"
     )]
     Denied {
-        /// Who called.
         caller: String,
-        /// What they called.
         method: &'static str,
-        /// The least role that may.
+        /// The lowest role that may call the method.
         needed: &'static str,
     },
-    /// No such revision is kept here.
+    /// The revision is not in this node's history.
     #[error("there is no revision {0}; `hafleet spec history` lists the retained revisions")]
     UnknownRevision(Revision),
-    /// There is no spec yet.
     #[error(
         "the fleet has no spec yet; run `hafleet apply FILE`, or `hafleet adopt --merge` if the \
          load balancers were adopted"
     )]
     NoSpec,
-    /// No such node is known.
     #[error("there is no node {0}; `hafleet nodes` lists the known nodes")]
     UnknownNode(NodeId),
-    /// No such certificate is the fleet's.
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
-    /// No live node has an issuer, or the one that was asked has none.
+    /// No live node has an intermediate CA, or the requested node has none.
     #[error("{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key")]
     NoIssuer(String),
-    /// Live agents are of versions that do not know what is asked for.
+    /// The listed live nodes run a version that does not support the request.
     #[error(
         "some agents run an older version that does not support this: upgrade {0} first"
     )]
@@ -65,92 +58,78 @@ pub enum Failure {
         "your certificate was issued with --expires-in and {0}: ask an admin for another certificate"
     )]
     TemporaryCertificate(&'static str),
-    /// The node serves no dashboard.
     #[error(
         "node {0} does not serve the dashboard: run `hafleet dashboard`, which needs no setup on \
          the node, or set http.dashboard = true in its agent.toml"
     )]
     NoDashboard(NodeId),
-    /// The caller's certificate is not to be renewed yet.
+    /// It is too early to renew the caller's certificate.
     #[error(
         "the fleet renews a certificate only in the last third of its lifetime, which starts at \
          {from}; `hafleet pki renew` with the root CA's key works at any time"
     )]
     NotRenewable {
-        /// From when on.
         from: jiff::Timestamp,
     },
-    /// No such join token is kept.
     #[error("there is no join token {0}; `hafleet pki token list` shows the valid tokens")]
     UnknownToken(String),
-    /// No such list of revoked certificates is held.
     #[error("this node has no revocation list for CA {0:?}")]
     UnknownRevocations(String),
-    /// The spec uses the certificate.
     #[error(
         "the spec uses {name} ({}): remove it from the spec first, or use --force if every node has \
          a file with that name", users.join(", ")
     )]
     CertificateInUse {
-        /// Which one.
         name: CertificateName,
-        /// What uses it.
+        /// The parts of the spec that refer to the certificate.
         users: Vec<String>,
     },
-    /// The node that leads is a witness, and none that could check is there.
+    /// The leader is a witness, and no node with HAProxy is available to validate the spec.
     #[error(
         "this node is a witness without HAProxy, and no live node with HAProxy responded to \
          validate the spec: {0}; retry when one is available"
     )]
     NoHaproxy(String),
-    /// The block would meet those whom nobody wants to block.
+    /// The block would lock out clients that must keep access.
     #[error("{network} was not blocked: {why}. Use --force to block it anyway")]
     LocksOut {
-        /// What was to be blocked.
         network: Network,
-        /// Whom it would meet.
+        /// The clients that would be affected.
         why: String,
     },
-    /// The node is live.
     #[error(
         "node {0} is live, and only dead nodes can be removed: run `hafleet node leave {0}`, or stop its agent first"
     )]
     NodeLive(NodeId),
-    /// The node does not run what the fleet runs.
+    /// The node runs a local configuration instead of the fleet's spec.
     #[error(
         "node {node}: {own}; run `hafleet node follow-fleet {node}` to restore the fleet's spec"
     )]
     HasOwnConfiguration {
-        /// Which node.
         node: NodeId,
-        /// Whose configuration it is, in words.
+        /// A description of the configuration and its author.
         own: String,
     },
-    /// All nodes run the fleet's spec.
     #[error("no rollout is in progress; `hafleet apply FILE --canary` starts a canary")]
     NoRollout,
-    /// A person has begun it for some nodes, and it goes no further by itself.
     #[error("the canary was started manually and has no waves: promote it or abort it")]
     NoWaves,
-    /// Another spec goes out in waves.
+    /// Another spec is being rolled out.
     #[error(
         "a rollout by {author} is in progress (wave {wave} of {waves}). See `hafleet rollout`, and use --wait to queue behind it or --replace to abort it"
     )]
     RolloutUnderWay {
-        /// Who has begun it.
         author: String,
-        /// The current wave, from 1.
+        /// The current wave, starting at 1.
         wave: usize,
-        /// How many there are.
         waves: usize,
     },
-    /// The spec would go out in waves, and the caller's program cannot know that.
+    /// The spec would be rolled out in waves, which the client is too old to support.
     #[error(
         "this fleet rolls out changes in waves, which your client does not support: install hafleet {} to apply",
         env!("CARGO_PKG_VERSION")
     )]
     CannotFollow,
-    /// The same spec was taken back last.
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     TakenBack(String),
     /// The spec would undo a revision that was written while the caller waited.
@@ -158,21 +137,19 @@ pub enum Failure {
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
     WouldUndo(String),
-    /// Nobody would be left.
+    /// The last live node cannot leave the fleet.
     #[error(
         "no other live node would remain: stop the agent on {0} instead of leaving the fleet"
     )]
     LastNode(NodeId),
-    /// The expected revision is not the current one.
+    /// The expected revision is no longer current.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
          apply again with --expect {}", words(*.current), words(*.current))]
     Conflict {
-        /// What the caller expected.
         expected: Revision,
-        /// What is current.
         current: Option<Revision>,
     },
-    /// Too few nodes are live.
+    /// Too few nodes are live to form a quorum.
     #[error(
         "{live} of {known} known nodes are live, and a write needs {needed}; missing: {}; restore \
          nodes, or force the write with --force-without-majority; remove permanently lost nodes with \
@@ -180,37 +157,33 @@ pub enum Failure {
         named(missing)
     )]
     NoMajority {
-        /// Live nodes.
         live: usize,
-        /// Known nodes.
         known: usize,
-        /// Nodes that a write needs.
+        /// The size of a quorum.
         needed: usize,
-        /// Those that are counted and not live, each with when it was last seen.
+        /// The members that are not live, each with the time when it was last seen.
         missing: Vec<String>,
     },
-    /// Nobody leads, or the leader could not be reached.
+    /// There is no leader, or the leader is unreachable.
     #[error("no leader accepted the write: {reason}; try again in a few seconds")]
     NoLeader {
-        /// Why.
         reason: String,
     },
-    /// It took too long.
     #[error("{0}")]
     TimedOut(String),
-    /// Others have what it needs, and it was not begun. It may be tried again.
+    /// The call was not started because a resource is in use. It is safe to retry.
     #[error("{0}")]
     Busy(String),
-    /// Another agent, to which the call was forwarded, refused it; its words and details are passed on.
+    /// Another agent rejected the forwarded call. Its message and details are passed through.
     #[error("{}", .0.message())]
     Answered(Box<Status>),
-    /// The agent itself failed; its log has more.
+    /// An internal error. The agent's log has the details.
     #[error("{0}")]
     Internal(String),
 }
 
 impl Failure {
-    /// Whether another write came first, here or at the agent that answered.
+    /// Returns whether a concurrent write won, on this node or on the node that handled the call.
     pub fn is_conflict(&self) -> bool {
         match self {
             Self::Conflict { .. } => true,
@@ -230,7 +203,7 @@ fn words(revision: Option<Revision>) -> String {
     revision.map_or_else(|| "none".to_owned(), |revision| revision.to_string())
 }
 
-/// How many of the missing are named; of more there is only the number.
+/// The maximum number of missing nodes that a message lists by name.
 const MAX_NAMED: usize = 10;
 
 fn named(missing: &[String]) -> String {
@@ -241,23 +214,23 @@ fn named(missing: &[String]) -> String {
     }
 }
 
-/// Reasons in ErrorInfo by which programs tell refusals apart.
+/// `ErrorInfo` reasons, by which clients distinguish errors with the same status code.
 pub mod reason {
-    /// The expected revision is not the current one; metadata `current`.
+    /// The expected revision is no longer current. Metadata: `current`.
     pub const REVISION_CONFLICT: &str = "REVISION_CONFLICT";
-    /// Too few nodes are live; metadata `live`, `known`, `needed`, and `missing`, which is for people.
+    /// There is no quorum. Metadata: `live`, `known`, `needed` and the human-readable `missing`.
     pub const NO_MAJORITY: &str = "NO_MAJORITY";
-    /// Nobody leads.
+    /// There is no reachable leader.
     pub const NO_LEADER: &str = "NO_LEADER";
-    /// Only the dead are forgotten.
+    /// The node is live, so it cannot be removed.
     pub const NODE_LIVE: &str = "NODE_LIVE";
-    /// No node with HAProxy is there to check.
+    /// No node with HAProxy is available to validate the spec.
     pub const NO_HAPROXY: &str = "NO_HAPROXY";
-    /// Another spec goes out in waves.
+    /// Another spec is being rolled out.
     pub const ROLLOUT_UNDER_WAY: &str = "ROLLOUT_UNDER_WAY";
-    /// No other node would be left.
+    /// The last live node cannot leave the fleet.
     pub const LAST_NODE: &str = "LAST_NODE";
-    /// The spec uses the certificate that is to be removed.
+    /// The certificate cannot be removed because the spec uses it.
     pub const CERTIFICATE_IN_USE: &str = "CERTIFICATE_IN_USE";
 }
 
@@ -265,9 +238,9 @@ impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let mut details = ErrorDetails::new();
         let code = match &failure {
-            Failure::InvalidSpec(findings) => {
-                for finding in &findings.0 {
-                    details.add_bad_request_violation(&finding.path, positioned(finding));
+            Failure::InvalidSpec(diagnostics) => {
+                for diagnostic in &diagnostics.0 {
+                    details.add_bad_request_violation(&diagnostic.path, positioned(diagnostic));
                 }
                 Code::InvalidArgument
             }
@@ -351,31 +324,31 @@ impl From<Failure> for Status {
     }
 }
 
-/// `LINE:COLUMN: message`, or the message alone where no line is known.
-fn positioned(finding: &Finding) -> String {
-    match (finding.line, finding.column) {
-        (Some(line), Some(column)) => format!("{line}:{column}: {}", finding.message),
-        (Some(line), None) => format!("{line}: {}", finding.message),
-        (None, _) => finding.message.clone(),
+/// Formats a diagnostic as `LINE:COLUMN: message`, omitting an unknown line or column.
+fn positioned(diagnostic: &Finding) -> String {
+    match (diagnostic.line, diagnostic.column) {
+        (Some(line), Some(column)) => format!("{line}:{column}: {}", diagnostic.message),
+        (Some(line), None) => format!("{line}: {}", diagnostic.message),
+        (None, _) => diagnostic.message.clone(),
     }
 }
 
-/// Whether a spec was refused since another one goes out in waves.
+/// Returns whether a spec was rejected because another rollout is in progress.
 pub fn is_rollout_under_way(status: &Status) -> bool {
     has_reason(status, reason::ROLLOUT_UNDER_WAY)
 }
 
-/// Whether `status` says that nobody leads, so that nothing was written and the call may be made again.
+/// Returns whether the call failed for lack of a leader. Nothing was written, so it is safe to retry.
 pub fn is_no_leader(status: &Status) -> bool {
     has_reason(status, reason::NO_LEADER)
 }
 
-/// Whether `status` says that the spec uses the certificate that was to go.
+/// Returns whether a certificate was not removed because the spec uses it.
 pub fn is_certificate_in_use(status: &Status) -> bool {
     has_reason(status, reason::CERTIFICATE_IN_USE)
 }
 
-/// The newest revision, if `status` says that another one was expected.
+/// Returns the current revision if `status` reports a revision conflict.
 pub fn newest_revision(status: &Status) -> Option<Revision> {
     let info = status.get_details_error_info()?;
     let is_conflict = info.reason == reason::REVISION_CONFLICT;
@@ -383,23 +356,23 @@ pub fn newest_revision(status: &Status) -> Option<Revision> {
     current.parse().ok()
 }
 
-/// The findings in a refusal of a spec, as the client got it; empty for any other status.
+/// Extracts the diagnostics from the field violations in `status`, if it has any.
 pub fn findings(status: &Status) -> Vec<Finding> {
     let Some(bad_request) = status.get_details_bad_request() else {
         return Vec::new();
     };
-    let read = |violation: tonic_types::FieldViolation| {
-        let mut finding = Finding::new(violation.field, violation.description);
-        let numbers: Vec<_> = finding.message.splitn(3, ':').map(str::to_owned).collect();
-        if let [line, column, message] = numbers.as_slice()
+    let parse = |violation: tonic_types::FieldViolation| {
+        let mut diagnostic = Finding::new(violation.field, violation.description);
+        let parts: Vec<_> = diagnostic.message.splitn(3, ':').map(str::to_owned).collect();
+        if let [line, column, message] = parts.as_slice()
             && let (Ok(line), Ok(column)) = (line.parse(), column.parse())
         {
-            (finding.line, finding.column) = (Some(line), Some(column));
-            finding.message = message.trim_start().to_owned();
+            (diagnostic.line, diagnostic.column) = (Some(line), Some(column));
+            diagnostic.message = message.trim_start().to_owned();
         }
-        finding
+        diagnostic
     };
-    bad_request.field_violations.into_iter().map(read).collect()
+    bad_request.field_violations.into_iter().map(parse).collect()
 }
 
 #[cfg(test)]
@@ -407,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn findings_cross_the_wire_whole() {
+    fn diagnostics_round_trip_through_status() {
         let sent = vec![
             Finding {
                 line: Some(12),
@@ -422,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_told_apart_by_reason() {
+    fn no_quorum_status_has_reason_and_metadata() {
         let status = Status::from(Failure::NoMajority {
             live: 1,
             known: 3,

@@ -1,10 +1,10 @@
-//! The gate before all services of an agent: who calls, whether they may, and a note of it in the audit log.
+//! The tower layer that identifies the caller, authorizes the call and writes the audit log.
 //!
-//! It stands before the services rather than in them, so that there is no method that somebody forgot to guard: what the
-//! table of [`crate::access`] does not name is not served, to nobody.
+//! The layer wraps all services, so no handler can forget the check. Methods that are missing from the
+//! [`crate::access`] table are rejected for every caller.
 //!
-//! A node may hand on what a person has asked of it. It shows that person's certificate, and the call counts as that
-//! person's, with their role as the authority has written it; in its own name a node may do little more than gossip.
+//! A node may forward a user's call by attaching the user's certificate. The call is then attributed to that user, with
+//! the role in the certificate. On its own behalf, a node may do little more than gossip.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -25,7 +25,7 @@ use crate::access::{self, Method};
 use crate::audit::{Attempt, MAX_SUBJECT_LEN, Outcome, Recorder};
 use crate::vouching::{self, CALLER_ADDRESS, ON_BEHALF_OF, ON_BEHALF_OF_BIN};
 
-/// What makes the gate; a layer for tonic's server.
+/// The authorization and audit layer for a tonic server.
 #[derive(Clone)]
 pub struct Gate {
     credentials: Arc<Credentials>,
@@ -33,7 +33,8 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// A gate that believes what `credentials` believe, and tells `recorder` what was denied and what was changed.
+    /// Creates a gate that verifies certificates with `credentials`, and reports denied and audited calls to
+    /// `recorder`.
     pub fn new(credentials: Arc<Credentials>, recorder: Arc<dyn Recorder>) -> Self {
         Self {
             credentials,
@@ -41,13 +42,13 @@ impl Gate {
         }
     }
 
-    /// Who calls: the holder of the connection's certificate, or the person for whom a node hands a call on.
-    fn caller(&self, connected: Caller, headers: &HeaderMap) -> Result<Caller, Status> {
-        let Principal::Node(node) = &connected.identity.principal else {
-            return Ok(connected);
+    /// Returns the effective caller: the TLS peer, or the user on whose behalf a node forwards the call.
+    fn caller(&self, peer: Caller, headers: &HeaderMap) -> Result<Caller, Status> {
+        let Principal::Node(node) = &peer.identity.principal else {
+            return Ok(peer);
         };
         if !headers.contains_key(ON_BEHALF_OF_BIN) {
-            return Ok(connected);
+            return Ok(peer);
         }
         let metadata = MetadataMap::from_headers(headers.clone());
         let certificate = metadata
@@ -58,71 +59,70 @@ impl Gate {
         })?;
         let certificate = CertificateDer::from(certificate.to_vec());
         let identity = self.credentials.vouch_for_person(&certificate);
-        let identity = identity.map_err(|refusal| {
+        let identity = identity.map_err(|rejection| {
             Status::permission_denied(format!(
-                "node {node} forwarded a call with an invalid user certificate: {refusal}; {}",
-                refusal.remedy()
+                "node {node} forwarded a call with an invalid user certificate: {rejection}; {}",
+                rejection.remedy()
             ))
         })?;
-        let said = metadata.get(CALLER_ADDRESS);
-        let said: Option<SocketAddr> = said.and_then(|said| said.to_str().ok()?.parse().ok());
-        let remote = said.unwrap_or(connected.remote);
+        let reported_address = metadata.get(CALLER_ADDRESS);
+        let reported_address: Option<SocketAddr> = reported_address.and_then(|reported_address| reported_address.to_str().ok()?.parse().ok());
+        let remote = reported_address.unwrap_or(peer.remote);
         Ok(Caller {
             via: Some(node.clone()),
             ..Caller::vouched(identity, certificate, remote)
         })
     }
 
-    /// Whose word the gate takes.
     pub fn credentials(&self) -> Arc<Credentials> {
         Arc::clone(&self.credentials)
     }
 
-    /// Lets `caller`, who did not come over gRPC, through to `method`.
+    /// Authorizes a call that did not arrive over gRPC, and audits a denial.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if `caller` may not call `method`.
     pub fn admit_to(&self, caller: &Caller, method: Method) -> Result<(), Failure> {
         access::allow(caller, method).inspect_err(|failure| {
             let denied = Outcome::Denied(failure.to_string());
-            let attempt = Attempt::new(caller, method.name);
-            self.recorder.record(attempt.ended(denied));
+            let record = Attempt::new(caller, method.name);
+            self.recorder.record(record.ended(denied));
         })
     }
 
-    /// Does `work` for `caller`, who was let through to `method`, in their name, and notes how it ended.
+    /// Runs `work` on behalf of an already authorized `caller`, and records the outcome if `method` is audited.
     ///
     /// # Errors
-    /// Those of `work`.
+    /// Returns the error of `work`.
     pub async fn note<T>(
         &self,
         caller: Caller,
         method: Method,
-        note: &Note,
+        audit: &Note,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let mut attempt = Attempt::new(&caller, method.name);
-        let done = vouching::for_caller(caller, work).await;
+        let mut record = Attempt::new(&caller, method.name);
+        let result = vouching::for_caller(caller, work).await;
         if method.is_audited() {
-            let noted = note.0.lock().clone();
-            attempt.user = noted.user;
-            attempt.subject = noted.subject;
-            attempt.revision = noted.revision;
-            attempt.trace_id = noted.trace_id;
-            let outcome = match &done {
+            let details = audit.0.lock().clone();
+            record.user = details.user;
+            record.subject = details.subject;
+            record.revision = details.revision;
+            record.trace_id = details.trace_id;
+            let outcome = match &result {
                 Ok(_) => Outcome::Done,
                 Err(failure @ Failure::Denied { .. }) => Outcome::Denied(failure.to_string()),
                 Err(failure) => Outcome::Failed(failure.to_string()),
             };
-            self.recorder.record(attempt.ended(outcome));
+            self.recorder.record(record.ended(outcome));
         }
-        done
+        result
     }
 
-    /// Notes that somebody at `remote` was turned away, of whom no more is known. Of many not each is noted.
-    pub fn turned_away(&self, remote: SocketAddr, path: &str, why: &str) {
-        let attempt = Attempt::of_stranger(remote, path);
-        let record = attempt.ended(Outcome::Denied(why.to_owned()));
+    /// Audits the rejection of an unauthenticated client at `remote`. The recorder may drop records under load.
+    pub fn turned_away(&self, remote: SocketAddr, path: &str, reason: &str) {
+        let pending = Attempt::of_stranger(remote, path);
+        let record = pending.ended(Outcome::Denied(reason.to_owned()));
         self.recorder.record_stranger(remote.ip(), record);
     }
 
@@ -145,8 +145,8 @@ impl<S> Layer<S> for Gate {
     }
 }
 
-/// The refusal of what a node hands on as agents of an earlier version did: with the caller's name, which proves nothing, and
-/// without the certificate.
+/// Returns a specific error if an older agent forwarded the call with only the user's name, which cannot be verified,
+/// and no certificate.
 fn of_an_earlier_version(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let node = caller.identity.node_id()?;
     headers.get(ON_BEHALF_OF)?;
@@ -156,18 +156,18 @@ fn of_an_earlier_version(caller: &Caller, headers: &HeaderMap) -> Option<Status>
     )))
 }
 
-/// Services behind a [`Gate`].
+/// A service wrapped by a [`Gate`].
 #[derive(Clone)]
 pub struct Gated<S> {
     gate: Gate,
     inner: S,
 }
 
-/// In the extensions of each request that the gate let through. What has none did not come through it.
+/// A request extension that marks the request as authorized by the [`Gate`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Admitted;
 
-/// In the extensions of each request that will be in the audit log: what the service knows of it.
+/// A request extension through which a handler adds details to the call's audit record.
 #[derive(Debug, Clone, Default)]
 pub struct Note(Arc<Mutex<Noted>>);
 
@@ -180,7 +180,7 @@ struct Noted {
 }
 
 impl Note {
-    /// Writes what is known into the headers of an answer to another agent, which notes it too.
+    /// Writes the details into the response headers, so that the forwarding agent can audit them too.
     fn put(&self, headers: &mut HeaderMap) {
         let Noted {
             subject,
@@ -195,29 +195,29 @@ impl Note {
         headers.extend(metadata.into_headers());
     }
 
-    /// Takes that out of an answer.
+    /// Moves the details out of the headers of another agent's response into this context.
     pub(crate) fn take(&self, headers: &mut HeaderMap) {
         let metadata = MetadataMap::from_headers(headers.clone());
         let text = |key: &str| {
             let value = metadata.get_bin(key)?.to_bytes().ok()?;
             String::from_utf8(value.to_vec()).ok()
         };
-        let mut noted = self.0.lock();
+        let mut details = self.0.lock();
         if let Some(subject) = text(SUBJECT) {
-            noted.subject = subject;
+            details.subject = subject;
         }
         if let Some(revision) = text(REVISION) {
-            noted.revision = revision;
+            details.revision = revision;
         }
         if let Some(trace_id) = text(TRACE) {
-            noted.trace_id = trace_id;
+            details.trace_id = trace_id;
         }
         headers.remove(SUBJECT);
         headers.remove(REVISION);
         headers.remove(TRACE);
     }
 
-    /// For which user of this machine, who has shown no key, it is done.
+    /// Records the local Unix user on whose behalf a call without a key is made.
     pub fn asked_by(&self, user: impl Into<String>) {
         self.0.lock().user = user.into();
     }
@@ -227,14 +227,14 @@ impl Note {
         self.0.lock().subject = subject.into().chars().take(MAX_SUBJECT_LEN).collect();
     }
 
-    /// The revision that it made.
+    /// Records the revision that the call created, if any.
     pub fn made(&self, revision: Option<hafleet_model::Revision>) {
         if let Some(revision) = revision {
             self.0.lock().revision = revision.to_string();
         }
     }
 
-    /// The id of that revision's trace.
+    /// Records the trace ID of that revision.
     pub fn traced(&self, trace_id: String) {
         self.0.lock().trace_id = trace_id;
     }
@@ -245,7 +245,7 @@ impl Note {
     }
 }
 
-/// What another agent notes of a call that it has answered.
+/// Response headers that carry audit details back to the forwarding agent.
 const SUBJECT: &str = "hafleet-subject-bin";
 const REVISION: &str = "hafleet-revision-bin";
 const TRACE: &str = "hafleet-trace-bin";
@@ -267,61 +267,61 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let refuse = |status: Status| -> Self::Future {
+        let reject = |status: Status| -> Self::Future {
             Box::pin(std::future::ready(Ok(status.into_http())))
         };
-        let Some(connected) = request.extensions_mut().remove::<Caller>() else {
-            return refuse(Status::unauthenticated(
+        let Some(peer) = request.extensions_mut().remove::<Caller>() else {
+            return reject(Status::unauthenticated(
                 "no client certificate was presented; see `hafleet pki issue`",
             ));
         };
         let recorder = Arc::clone(&self.gate.recorder);
         let path = request.uri().path().to_owned();
-        let attempt = |caller: &Caller| Attempt::new(caller, &path);
-        let caller = match self.gate.caller(connected.clone(), request.headers()) {
+        let new_record = |caller: &Caller| Attempt::new(caller, &path);
+        let caller = match self.gate.caller(peer.clone(), request.headers()) {
             Ok(caller) => caller,
             Err(status) => {
                 let denied = Outcome::Denied(status.message().to_owned());
-                recorder.record(attempt(&connected).ended(denied));
-                return refuse(status);
+                recorder.record(new_record(&peer).ended(denied));
+                return reject(status);
             }
         };
         let method = match self.gate.admit(&path, &caller) {
             Ok(method) => method,
             Err(status) => {
-                let earlier = of_an_earlier_version(&caller, request.headers());
-                let status = earlier.unwrap_or(status);
+                let legacy_error = of_an_earlier_version(&caller, request.headers());
+                let status = legacy_error.unwrap_or(status);
                 let denied = Outcome::Denied(status.message().to_owned());
-                recorder.record(attempt(&caller).ended(denied));
-                return refuse(status);
+                recorder.record(new_record(&caller).ended(denied));
+                return reject(status);
             }
         };
         let may_be_audited = method.is_audited() || method.is_audited_with_subject();
-        let attempt = may_be_audited.then(|| attempt(&caller));
-        let note = Note::default();
+        let record = may_be_audited.then(|| new_record(&caller));
+        let audit = Note::default();
         let extensions = request.extensions_mut();
         extensions.insert(caller.clone());
-        extensions.insert(note.clone());
+        extensions.insert(audit.clone());
         extensions.insert(Admitted);
-        // The clone takes the place of the one that was found ready.
-        let ready = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, ready);
+        // Call the instance that `poll_ready` was invoked on, and leave a clone in its place.
+        let replacement = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, replacement);
         Box::pin(async move {
-            let was_handed_on = caller.via.is_some();
-            let mut answer = vouching::for_caller(caller, inner.call(request)).await;
-            if let (true, Ok(answer)) = (was_handed_on, &mut answer) {
-                note.put(answer.headers_mut());
+            let is_forwarded = caller.via.is_some();
+            let mut response = vouching::for_caller(caller, inner.call(request)).await;
+            if let (true, Ok(response)) = (is_forwarded, &mut response) {
+                audit.put(response.headers_mut());
             }
-            let attempt =
-                attempt.filter(|_| method.is_audited() || !note.0.lock().subject.is_empty());
-            if let (Some(mut attempt), Ok(answer)) = (attempt, &answer) {
-                let noted = note.0.lock().clone();
-                attempt.subject = noted.subject;
-                attempt.revision = noted.revision;
-                attempt.trace_id = noted.trace_id;
-                recorder.record(attempt.ended(Outcome::of(answer.headers())));
+            let record =
+                record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
+            if let (Some(mut record), Ok(response)) = (record, &response) {
+                let details = audit.0.lock().clone();
+                record.subject = details.subject;
+                record.revision = details.revision;
+                record.trace_id = details.trace_id;
+                recorder.record(record.ended(Outcome::of(response.headers())));
             }
-            answer
+            response
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Everybody before every method, in their own name and through a node; and those whose names do not count.
+//! Tests of the gate with every principal and method, for direct and forwarded calls, and with invalid certificates.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -27,7 +27,7 @@ impl Recorder for Records {
     }
 }
 
-/// A service that does all that it is asked, and says who asked.
+/// A service that accepts every call and records its caller.
 #[derive(Clone)]
 struct Obliging(Arc<Mutex<Vec<Caller>>>);
 
@@ -61,12 +61,12 @@ fn authority(fleet: &str) -> Authority {
 }
 
 fn certificate(
-    authority: &Authority,
+    root_ca: &Authority,
     principal: &Principal,
     now: SystemTime,
 ) -> CertificateDer<'static> {
     let request = IssueRequest::new(principal.clone());
-    let issued = authority.issue_at(&request, now).unwrap();
+    let issued = root_ca.issue_at(&request, now).unwrap();
     CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()
 }
 
@@ -81,10 +81,10 @@ fn person(name: &str, role: Role) -> Principal {
 
 impl Scene {
     fn new() -> Self {
-        let authority = authority("shop");
-        let issued = authority.issue(&IssueRequest::new(lb1())).unwrap();
+        let root_ca = authority("shop");
+        let issued = root_ca.issue(&IssueRequest::new(lb1())).unwrap();
         let pem = [
-            authority.certificate_pem(),
+            root_ca.certificate_pem(),
             &issued.certificate_pem,
             &issued.key_pem,
         ];
@@ -94,14 +94,14 @@ impl Scene {
             SystemTime::now(),
         );
         let credentials = Arc::new(credentials.unwrap());
-        let (records, seen) = (Arc::new(Records::default()), Arc::default());
+        let (records, callers) = (Arc::new(Records::default()), Arc::default());
         let gate = Gate::new(Arc::clone(&credentials), Arc::clone(&records) as _);
         Self {
-            authority,
+            authority: root_ca,
             credentials,
             records,
-            gated: gate.layer(Obliging(Arc::clone(&seen))),
-            seen,
+            gated: gate.layer(Obliging(Arc::clone(&callers))),
+            seen: callers,
         }
     }
 
@@ -122,21 +122,21 @@ impl Scene {
         &self,
         path: &str,
         caller: Option<Caller>,
-        behalf: Option<&CertificateDer<'_>>,
+        on_behalf_of: Option<&CertificateDer<'_>>,
     ) -> Code {
         let mut request = Request::builder().uri(path).body(Body::empty()).unwrap();
         if let Some(caller) = caller {
             request.extensions_mut().insert(caller);
         }
-        if let Some(certificate) = behalf {
+        if let Some(certificate) = on_behalf_of {
             let mut metadata = MetadataMap::new();
             let value = BinaryMetadataValue::from_bytes(certificate);
             metadata.insert_bin(ON_BEHALF_OF_BIN, value);
             metadata.insert(CALLER_ADDRESS, "192.0.2.1:5".parse().unwrap());
             request.headers_mut().extend(metadata.into_headers());
         }
-        let answer = self.gated.clone().call(request).await.unwrap();
-        Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code())
+        let response = self.gated.clone().call(request).await.unwrap();
+        Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
     }
 
     fn last_record(&self) -> v1::AuditRecord {
@@ -145,66 +145,66 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn everybody_may_call_what_the_table_says_and_nothing_else() {
-    let scene = Scene::new();
-    let node = scene.caller(&lb1());
-    let mut walked = 0;
+async fn gate_enforces_access_table_for_all_callers() {
+    let fixture = Scene::new();
+    let node = fixture.caller(&lb1());
+    let mut checked = 0;
     for (service, methods) in served() {
         for name in methods {
             let path = format!("/{service}/{name}");
-            let needed = access::method(&path).unwrap().needed;
-            assert_eq!(scene.call(&path, None, None).await, Code::Unauthenticated);
+            let rule = access::method(&path).unwrap().needed;
+            assert_eq!(fixture.call(&path, None, None).await, Code::Unauthenticated);
             for principal in everybody() {
-                let expected = match (needed, &principal) {
+                let expected = match (rule, &principal) {
                     (access::Needed::Anyone, _) => Code::Ok,
                     (access::Needed::Node | access::Needed::NodeOr(_), Principal::Node(_)) => {
                         Code::Ok
                     }
                     (
-                        access::Needed::Role(least) | access::Needed::NodeOr(least),
+                        access::Needed::Role(min_role) | access::Needed::NodeOr(min_role),
                         Principal::Person { role, .. },
-                    ) if *role >= least => Code::Ok,
+                    ) if *role >= min_role => Code::Ok,
                     _ => Code::PermissionDenied,
                 };
-                let caller = scene.caller(&principal);
-                let shown = Arc::clone(&caller.certificate);
-                let direct = scene.call(&path, Some(caller), None).await;
+                let caller = fixture.caller(&principal);
+                let certificate = Arc::clone(&caller.certificate);
+                let direct = fixture.call(&path, Some(caller), None).await;
                 assert_eq!(direct, expected, "{principal} {path}");
                 if let Principal::Person { role, .. } = principal {
-                    // What a node says of itself, because a person has asked it to.
-                    let expected = match needed {
-                        access::Needed::NodeFor(least) if role >= least => Code::Ok,
+                    // These methods are allowed only when a node calls on behalf of a user.
+                    let expected = match rule {
+                        access::Needed::NodeFor(min_role) if role >= min_role => Code::Ok,
                         _ => expected,
                     };
-                    let handed_on = scene.call(&path, Some(node.clone()), Some(&shown)).await;
-                    assert_eq!(handed_on, expected, "{principal} through a node: {path}");
+                    let forwarded = fixture.call(&path, Some(node.clone()), Some(&certificate)).await;
+                    assert_eq!(forwarded, expected, "{principal} through a node: {path}");
                 }
-                walked += 1;
+                checked += 1;
             }
         }
     }
-    assert!(walked > 100, "{walked} calls");
-    let unknown = scene.call("/hafleet.v1.Admin/Nothing", Some(node), None);
+    assert!(checked > 100, "{checked} calls");
+    let unknown = fixture.call("/hafleet.v1.Admin/Nothing", Some(node), None);
     assert_eq!(unknown.await, Code::Unimplemented);
 }
 
 #[tokio::test]
-async fn a_call_that_a_node_hands_on_is_its_callers_and_says_through_whom() {
-    let scene = Scene::new();
+async fn forwarded_call_is_attributed_to_user_via_node() {
+    let fixture = Scene::new();
     let ada = person("ada", Role::Admin);
-    let shown = scene.caller(&ada).certificate;
-    let code = scene
+    let certificate = fixture.caller(&ada).certificate;
+    let code = fixture
         .call(
             "/hafleet.v1.Admin/ApplySpec",
-            Some(scene.caller(&lb1())),
-            Some(&shown),
+            Some(fixture.caller(&lb1())),
+            Some(&certificate),
         )
         .await;
     assert_eq!(code, Code::Ok);
-    let seen = scene.seen.lock().last().unwrap().clone();
-    assert_eq!(seen.identity.principal, ada);
-    assert_eq!(seen.via, Some(NodeId::new("lb1").unwrap()));
-    let record = scene.last_record();
+    let caller = fixture.seen.lock().last().unwrap().clone();
+    assert_eq!(caller.identity.principal, ada);
+    assert_eq!(caller.via, Some(NodeId::new("lb1").unwrap()));
+    let record = fixture.last_record();
     assert_eq!(record.outcome(), audit_record::Outcome::Done);
     assert_eq!(
         (
@@ -218,88 +218,88 @@ async fn a_call_that_a_node_hands_on_is_its_callers_and_says_through_whom() {
 }
 
 #[tokio::test]
-async fn a_node_of_an_earlier_version_is_told_that_it_is_one() {
-    let scene = Scene::new();
+async fn legacy_forwarding_is_denied_with_upgrade_hint() {
+    let fixture = Scene::new();
     let call = async |path: &str| {
         let mut request = Request::builder()
             .uri(path)
             .header(ON_BEHALF_OF, "ada (admin)");
         let extensions = request.extensions_mut().unwrap();
-        extensions.insert(scene.caller(&lb1()));
-        let answer = scene
+        extensions.insert(fixture.caller(&lb1()));
+        let response = fixture
             .gated
             .clone()
             .call(request.body(Body::empty()).unwrap());
-        Status::from_header_map(answer.await.unwrap().headers())
+        Status::from_header_map(response.await.unwrap().headers())
     };
     let refused = call("/hafleet.v1.Admin/ApplySpec").await.unwrap();
     assert_eq!(refused.code(), Code::PermissionDenied);
     assert!(refused.message().contains("lb1") && refused.message().contains("upgrade it"));
-    let record = scene.last_record();
+    let record = fixture.last_record();
     assert!(record.message.contains("upgrade it"), "{record:?}");
-    // What it may do in its own name it may do.
+    // The node can still make the calls that it may make on its own behalf.
     let heads = call("/hafleet.v1.Peer/Heads").await;
     assert!(heads.is_none_or(|status| status.code() == Code::Ok));
 }
 
 #[tokio::test]
-async fn a_person_cannot_borrow_the_certificate_of_another() {
-    let scene = Scene::new();
-    let admins = scene.caller(&person("ada", Role::Admin)).certificate;
-    let eve = scene.caller(&person("eve", Role::Viewer));
-    let code = scene
-        .call("/hafleet.v1.Admin/ApplySpec", Some(eve), Some(&admins))
+async fn user_cannot_act_on_behalf_of_another_user() {
+    let fixture = Scene::new();
+    let admin_certificate = fixture.caller(&person("ada", Role::Admin)).certificate;
+    let eve = fixture.caller(&person("eve", Role::Viewer));
+    let code = fixture
+        .call("/hafleet.v1.Admin/ApplySpec", Some(eve), Some(&admin_certificate))
         .await;
     assert_eq!(code, Code::PermissionDenied);
-    let record = scene.last_record();
+    let record = fixture.last_record();
     assert_eq!(record.caller, "eve (viewer)");
     assert_eq!(record.address, "10.0.0.9:4711");
     assert_eq!(record.outcome(), audit_record::Outcome::Denied);
 }
 
 #[tokio::test]
-async fn a_node_cannot_speak_for_whom_the_authority_does_not_vouch() {
-    let scene = Scene::new();
+async fn forwarded_call_needs_valid_user_certificate() {
+    let fixture = Scene::new();
     let (ada, now) = (person("ada", Role::Admin), SystemTime::now());
     let years_ago = now - Duration::from_secs(800 * 24 * 3600);
-    let revoked = certificate(&scene.authority, &ada, now);
-    let pem = scene
+    let valid = certificate(&fixture.authority, &ada, now);
+    let issued = fixture
         .authority
         .issue(&IssueRequest::new(ada.clone()))
         .unwrap();
-    let taken_back = hafleet_identity::certificate::describe(&pem.certificate_pem).unwrap();
-    let list = scene
+    let description = hafleet_identity::certificate::describe(&issued.certificate_pem).unwrap();
+    let list = fixture
         .authority
-        .revoke(None, &vec![taken_back.serial].into(), now)
+        .revoke(None, &vec![description.serial].into(), now)
         .unwrap();
-    assert!(scene.credentials.revoke(list.as_bytes()).unwrap());
-    let taken_back = CertificateDer::from_pem_slice(pem.certificate_pem.as_bytes()).unwrap();
-    let refused = [
+    assert!(fixture.credentials.revoke(list.as_bytes()).unwrap());
+    let revoked = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
+    let invalid = [
         (
             "another root CA",
             certificate(&authority("shop"), &ada, now),
         ),
         ("another fleet", certificate(&authority("other"), &ada, now)),
-        ("expired", certificate(&scene.authority, &ada, years_ago)),
-        ("a node", certificate(&scene.authority, &lb1(), now)),
-        ("revoked", taken_back),
+        ("expired", certificate(&fixture.authority, &ada, years_ago)),
+        ("a node", certificate(&fixture.authority, &lb1(), now)),
+        ("revoked", revoked),
         ("malformed", CertificateDer::from(vec![1, 2, 3])),
         ("empty", CertificateDer::from(Vec::new())),
     ];
-    for (why, shown) in refused {
-        let node = scene.caller(&lb1());
-        let code = scene
-            .call("/hafleet.v1.Admin/GetStatus", Some(node), Some(&shown))
+    for (case, certificate) in invalid {
+        let node = fixture.caller(&lb1());
+        let code = fixture
+            .call("/hafleet.v1.Admin/GetStatus", Some(node), Some(&certificate))
             .await;
-        assert_eq!(code, Code::PermissionDenied, "{why}");
-        let record = scene.last_record();
-        assert_eq!(record.outcome(), audit_record::Outcome::Denied, "{why}");
-        assert_eq!(record.caller, "node lb1", "{why}");
+        assert_eq!(code, Code::PermissionDenied, "{case}");
+        let record = fixture.last_record();
+        assert_eq!(record.outcome(), audit_record::Outcome::Denied, "{case}");
+        assert_eq!(record.caller, "node lb1", "{case}");
     }
-    assert!(scene.seen.lock().is_empty());
-    let node = scene.caller(&lb1());
-    let code = scene
-        .call("/hafleet.v1.Admin/GetStatus", Some(node), Some(&revoked))
+    assert!(fixture.seen.lock().is_empty());
+    let node = fixture.caller(&lb1());
+    let code = fixture
+        .call("/hafleet.v1.Admin/GetStatus", Some(node), Some(&valid))
         .await;
     assert_eq!(
         code,
@@ -309,26 +309,26 @@ async fn a_node_cannot_speak_for_whom_the_authority_does_not_vouch() {
 }
 
 #[tokio::test]
-async fn what_only_looks_is_recorded_when_it_is_denied_alone() {
-    let scene = Scene::new();
-    let viewer = scene.caller(&person("vic", Role::Viewer));
-    scene
+async fn read_only_calls_are_audited_only_when_denied() {
+    let fixture = Scene::new();
+    let viewer = fixture.caller(&person("vic", Role::Viewer));
+    fixture
         .call("/hafleet.v1.Admin/GetStatus", Some(viewer.clone()), None)
         .await;
-    assert!(scene.records.0.lock().is_empty());
-    scene
+    assert!(fixture.records.0.lock().is_empty());
+    fixture
         .call("/hafleet.v1.Peer/Gossip", Some(viewer), None)
         .await;
-    let record = scene.last_record();
+    let record = fixture.last_record();
     assert_eq!(record.method, "/hafleet.v1.Peer/Gossip");
     assert!(record.message.contains("node"), "{}", record.message);
 }
 
 #[tokio::test]
-async fn what_hands_on_shows_the_certificate_of_whoever_asked() {
-    let scene = Scene::new();
-    let ada = scene.caller(&person("ada", Role::Admin));
-    let shown = Arc::clone(&ada.certificate);
+async fn forwarded_request_carries_caller_certificate() {
+    let fixture = Scene::new();
+    let ada = fixture.caller(&person("ada", Role::Admin));
+    let certificate = Arc::clone(&ada.certificate);
     let request = vouching::for_caller(ada, async {
         let mut request = tonic::Request::new(());
         vouching::vouch(&mut request);
@@ -340,7 +340,7 @@ async fn what_hands_on_shows_the_certificate_of_whoever_asked() {
         .unwrap()
         .to_bytes()
         .unwrap();
-    assert_eq!(sent.as_ref(), shown.as_ref().as_ref());
+    assert_eq!(sent.as_ref(), certificate.as_ref().as_ref());
     assert_eq!(metadata.get(CALLER_ADDRESS).unwrap(), "10.0.0.9:4711");
 
     let mut request = tonic::Request::new(());

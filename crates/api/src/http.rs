@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 server over connections of [`Visitors`]: for machines that speak no gRPC.
+//! A small HTTP/1.1 server for clients that do not use gRPC. It serves the connections that [`Visitors`] accepts.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,17 +15,16 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
 
-/// How long the head of a request may take, and a connection may be idle.
+/// The timeout for reading a request's headers, which also limits the idle time of a connection.
 const HEAD_DEADLINE: Duration = Duration::from_secs(30);
-/// The longest head of a request, in bytes.
 const MAX_HEAD_LEN: usize = 16 * 1024;
 
-/// Serves `visitors` until `stop`. Handlers find who calls in an `Extension<Visitor>`.
-pub async fn serve(mut visitors: Visitors, router: Router, stop: CancellationToken) {
+/// Serves `router` until `stop` is cancelled. Handlers can extract the client as an `Extension<Visitor>`.
+pub async fn serve(mut listener: Visitors, router: Router, stop: CancellationToken) {
     let router = router.layer(map_response(end_after_refusal));
     loop {
         let stream = tokio::select! {
-            stream = visitors.next() => stream,
+            stream = listener.next() => stream,
             () = stop.cancelled() => None,
         };
         let Some(stream) = stream else {
@@ -42,21 +41,22 @@ pub async fn serve(mut visitors: Visitors, router: Router, stop: CancellationTok
     }
 }
 
-/// Ends the connection of whoever was refused. Who tries again needs another, and how many an address may begin is limited, here as at
-/// the agents' own port, where such callers get no further than the handshake.
-async fn end_after_refusal(mut answer: Response) -> Response {
-    if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&answer.status()) {
+/// Closes the connection after a 401 or 403 response.
+///
+/// Each retry then needs a new connection, and connections are rate-limited per address. The agent port has the same
+/// limit, but rejects such clients during the TLS handshake.
+async fn end_after_refusal(mut response: Response) -> Response {
+    if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {
         let close = HeaderValue::from_static("close");
-        answer.headers_mut().insert(header::CONNECTION, close);
+        response.headers_mut().insert(header::CONNECTION, close);
     }
-    answer
+    response
 }
 
-/// One connection, to its end.
 async fn converse(stream: VisitorStream, router: Router) {
-    let visitor = stream.peer().clone();
-    let remote = visitor.remote;
-    let service = TowerToHyperService::new(router.layer(Extension(visitor)));
+    let client = stream.peer().clone();
+    let remote = client.remote;
+    let service = TowerToHyperService::new(router.layer(Extension(client)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_DEADLINE)
@@ -67,7 +67,8 @@ async fn converse(stream: VisitorStream, router: Router) {
     }
 }
 
-/// Whether a request was meant for loopback, by its `Host`: a page whose name somebody made mean 127.0.0.1 says that name.
+/// Returns whether the `Host` header is absent or names loopback. This guards against DNS rebinding, in which a browser
+/// sends the attacker's domain as the host.
 pub fn is_for_loopback(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST) else {
         return true;

@@ -1,13 +1,12 @@
-//! The service of an issuer's own port (`proto/hafleet/v1/join.proto`): the generated code, and a client of it.
+//! The `Join` service (`proto/hafleet/v1/join.proto`), which issues certificates to joining nodes on a separate port.
 
 use std::fmt;
 
 use hafleet_identity::revocation::MAX_LIST_LEN;
 use tonic::transport::Channel;
 
-/// The largest request, in bytes.
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
-/// The largest answer: with a list of revoked certificates of each authority.
+/// Leaves room for the revocation list of each CA.
 const MAX_ANSWER_BYTES: usize = 3 * MAX_LIST_LEN;
 
 /// The generated messages, client and server.
@@ -22,18 +21,16 @@ pub mod v1 {
     tonic::include_proto!("hafleet.join.v1");
 }
 
-/// A client of the service over `channel`.
 pub fn client(channel: Channel) -> v1::join_client::JoinClient<Channel> {
     v1::join_client::JoinClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
 }
 
-/// The service for a server's router.
 pub fn server<S: v1::join_server::Join>(service: S) -> v1::join_server::JoinServer<S> {
     v1::join_server::JoinServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
 impl fmt::Debug for v1::JoinRequest {
-    /// All but the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinRequest")
             .field("fleet", &self.fleet)
@@ -44,7 +41,7 @@ impl fmt::Debug for v1::JoinRequest {
 }
 
 impl fmt::Debug for crate::v1::CreateJoinTokenResponse {
-    /// All but the token.
+    /// Omits the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CreateJoinTokenResponse")
             .field("info", &self.info)

@@ -1,22 +1,22 @@
-//! The gRPC services that people and programs use, and the authentication before them.
+//! The agent's gRPC API: generated types, authorization, request forwarding and errors.
 //!
-//! This crate owns the wire: the generated types of `proto/hafleet/v1/admin.proto`, beside those of `query.proto`, on which
-//! [`hafleet_query`] works; the conversion from and to domain types; which role may make which call, and which error has which
-//! status and details. What the calls *do* is the agent's, which implements the generated `Admin`.
+//! Every request passes two tower layers. [`Gate`] identifies the caller, checks their role and writes the audit log.
+//! [`Relay`] forwards the request if the leader or another node has to handle it. The handlers themselves are in the
+//! agent crate, which implements the generated `Admin` trait.
 //!
-//! - [`v1`]: the generated messages, client and server.
-//! - [`service`]: how it is served and called.
-//! - [`call`]: what a request says beside its message.
-//! - [`query`]: the `Query` service, questions over all load balancers.
-//! - [`overrides`]: what operators ask to be done by hand.
-//! - [`convert`]: domain types and messages.
-//! - [`access`]: who may call what.
-//! - [`gate`]: where that is decided, before all services.
-//! - [`relay`]: where calls go that another agent answers.
-//! - [`vouching`]: calls that one agent hands on to another.
-//! - [`join`]: what a new node says to an issuer.
-//! - [`audit`]: what goes into the audit log.
-//! - [`failure`]: errors and their canonical codes, and how a client reads them back.
+//! - [`v1`]: the messages, clients and servers generated from `proto/hafleet/v1/admin.proto` and `query.proto`.
+//! - [`service`]: constructors for the `Admin` client and server.
+//! - [`call`]: helpers for RPC handlers.
+//! - [`query`]: the `Query` service, which runs [`hafleet_query`] checks and expressions across the fleet.
+//! - [`overrides`]: validation of override requests.
+//! - [`convert`]: conversions between domain types and messages.
+//! - [`access`]: the required role and the handling node of each method.
+//! - [`gate`]: authorization and auditing.
+//! - [`relay`]: forwarding to other agents.
+//! - [`delegation`]: propagation of the caller's identity in forwarded requests.
+//! - [`join`]: the service from which a joining node requests its certificate.
+//! - [`audit`]: audit log records.
+//! - [`failure`]: errors, and their mapping to and from gRPC statuses.
 
 pub mod access;
 pub mod audit;
@@ -52,6 +52,6 @@ pub mod v1 {
     tonic::include_proto!("hafleet.v1");
     include!(concat!(env!("OUT_DIR"), "/hafleet.v1.serde.rs"));
 
-    /// The descriptors of all messages, for reflection.
+    /// The encoded file descriptor set, for gRPC reflection.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/api.descriptors"));
 }

@@ -1,4 +1,4 @@
-//! What operators do by hand: to nodes and servers, for a while or until they take it back.
+//! Validation of requests that change the overrides document, such as draining a node or setting a server's weight.
 
 use std::time::Duration;
 
@@ -9,79 +9,65 @@ use crate::call::{Intent, optional, required};
 use crate::convert::timestamp;
 use crate::{Failure, v1};
 
-/// The longest time that something may be asked for: what is to hold longer holds until it is taken back.
+/// The maximum duration of a timed override. To last longer, an override must have no expiry.
 const LONGEST: Duration = Duration::from_secs(366 * 86_400);
-/// The heaviest weight of a server (HAProxy's Configuration Manual, section 5.2, `weight`).
+/// HAProxy's maximum server weight (Configuration Manual, section 5.2, `weight`).
 const MAX_WEIGHT: u32 = 256;
 
-/// Something to do by hand, and by whom.
+/// A validated request to change the overrides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverrideWrite {
-    /// What is done.
     pub change: OverrideChange,
-    /// By whom and why.
     pub intent: Intent,
 }
 
-/// What is done by hand. What is asked for without a time holds until somebody takes it back.
+/// A change to the overrides. An override without a duration lasts until it is reverted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OverrideChange {
-    /// The node leaves DNS.
+    /// Removes the node from DNS.
     Drain {
-        /// Which one.
         node: NodeId,
-        /// For how long.
         lasting: Option<Duration>,
     },
-    /// The node comes back.
+    /// Returns a drained node to service.
     Undrain {
-        /// Which one.
         node: NodeId,
     },
-    /// The server is in this state. `Ready` takes back what was asked before.
+    /// Sets a server's state. `Ready` clears the override.
     State {
-        /// Which one.
         server: ServerPath,
-        /// Which state.
         state: AdminState,
-        /// For how long.
         lasting: Option<Duration>,
     },
-    /// The server has this weight.
+    /// Sets a server's weight.
     Weight {
-        /// Which one.
         server: ServerPath,
-        /// 0 to 256; none takes back what was asked before.
+        /// The weight, from 0 to 256. `None` clears the override.
         weight: Option<u16>,
-        /// For how long.
         lasting: Option<Duration>,
     },
-    /// The fleet goes on without the node, which is dead.
+    /// Removes a dead node from the fleet.
     Forget {
-        /// Which one.
         node: NodeId,
     },
-    /// The fleet goes on without the node, which asks for it itself.
+    /// Removes a node from the fleet at its own request.
     Leave {
-        /// Which one.
         node: NodeId,
-        /// Which run of it ends.
+        /// The generation of the agent process that is leaving.
         generation: u64,
     },
-    /// Nothing more is to be done about a conflict.
+    /// Marks a conflicting revision as resolved.
     Dismiss {
-        /// Of which document.
         kind: DocumentKind,
-        /// Which revision.
         revision: Revision,
     },
 }
 
 impl OverrideWrite {
-    /// What `author` asks by `DrainNode`.
+    /// Parses a `DrainNode` request.
     ///
     /// # Errors
-    /// Which field is wrong.
+    /// Fails if a field is invalid.
     pub fn drain(author: String, request: v1::DrainNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
             change: OverrideChange::Drain {
@@ -92,10 +78,10 @@ impl OverrideWrite {
         })
     }
 
-    /// What `author` asks by `UndrainNode`.
+    /// Parses an `UndrainNode` request.
     ///
     /// # Errors
-    /// Which field is wrong.
+    /// Fails if a field is invalid.
     pub fn undrain(author: String, request: v1::UndrainNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
             change: OverrideChange::Undrain {
@@ -105,10 +91,10 @@ impl OverrideWrite {
         })
     }
 
-    /// What `author` asks by `SetServerState`.
+    /// Parses a `SetServerState` request.
     ///
     /// # Errors
-    /// Which field is wrong.
+    /// Fails if a field is invalid.
     pub fn state(author: String, request: v1::SetServerStateRequest) -> Result<Self, Failure> {
         let state = match request.state() {
             v1::ServerState::Unspecified => {
@@ -118,41 +104,41 @@ impl OverrideWrite {
             v1::ServerState::Drain => AdminState::Drain,
             v1::ServerState::Maint => AdminState::Maint,
         };
-        let lasting = lasting(request.lasting)?;
-        if state == AdminState::Ready && lasting.is_some() {
-            let words = "ready clears the override, so it cannot have a duration";
-            return Err(wrong("lasting", words));
+        let duration = lasting(request.lasting)?;
+        if state == AdminState::Ready && duration.is_some() {
+            let message = "ready clears the override, so it cannot have a duration";
+            return Err(wrong("lasting", message));
         }
         Ok(Self {
             change: OverrideChange::State {
                 server: path(&request.backend, &request.server)?,
                 state,
-                lasting,
+                lasting: duration,
             },
             intent: Intent::new(author, request.comment, request.force_without_majority),
         })
     }
 
-    /// What `author` asks by `SetServerWeight`.
+    /// Parses a `SetServerWeight` request.
     ///
     /// # Errors
-    /// Which field is wrong.
+    /// Fails if a field is invalid.
     pub fn weight(author: String, request: v1::SetServerWeightRequest) -> Result<Self, Failure> {
-        let heavy = |weight| wrong("weight", format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"));
+        let out_of_range = |weight| wrong("weight", format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"));
         let weight = request.weight.map(|weight| match u16::try_from(weight) {
-            Ok(small) if weight <= MAX_WEIGHT => Ok(small),
-            _ => Err(heavy(weight)),
+            Ok(narrowed) if weight <= MAX_WEIGHT => Ok(narrowed),
+            _ => Err(out_of_range(weight)),
         });
-        let (weight, lasting) = (weight.transpose()?, lasting(request.lasting)?);
-        if weight.is_none() && lasting.is_some() {
-            let words = "omitting the weight clears the override, so it cannot have a duration";
-            return Err(wrong("lasting", words));
+        let (weight, duration) = (weight.transpose()?, lasting(request.lasting)?);
+        if weight.is_none() && duration.is_some() {
+            let message = "omitting the weight clears the override, so it cannot have a duration";
+            return Err(wrong("lasting", message));
         }
         Ok(Self {
             change: OverrideChange::Weight {
                 server: path(&request.backend, &request.server)?,
                 weight,
-                lasting,
+                lasting: duration,
             },
             intent: Intent::new(author, request.comment, request.force_without_majority),
         })
@@ -160,10 +146,10 @@ impl OverrideWrite {
 }
 
 impl OverrideWrite {
-    /// What `author` asks by `ForgetNode`.
+    /// Parses a `ForgetNode` request.
     ///
     /// # Errors
-    /// Which field is wrong.
+    /// Fails if a field is invalid.
     pub fn forget(author: String, request: v1::ForgetNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
             change: OverrideChange::Forget {
@@ -173,7 +159,7 @@ impl OverrideWrite {
         })
     }
 
-    /// What `author` asks by `AcceptLeave`.
+    /// Converts an `AcceptLeave` request from `node`.
     pub fn leave(author: String, node: NodeId, request: v1::AcceptLeaveRequest) -> Self {
         let generation = request.generation;
         Self {
@@ -182,14 +168,14 @@ impl OverrideWrite {
         }
     }
 
-    /// What `author` asks by `DismissConflict`.
+    /// Parses a `DismissConflict` request.
     ///
     /// # Errors
-    /// Which field is wrong.
+    /// Fails if a field is invalid.
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // Agents of earlier versions could not read any of the overrides with a dismissal of another kind.
+        // A dismissal for any other kind would make the whole overrides document unreadable for older agents.
         if kind.is_observed() || !DocumentKind::FIRST.contains(&kind) {
             return Err(wrong(
                 "document",
@@ -219,23 +205,23 @@ fn path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
     required("server", &format!("{backend}/{server}"))
 }
 
-/// How long something is asked for; none where that is not said.
+/// Validates the optional duration of an override.
 ///
 /// # Errors
-/// When it is no time, or too long.
-pub fn lasting(lasting: Option<pbjson_types::Duration>) -> Result<Option<Duration>, Failure> {
-    let Some(lasting) = lasting else {
+/// Fails if it is shorter than a millisecond or longer than 366 days.
+pub fn lasting(duration: Option<pbjson_types::Duration>) -> Result<Option<Duration>, Failure> {
+    let Some(duration) = duration else {
         return Ok(None);
     };
     let parts = (
-        u64::try_from(lasting.seconds),
-        u32::try_from(lasting.nanos).map(|nanos| nanos.min(999_999_999)),
+        u64::try_from(duration.seconds),
+        u32::try_from(duration.nanos).map(|nanos| nanos.min(999_999_999)),
     );
     match parts {
         (Ok(secs), Ok(nanos)) => Some(Duration::new(secs, nanos)),
         _ => None,
     }
-    .filter(|lasting| *lasting >= Duration::from_millis(1) && *lasting <= LONGEST)
+    .filter(|duration| *duration >= Duration::from_millis(1) && *duration <= LONGEST)
     .map(Some)
     .ok_or_else(|| {
         wrong(
@@ -245,7 +231,6 @@ pub fn lasting(lasting: Option<pbjson_types::Duration>) -> Result<Option<Duratio
     })
 }
 
-/// A state as it is sent.
 pub fn state_message(state: AdminState) -> v1::ServerState {
     match state {
         AdminState::Ready => v1::ServerState::Ready,
@@ -280,20 +265,20 @@ mod tests {
 
     fn weight(
         weight: Option<u32>,
-        lasting: Option<pbjson_types::Duration>,
+        duration: Option<pbjson_types::Duration>,
     ) -> Result<OverrideWrite, Failure> {
         let request = v1::SetServerWeightRequest {
             backend: "app".into(),
             server: "s1".into(),
             weight,
-            lasting,
+            lasting: duration,
             ..Default::default()
         };
         OverrideWrite::weight(author(), request)
     }
 
     #[test]
-    fn what_is_sent_is_read_or_refused() {
+    fn weight_request_is_validated() {
         let write = weight(Some(256), seconds(90)).unwrap();
         let expected = OverrideChange::Weight {
             server: "app/s1".parse().unwrap(),
@@ -302,7 +287,7 @@ mod tests {
         };
         assert_eq!(write.change, expected);
         assert_eq!(duration(Duration::from_secs(90)), seconds(90).unwrap());
-        for refused in [
+        for result in [
             weight(Some(257), None),
             weight(Some(70_000), None),
             weight(Some(1), seconds(0)),
@@ -310,18 +295,18 @@ mod tests {
             weight(Some(1), seconds(i64::MAX)),
             weight(None, seconds(1)),
         ] {
-            assert!(refused.is_err(), "{refused:?}");
+            assert!(result.is_err(), "{result:?}");
         }
     }
 
     #[test]
-    fn a_state_is_named_and_ready_has_no_end() {
-        let state = |state: v1::ServerState, server: &str, lasting| {
+    fn state_request_is_validated() {
+        let state = |state: v1::ServerState, server: &str, duration| {
             let request = v1::SetServerStateRequest {
                 backend: "app".into(),
                 server: server.into(),
                 state: state.into(),
-                lasting,
+                lasting: duration,
                 ..Default::default()
             };
             OverrideWrite::state(author(), request)

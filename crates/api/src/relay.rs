@@ -1,7 +1,8 @@
-//! Calls that another agent has to answer are handed on as they came.
+//! The tower layer that forwards a call to the node that has to handle it.
 //!
-//! The table of [`crate::access`] says who answers a method. The relay stands behind the [`crate::Gate`]: it reads no message
-//! but the name of a node, so that an agent hands on fields that it does not know itself.
+//! The [`crate::access`] table specifies that node for each method. The relay runs after the [`crate::Gate`]. It
+//! forwards the encoded message unchanged and decodes at most a node ID, so fields that this agent does not know are
+//! preserved.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -27,52 +28,50 @@ use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
 use crate::{Failure, failure, vouching};
 
-/// How long a call waits for a leader to be there. Together with what the leader may take, it fits in the 30 s that clients
-/// give a call.
+/// How long a call waits for a leader. Together with [`LEADER_TIMEOUT`], this fits within the clients' 30 s timeout.
 const LEADER_WAIT: Duration = Duration::from_secs(12);
-/// Between two attempts to hand a call to a leader that is just changing.
+/// The delay between attempts while leadership is changing.
 const LEADER_RETRY: Duration = Duration::from_millis(50);
-/// How long the leader may take for a call.
+/// The timeout for a call that is forwarded to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long another node may take to answer for itself: to leave, it yields, waits for another leader, and has it write.
+/// The timeout for a call that is forwarded to a named node. `LeaveFleet` takes longest: the node steps down, waits for
+/// a new leader, and then waits for that leader's write.
 const NODE_TIMEOUT: Duration = Duration::from_secs(27);
 
-/// What an agent knows of the others.
+/// Resolves the destination of a call from the agent's view of the cluster.
 pub trait Route: Send + Sync + 'static {
-    /// Who leads.
+    /// Locates the leader.
     ///
     /// # Errors
-    /// [`Failure::NoLeader`] when nobody does, or there is no way there.
+    /// Returns [`Failure::NoLeader`] if there is no leader or no route to it.
     fn leader(&self) -> Result<Place, Failure>;
 
-    /// The way to `node`.
+    /// Locates `node`.
     ///
     /// # Errors
-    /// When there is no such node.
+    /// Fails if the node is unknown.
     fn way_to(&self, node: &NodeId) -> Result<Place, Failure>;
 }
 
-/// Who answers a call.
+/// The node that handles a call, and the route to it.
 #[derive(Debug)]
 pub enum Place {
-    /// This agent.
     Here,
-    /// Another.
+    /// Another node that is directly reachable.
     There(NodeId, Channel),
-    /// Another, that does not answer here. These others may reach it.
+    /// Another node that is unreachable from this one, with channels to intermediaries that may reach it.
     Around(NodeId, Vec<Channel>),
 }
 
-/// What makes the relay; a layer for tonic's server.
+/// The forwarding layer for a tonic server.
 #[derive(Clone)]
 pub struct Relay {
     route: Arc<dyn Route>,
 }
 
 impl Relay {
-    /// A relay that goes by `route`.
-    pub fn new(route: Arc<dyn Route>) -> Self {
-        Self { route }
+    pub fn new(locator: Arc<dyn Route>) -> Self {
+        Self { route: locator }
     }
 }
 
@@ -87,7 +86,7 @@ impl<S> Layer<S> for Relay {
     }
 }
 
-/// Services behind a [`Relay`].
+/// A service wrapped by a [`Relay`].
 #[derive(Clone)]
 pub struct Relayed<S> {
     relay: Relay,
@@ -104,47 +103,48 @@ where
     type Error = S::Error;
     type Future = Answering<S::Error>;
 
-    /// Which service is asked is known with the call alone: that waits until it is ready.
+    /// The destination depends on the request, so `call` waits for readiness instead.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let method = access::method(request.uri().path());
-        let answered_by = method.map_or(AnsweredBy::ThisNode, |method| method.answered_by);
+        let handled_by = method.map_or(AnsweredBy::ThisNode, |method| method.answered_by);
         let caller = request.extensions().get::<Caller>();
-        // A node that may ask the leader in its own name has done so: it would go round if two took each other for the leader.
-        let is_for_nodes = method.is_some_and(|method| matches!(method.needed, Needed::NodeOr(_)));
-        let was_handed_on = caller.is_some_and(|caller| {
-            caller.via.is_some() || (is_for_nodes && caller.identity.node_id().is_some())
+        // A node that may call on its own behalf has already chosen this node as the leader. Forwarding its call would
+        // loop if two nodes each considered the other the leader.
+        let allows_nodes = method.is_some_and(|method| matches!(method.needed, Needed::NodeOr(_)));
+        let is_forwarded = caller.is_some_and(|caller| {
+            caller.via.is_some() || (allows_nodes && caller.identity.node_id().is_some())
         });
-        let is_to_pass_on = request.headers().contains_key(PASS_ON) && may_go_round(request.uri());
+        let allow_extra_hop = request.headers().contains_key(PASS_ON) && may_go_round(request.uri());
         let inner = self.inner.clone();
-        let route = Arc::clone(&self.relay.route);
-        match answered_by {
-            AnsweredBy::Leader { telling } if !was_handed_on || is_to_pass_on => {
+        let locator = Arc::clone(&self.relay.route);
+        match handled_by {
+            AnsweredBy::Leader { telling: verify_command } if !is_forwarded || allow_extra_hop => {
                 Box::pin(async move {
                     match Call::read(request).await {
-                        Ok(call) => call.to_leader(&*route, inner, telling).await,
-                        Err(refused) => Ok(refused.into_http()),
+                        Ok(call) => call.to_leader(&*locator, inner, verify_command).await,
+                        Err(status) => Ok(status.into_http()),
                     }
                 })
             }
             AnsweredBy::NamedNode { field } => Box::pin(async move {
                 let call = match Call::read(request).await {
                     Ok(call) => call,
-                    Err(refused) => return Ok(refused.into_http()),
+                    Err(status) => return Ok(status.into_http()),
                 };
-                let named = call.node(field).map(|node| route.way_to(&node));
-                match named {
+                let destination = call.node(field).map(|node| locator.way_to(&node));
+                match destination {
                     None | Some(Ok(Place::Here)) => inner.oneshot(call.request()).await,
                     Some(Ok(Place::There(_, channel))) => {
-                        let answer = call.hand_on(channel, NODE_TIMEOUT, false).await;
-                        Ok(answer.unwrap_or_else(Status::into_http))
+                        let response = call.hand_on(channel, NODE_TIMEOUT, false).await;
+                        Ok(response.unwrap_or_else(Status::into_http))
                     }
-                    Some(Ok(Place::Around(node, others))) => {
-                        let answer = call.around(&node, others, NODE_TIMEOUT).await;
-                        Ok(answer.unwrap_or_else(Status::into_http))
+                    Some(Ok(Place::Around(node, intermediaries))) => {
+                        let response = call.around(&node, intermediaries, NODE_TIMEOUT).await;
+                        Ok(response.unwrap_or_else(Status::into_http))
                     }
                     Some(Err(failure)) => Ok(Status::from(failure).into_http()),
                 }
@@ -154,7 +154,7 @@ where
     }
 }
 
-/// A call with its message, which can be made again.
+/// A call whose body is buffered, so that it can be retried.
 struct Call {
     head: request::Parts,
     message: Bytes,
@@ -174,100 +174,101 @@ impl Call {
         )
     }
 
-    /// The node that stands in field `field` of the message, if it is one. What cannot be read is for the service to refuse.
+    /// Decodes the node ID in protobuf field `field`. Returns `None` if it is absent or invalid, and leaves any error
+    /// to the local handler.
     fn node(&self, field: u32) -> Option<NodeId> {
-        // A byte that tells of compression, which is not used, and four with the length (gRPC over HTTP/2, "Requests").
+        // Skip the unused compression flag and the four-byte length (gRPC over HTTP/2, "Requests").
         let message = self.message.get(5..)?;
-        let named = match field {
+        let node_id = match field {
             1 => First::decode(message).ok()?.node_id,
             _ => Second::decode(message).ok()?.node_id,
         };
-        named.parse().ok()
+        node_id.parse().ok()
     }
 
-    /// Has the leader do it, wherever that is, waiting for one to be there. It is sent again only where nobody can have done
-    /// it; `telling` is the command that tells whether it was done.
+    /// Sends the call to the leader, which may be this node, and waits for an election if necessary.
+    ///
+    /// The call is retried only if it cannot have been executed. Otherwise the error suggests `verify_command`.
     async fn to_leader<S>(
         &self,
-        route: &dyn Route,
-        here: S,
-        telling: &str,
+        locator: &dyn Route,
+        local: S,
+        verify_command: &str,
     ) -> Result<Response<Body>, S::Error>
     where
         S: Service<Request<Body>, Response = Response<Body>> + Clone,
     {
         let deadline = Instant::now() + LEADER_WAIT;
         loop {
-            let answer = match route.leader() {
-                Ok(Place::Here) => here.clone().oneshot(self.request()).await?,
+            let response = match locator.leader() {
+                Ok(Place::Here) => local.clone().oneshot(self.request()).await?,
                 Ok(Place::There(leader, channel)) => {
                     match self.hand_on(channel, LEADER_TIMEOUT, false).await {
-                        Ok(answer) => answer,
-                        Err(status) => not_answered(&leader, &status, telling).into_http(),
+                        Ok(response) => response,
+                        Err(status) => not_answered(&leader, &status, verify_command).into_http(),
                     }
                 }
-                Ok(Place::Around(leader, others)) => {
-                    match self.around(&leader, others, LEADER_TIMEOUT).await {
-                        Ok(answer) => answer,
-                        // Nobody can have done it, and another may lead soon.
+                Ok(Place::Around(leader, intermediaries)) => {
+                    match self.around(&leader, intermediaries, LEADER_TIMEOUT).await {
+                        Ok(response) => response,
+                        // The call was not executed, and another leader may be elected soon.
                         Err(status) if failure::is_no_leader(&status) => status.into_http(),
-                        Err(status) => not_answered(&leader, &status, telling).into_http(),
+                        Err(status) => not_answered(&leader, &status, verify_command).into_http(),
                     }
                 }
                 Err(failure) => Status::from(failure).into_http(),
             };
-            let has_leader = !refusal(&answer).is_some_and(|status| failure::is_no_leader(&status));
+            let has_leader = !refusal(&response).is_some_and(|status| failure::is_no_leader(&status));
             if has_leader || Instant::now() >= deadline {
-                return Ok(answer);
+                return Ok(response);
             }
             tokio::time::sleep(LEADER_RETRY).await;
         }
     }
 
-    /// Has `node` do it, by the first of `others` that is there. One that does not reach it either says so, and the next is
-    /// asked.
+    /// Sends the call to `node` through the first of `intermediaries` that can reach it.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no response.
     async fn around(
         &self,
         node: &NodeId,
-        others: Vec<Channel>,
+        intermediaries: Vec<Channel>,
         timeout: Duration,
     ) -> Result<Response<Body>, Status> {
-        let cut = Failure::NoLeader {
+        let partitioned = Failure::NoLeader {
             reason: format!(
                 "{node} is unreachable from this node, and no other node could forward the call: \
                  the network is partitioned"
             ),
         };
-        let mut last = Err(Status::from(cut));
-        // One that was passed on goes no further round.
-        let is_to_pass_on =
+        let mut last_result = Err(Status::from(partitioned));
+        // A call takes at most one extra hop.
+        let allow_extra_hop =
             !self.head.headers.contains_key(PASS_ON) && may_go_round(&self.head.uri);
-        for other in others.into_iter().filter(|_| is_to_pass_on) {
-            last = self.hand_on(other, timeout, true).await;
-            let is_unheard = match &last {
-                Ok(answer) => refusal(answer).is_some_and(|status| failure::is_no_leader(&status)),
+        for intermediary in intermediaries.into_iter().filter(|_| allow_extra_hop) {
+            last_result = self.hand_on(intermediary, timeout, true).await;
+            let is_undelivered = match &last_result {
+                Ok(response) => refusal(response).is_some_and(|status| failure::is_no_leader(&status)),
                 Err(status) => ConnectError::within(status).is_some(),
             };
-            if !is_unheard {
+            if !is_undelivered {
                 break;
             }
         }
-        last
+        last_result
     }
 
-    /// Sends it to another agent in the name of whoever asked, and takes up what that notes of it. That one is to pass it on
-    /// where it does not answer itself, if `is_to_pass_on`.
+    /// Forwards the call on behalf of the current caller, and copies the audit details from the response. With
+    /// `allow_extra_hop`, the receiver may forward the call again.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no response.
     async fn hand_on(
         &self,
         channel: Channel,
         timeout: Duration,
-        is_to_pass_on: bool,
+        allow_extra_hop: bool,
     ) -> Result<Response<Body>, Status> {
         let mut request = Request::new(Body::new(Full::new(self.message.clone())));
         *request.method_mut() = http::Method::POST;
@@ -277,77 +278,78 @@ impl Call {
         headers.extend(vouching::headers());
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
-        if is_to_pass_on {
+        if allow_extra_hop {
             headers.insert(PASS_ON, HeaderValue::from_static("yes"));
         }
         let timeout = format!("{}m", timeout.as_millis());
         headers.extend(HeaderValue::try_from(timeout).map(|value| (TIMEOUT, value)));
-        let no_answer = |error| Status::from_error(Box::new(error));
-        let mut answer = channel.oneshot(request).await.map_err(no_answer)?;
-        let note = self.head.extensions.get::<Note>();
-        note.cloned().unwrap_or_default().take(answer.headers_mut());
-        Ok(answer)
+        let transport_error = |error| Status::from_error(Box::new(error));
+        let mut response = channel.oneshot(request).await.map_err(transport_error)?;
+        let audit = self.head.extensions.get::<Note>();
+        audit.cloned().unwrap_or_default().take(response.headers_mut());
+        Ok(response)
     }
 }
 
-/// Whether one node may pass on what another hands it: not what that one says of itself, since it would count as said by the
-/// first.
+/// Returns whether the method may pass through an intermediary. Calls that concern the calling node may not, because
+/// they would be attributed to the intermediary.
 fn may_go_round(uri: &Uri) -> bool {
     let method = access::method(uri.path());
     !method.is_some_and(|method| matches!(method.needed, Needed::NodeFor(_)))
 }
 
-/// Has an agent pass on what another one hands it, as if a person had asked.
+/// Asks the receiver to route an already forwarded call as if a user had made it directly.
 const PASS_ON: http::HeaderName = http::HeaderName::from_static("hafleet-pass-on");
 
-/// In milliseconds: what another agent may take (gRPC over HTTP/2, "Requests").
+/// The deadline for the receiver, which is sent in milliseconds (gRPC over HTTP/2, "Requests").
 const TIMEOUT: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
 
-/// Why an answer is none.
-fn refusal(answer: &Response<Body>) -> Option<Status> {
-    Status::from_header_map(answer.headers()).filter(|status| status.code() != Code::Ok)
+/// Returns the gRPC error in the response headers, if any.
+fn refusal(response: &Response<Body>) -> Option<Status> {
+    Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
 }
 
-/// What it means that there is no answer of `leader`: that it never had the call, or that nobody knows.
-fn not_answered(leader: &NodeId, status: &Status, telling: &str) -> Status {
+/// Classifies a missing response from `leader`. After a connection error the call is safe to retry; otherwise its
+/// outcome is unknown.
+fn not_answered(leader: &NodeId, status: &Status, verify_command: &str) -> Status {
     if let Some(error) = ConnectError::within(status) {
         let reason = error.to_string();
         return Failure::NoLeader { reason }.into();
     }
-    let why = status.message();
+    let cause = status.message();
     Failure::TimedOut(format!(
-        "lost contact with leader {leader} during the call ({why}), so the outcome is unknown; check with `{telling}`"
+        "lost contact with leader {leader} during the call ({cause}), so the outcome is unknown; check with `{verify_command}`"
     ))
     .into()
 }
 
-/// Messages whose first field is a node's name, without all others.
+/// A partial view of any message that has a node ID in field 1.
 #[derive(Clone, PartialEq, prost::Message)]
 struct First {
     #[prost(string, tag = "1")]
     node_id: String,
 }
 
-/// Messages whose second field is.
+/// A partial view of any message that has a node ID in field 2.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Second {
     #[prost(string, tag = "2")]
     node_id: String,
 }
 
-/// The administration API as the agent itself calls it.
+/// An in-process client of the administration API.
 pub type OwnClient<A> = AdminClient<Inside<Relayed<AdminServer<A>>>>;
 
-/// A client of `admin` in this agent, in the name of whoever asked for what it does. What another agent has to answer goes there
-/// by `route`.
-pub fn client<A: Admin>(admin: A, route: Arc<dyn Route>) -> OwnClient<A> {
-    let service = Relay::new(route).layer(inside(admin));
+/// Creates an in-process client of `admin` that acts on behalf of the current task's caller. It uses `locator` to
+/// forward the calls that another node has to handle.
+pub fn client<A: Admin>(admin: A, locator: Arc<dyn Route>) -> OwnClient<A> {
+    let service = Relay::new(locator).layer(inside(admin));
     AdminClient::new(Inside(service))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Services as an agent calls them itself, in the name of whoever asked for what it does.
+/// A service wrapper that attaches the current task's caller to in-process requests.
 #[derive(Clone)]
 pub struct Inside<S>(pub S);
 
@@ -363,7 +365,8 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for Inside<S> {
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let extensions = request.extensions_mut();
         if let Some(caller) = vouching::caller() {
-            // It is this agent that asks now, whoever handed on what it does.
+            // This is a new call from this agent, even if the original call was forwarded, so it may be forwarded
+            // again.
             extensions.insert(Caller {
                 via: None,
                 ..Caller::clone(&caller)

@@ -1,3 +1,4 @@
+//! Tests of call forwarding, with a mock local service and a remote agent on loopback.
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Mutex;
@@ -13,7 +14,7 @@ use super::*;
 
 type Seen = Arc<Mutex<Vec<(String, Bytes)>>>;
 
-/// A service that notes what comes to it, and refuses as often as it is told that it does not lead.
+/// A service that records its requests, and fails the first `rejections` of them with `NoLeader`.
 #[derive(Clone, Default)]
 struct Noting {
     seen: Seen,
@@ -35,9 +36,9 @@ impl Service<Request<Body>> for Noting {
             let path = request.uri().path().to_owned();
             let message = request.into_body().collect().await.unwrap().to_bytes();
             this.seen.lock().unwrap().push((path, message));
-            let mut refusals = this.refusals.lock().unwrap();
-            if *refusals > 0 {
-                *refusals -= 1;
+            let mut rejections = this.refusals.lock().unwrap();
+            if *rejections > 0 {
+                *rejections -= 1;
                 let reason = "another leads".to_owned();
                 return Ok(Status::from(Failure::NoLeader { reason }).into_http());
             }
@@ -46,33 +47,33 @@ impl Service<Request<Body>> for Noting {
     }
 }
 
-/// Another agent, which notes what it is sent, and the way to it.
+/// Starts a mock remote agent. Returns its request log and a channel to it.
 async fn another() -> (Seen, Channel) {
-    let seen = Seen::default();
-    let noted = Arc::clone(&seen);
-    let answer = move |request: Request<axum::body::Body>| async move {
+    let requests = Seen::default();
+    let log = Arc::clone(&requests);
+    let handler = move |request: Request<axum::body::Body>| async move {
         let path = request.uri().path().to_owned();
         assert!(request.headers().contains_key(TIMEOUT));
         let message = request.into_body().collect().await.unwrap().to_bytes();
-        noted.lock().unwrap().push((path, message));
+        log.lock().unwrap().push((path, message));
         let mut metadata = MetadataMap::new();
         metadata.insert_bin(
             "hafleet-subject-bin",
             BinaryMetadataValue::from_bytes("Größe".as_bytes()),
         );
-        let mut answer = Response::new(axum::body::Body::empty());
-        answer.headers_mut().extend(metadata.into_headers());
-        answer
+        let mut response = Response::new(axum::body::Body::empty());
+        response.headers_mut().extend(metadata.into_headers());
+        response
             .headers_mut()
             .insert("grpc-status", HeaderValue::from_static("0"));
-        answer
+        response
             .headers_mut()
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        answer
+        response
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let routes = Routes::from(axum::Router::new().fallback(answer));
+    let routes = Routes::from(axum::Router::new().fallback(handler));
     let incoming = TcpListenerStream::new(listener);
     tokio::spawn(
         Server::builder()
@@ -82,10 +83,10 @@ async fn another() -> (Seen, Channel) {
     let channel = Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
         .connect_lazy();
-    (seen, channel)
+    (requests, channel)
 }
 
-/// Knows who leads, one after the other; the last stays.
+/// A locator that returns each of `leaders` in turn, and then repeats the last one.
 struct Known {
     leaders: Mutex<VecDeque<Result<Option<Channel>, &'static str>>>,
     lb2: Option<Channel>,
@@ -127,18 +128,18 @@ struct Scene {
 impl Scene {
     fn new(leaders: &[Result<Option<Channel>, &'static str>], lb2: Option<Channel>) -> Self {
         let leaders = Mutex::new(leaders.iter().cloned().collect());
-        let here = Noting::default();
+        let local = Noting::default();
         Self {
-            service: Relay::new(Arc::new(Known { leaders, lb2 })).layer(here.clone()),
-            here,
+            service: Relay::new(Arc::new(Known { leaders, lb2 })).layer(local.clone()),
+            here: local,
             note: Note::default(),
         }
     }
 
-    /// Calls a method with a message, and gives what became of it: the code.
+    /// Calls `method` and returns the status code.
     async fn call(&mut self, method: &str, message: &[u8]) -> Code {
-        let refused = self.refused(method, message).await;
-        refused.map_or(Code::Ok, |status| status.code())
+        let status = self.refused(method, message).await;
+        status.map_or(Code::Ok, |status| status.code())
     }
 
     async fn refused(&mut self, method: &str, message: &[u8]) -> Option<Status> {
@@ -148,9 +149,9 @@ impl Scene {
         let mut request = Request::new(Body::new(Full::new(Bytes::from(framed))));
         *request.uri_mut() = format!("/hafleet.v1.Admin/{method}").parse().unwrap();
         request.extensions_mut().insert(self.note.clone());
-        let answer = self.service.call(request).await.unwrap();
-        assert!(!answer.headers().contains_key("hafleet-subject-bin"));
-        refusal(&answer)
+        let response = self.service.call(request).await.unwrap();
+        assert!(!response.headers().contains_key("hafleet-subject-bin"));
+        refusal(&response)
     }
 
     fn calls(&self) -> usize {
@@ -159,63 +160,63 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn the_leader_gets_a_call_as_it_came_and_what_it_notes_is_noted() {
-    let (seen, channel) = another().await;
-    let mut scene = Scene::new(&[Ok(Some(channel))], None);
+async fn forwards_message_unchanged_and_copies_audit_details() {
+    let (requests, channel) = another().await;
+    let mut fixture = Scene::new(&[Ok(Some(channel))], None);
     // Field 99, which this version does not know.
     let message = [b"\x0a\x05hello".as_slice(), b"\x9a\x06\x03new"].concat();
-    assert_eq!(scene.call("ApplySpec", &message).await, Code::Ok);
-    let (path, sent) = seen.lock().unwrap().pop().unwrap();
+    assert_eq!(fixture.call("ApplySpec", &message).await, Code::Ok);
+    let (path, sent) = requests.lock().unwrap().pop().unwrap();
     assert_eq!(
         (path.as_str(), &sent[5..]),
         ("/hafleet.v1.Admin/ApplySpec", message.as_slice())
     );
-    assert_eq!(scene.calls(), 0);
-    assert_eq!(scene.note.subject(), "Größe");
-    scene.note.made(Some("1.2".parse::<Revision>().unwrap()));
-    // What is answered here does not go there.
-    assert_eq!(scene.call("GetSpec", &[]).await, Code::Ok);
-    assert_eq!((scene.calls(), seen.lock().unwrap().len()), (1, 0));
+    assert_eq!(fixture.calls(), 0);
+    assert_eq!(fixture.note.subject(), "Größe");
+    fixture.note.made(Some("1.2".parse::<Revision>().unwrap()));
+    // Locally handled methods are not forwarded.
+    assert_eq!(fixture.call("GetSpec", &[]).await, Code::Ok);
+    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_waits_for_a_leader_and_gives_up_in_time() {
-    let mut scene = Scene::new(
+async fn waits_for_leader_until_timeout() {
+    let mut fixture = Scene::new(
         &[Err("nobody leads yet"), Err("nobody leads yet"), Ok(None)],
         None,
     );
-    *scene.here.refusals.lock().unwrap() = 2;
-    assert_eq!(scene.call("DrainNode", &[]).await, Code::Ok);
-    assert_eq!(scene.calls(), 3);
-    let mut nobody = Scene::new(&[Err("nobody leads yet")], None);
-    let begun = Instant::now();
-    let refused = nobody.refused("DrainNode", &[]).await.unwrap();
-    assert_eq!(refused.code(), Code::Unavailable);
+    *fixture.here.refusals.lock().unwrap() = 2;
+    assert_eq!(fixture.call("DrainNode", &[]).await, Code::Ok);
+    assert_eq!(fixture.calls(), 3);
+    let mut leaderless = Scene::new(&[Err("nobody leads yet")], None);
+    let start = Instant::now();
+    let status = leaderless.refused("DrainNode", &[]).await.unwrap();
+    assert_eq!(status.code(), Code::Unavailable);
     let reason = "nobody leads yet".to_owned();
-    let said_once = Failure::NoLeader { reason }.to_string();
-    assert_eq!(refused.message(), said_once);
-    assert_eq!(nobody.calls(), 0);
-    assert!(begun.elapsed() >= LEADER_WAIT && begun.elapsed() < LEADER_WAIT * 2);
+    let expected = Failure::NoLeader { reason }.to_string();
+    assert_eq!(status.message(), expected);
+    assert_eq!(leaderless.calls(), 0);
+    assert!(start.elapsed() >= LEADER_WAIT && start.elapsed() < LEADER_WAIT * 2);
 }
 
 #[tokio::test]
-async fn a_named_node_answers_for_itself() {
-    let (seen, channel) = another().await;
-    let mut scene = Scene::new(&[Ok(None)], Some(channel));
-    assert_eq!(scene.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
+async fn routes_call_to_named_node() {
+    let (requests, channel) = another().await;
+    let mut fixture = Scene::new(&[Ok(None)], Some(channel));
+    assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
     assert_eq!(
-        scene.call("RenderSpec", b"\x0a\x01x\x12\x03lb2").await,
+        fixture.call("RenderSpec", b"\x0a\x01x\x12\x03lb2").await,
         Code::Ok
     );
-    assert_eq!((scene.calls(), seen.lock().unwrap().len()), (0, 2));
-    for here in [b"".as_slice(), b"\x0a\x03lb1", b"\x0a\x03l b", b"\xff"] {
-        assert_eq!(scene.call("GetNode", here).await, Code::Ok);
+    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (0, 2));
+    for message in [b"".as_slice(), b"\x0a\x03lb1", b"\x0a\x03l b", b"\xff"] {
+        assert_eq!(fixture.call("GetNode", message).await, Code::Ok);
     }
-    assert_eq!((scene.calls(), seen.lock().unwrap().len()), (4, 2));
-    assert_eq!(scene.call("GetNode", b"\x0a\x03lb9").await, Code::NotFound);
+    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (4, 2));
+    assert_eq!(fixture.call("GetNode", b"\x0a\x03lb9").await, Code::NotFound);
 }
 
-/// Knows a leader that does not answer this node, and another that may reach it.
+/// A locator whose leader is reachable only through an intermediary.
 struct Cut(Channel);
 
 impl Route for Cut {
@@ -229,21 +230,21 @@ impl Route for Cut {
 }
 
 #[tokio::test]
-async fn where_a_path_is_cut_another_node_passes_the_call_on() {
-    let (seen, channel) = another().await;
-    let mut scene = Scene::new(&[Err("nobody")], None);
-    scene.service = Relay::new(Arc::new(Cut(channel))).layer(scene.here.clone());
-    assert_eq!(scene.call("ApplySpec", b"\x0a\x05hello").await, Code::Ok);
-    assert_eq!(scene.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
-    assert_eq!((scene.calls(), seen.lock().unwrap().len()), (0, 2));
+async fn forwards_through_intermediary_during_partition() {
+    let (requests, channel) = another().await;
+    let mut fixture = Scene::new(&[Err("nobody")], None);
+    fixture.service = Relay::new(Arc::new(Cut(channel))).layer(fixture.here.clone());
+    assert_eq!(fixture.call("ApplySpec", b"\x0a\x05hello").await, Code::Ok);
+    assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
+    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (0, 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_node_says_of_itself_is_passed_on_by_no_other() {
-    let (seen, channel) = another().await;
-    let mut scene = Scene::new(&[Err("nobody")], None);
-    scene.service = Relay::new(Arc::new(Cut(channel))).layer(scene.here.clone());
-    let refused = scene.refused("AcceptLeave", b"\x08\x01").await.unwrap();
-    assert!(refused.message().contains("is partitioned"), "{refused}");
-    assert_eq!((scene.calls(), seen.lock().unwrap().len()), (0, 0));
+async fn node_specific_call_never_uses_intermediary() {
+    let (requests, channel) = another().await;
+    let mut fixture = Scene::new(&[Err("nobody")], None);
+    fixture.service = Relay::new(Arc::new(Cut(channel))).layer(fixture.here.clone());
+    let status = fixture.refused("AcceptLeave", b"\x08\x01").await.unwrap();
+    assert!(status.message().contains("is partitioned"), "{status}");
+    assert_eq!((fixture.calls(), requests.lock().unwrap().len()), (0, 0));
 }

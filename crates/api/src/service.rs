@@ -1,4 +1,4 @@
-//! The `Admin` service as it is served and called: behind the gate, with messages as large as specs are.
+//! Constructors for the `Admin` client and server, and for gRPC reflection.
 
 use bytes::Bytes;
 use tonic::body::Body;
@@ -12,10 +12,10 @@ use crate::v1;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
 
-/// The largest message taken or sent, in bytes: a spec of the largest size with the most that it may have in files.
+/// The message size limit in both directions. It fits the largest spec together with its files.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 88 * 1024 * 1024;
 
-/// A client of the administration API over `channel`, which takes and sends messages as large as the service does.
+/// Creates an `Admin` client with the same message size limits as the server.
 pub fn client<S>(channel: S) -> AdminClient<S>
 where
     S: GrpcService<Body, Error: Into<StdError>>,
@@ -27,7 +27,7 @@ where
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// A service that answers only what a [`crate::Gate`] let through.
+/// A service that rejects requests that have not passed a [`crate::Gate`].
 pub type Behind<S> = InterceptedService<S, OnlyAdmitted>;
 
 pub(crate) type OnlyAdmitted = fn(Request<()>) -> Result<Request<()>, Status>;
@@ -39,22 +39,22 @@ pub(crate) fn only_admitted(request: Request<()>) -> Result<Request<()>, Status>
     }
 }
 
-/// `admin` as a service for a server's router. It answers nothing that has not come through a [`crate::Gate`].
+/// Wraps `admin` as a server that rejects requests that have not passed a [`crate::Gate`].
 pub fn server<A: Admin>(admin: A) -> Behind<AdminServer<A>> {
     InterceptedService::new(inside(admin), only_admitted as OnlyAdmitted)
 }
 
-/// The same for the agent itself.
+/// Wraps `admin` as a server without that check, for in-process calls.
 pub(crate) fn inside<A: Admin>(admin: A) -> AdminServer<A> {
     AdminServer::new(admin)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// gRPC server reflection of the administration API, for clients without its proto files.
+/// Creates the gRPC reflection service, for clients that do not have the proto files.
 ///
 /// # Errors
-/// Never in practice: when the descriptors that were built in cannot be read.
+/// Fails if the embedded descriptors cannot be decoded, which does not happen in practice.
 pub fn reflection() -> Result<
     tonic_reflection::server::v1::ServerReflectionServer<
         impl tonic_reflection::server::v1::ServerReflection,
@@ -64,10 +64,10 @@ pub fn reflection() -> Result<
     descriptors().build_v1()
 }
 
-/// The same in the older form that grpcurl before 1.8.8 and grpcio's own client speak.
+/// Creates the older v1alpha reflection service, which grpcio and grpcurl before 1.8.8 use.
 ///
 /// # Errors
-/// As [`reflection`].
+/// See [`reflection`].
 pub fn reflection_v1alpha() -> Result<
     tonic_reflection::server::v1alpha::ServerReflectionServer<
         impl tonic_reflection::server::v1alpha::ServerReflection,

@@ -1,5 +1,5 @@
-//! Handing on a call in the name of whoever asked: an agent shows the caller's certificate to the agent that has to
-//! answer.
+//! Calls on behalf of a user. The forwarding agent attaches the user's certificate, and the receiving agent verifies
+//! it.
 
 use std::sync::Arc;
 
@@ -8,38 +8,40 @@ use http::HeaderMap;
 use tonic::Request;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
 
-/// Metadata with the certificate (DER) of the person for whom a node hands a call on. Believed from nodes only, and only
-/// if the certificate counts.
+/// The metadata key for the user's certificate (DER). It is accepted only from nodes, and only if the certificate is
+/// valid.
 pub const ON_BEHALF_OF_BIN: &str = "hafleet-on-behalf-of-bin";
-/// Metadata with that person's name, for agents of earlier versions, which believe it.
+/// The metadata key for the user's name, which older agents rely on.
 pub const ON_BEHALF_OF: &str = "hafleet-on-behalf-of";
-/// Metadata with the address from which that person called.
+/// The metadata key for the user's address.
 pub const CALLER_ADDRESS: &str = "hafleet-caller-address";
 
 tokio::task_local! {
-    /// Who asked for what this task does.
+    /// The caller on whose behalf this task runs.
     static CALLER: Arc<Caller>;
 }
 
-/// Does `work` in the name of `caller`. The task remembers who that is, since what hands calls on is deep below. Spawned tasks do
-/// not inherit the caller; their calls run with the node's own, limited rights.
+/// Runs `work` on behalf of `caller`.
+///
+/// The caller is task-local because forwarding happens deep in the call stack. Spawned tasks do not inherit the caller;
+/// their calls run with the node's own, limited rights.
 pub async fn for_caller<T>(caller: Caller, work: impl Future<Output = T>) -> T {
     CALLER.scope(Arc::new(caller), work).await
 }
 
-/// Who asked for what this task does, if anyone.
+/// Returns the caller on whose behalf this task runs, if any.
 pub(crate) fn caller() -> Option<Arc<Caller>> {
     CALLER.try_with(Arc::clone).ok()
 }
 
-/// The headers of a request that is made in the name of whoever asked for what this task does.
+/// Returns the headers that identify the current caller in a forwarded request.
 pub(crate) fn headers() -> HeaderMap {
     let mut request = Request::new(());
     vouch(&mut request);
     request.into_parts().0.into_headers()
 }
 
-/// Adds to `request` in whose name it is made, if that is a person who asked for what this task does.
+/// Adds the current caller's certificate, name and address to `request`, if the caller is a user.
 pub fn vouch<T>(request: &mut Request<T>) {
     let Some(caller) = caller() else {
         return;
@@ -53,7 +55,7 @@ pub fn vouch<T>(request: &mut Request<T>) {
     let name = AsciiMetadataValue::try_from(caller.identity.principal.to_string());
     let address = AsciiMetadataValue::try_from(caller.remote.to_string());
     for (key, value) in [(ON_BEHALF_OF, name), (CALLER_ADDRESS, address)] {
-        // Names and addresses are plain ASCII.
+        // The conversion cannot fail, because names and addresses are ASCII.
         if let Ok(value) = value {
             metadata.insert(key, value);
         }

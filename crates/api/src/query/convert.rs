@@ -1,4 +1,4 @@
-//! Questions as they come, and what is wrong with them.
+//! Validation of `Query` requests, and their conversion to domain types.
 
 use std::time::Duration;
 
@@ -10,56 +10,55 @@ use super::Terms;
 use crate::v1::least_servers::Least;
 use crate::{Failure, convert, v1};
 
-/// The longest time that a question may name: a hundred years.
+/// The maximum duration in a query: 100 years.
 const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The most servers that a question may name.
 const MAX_SERVERS: usize = 1_000;
 
-/// Reads the terms of a question; what is absent is as usual.
+/// Parses the options of a query, using defaults for absent fields.
 ///
 /// # Errors
-/// When a time is negative or too long.
+/// Fails if a duration is negative or too long.
 pub fn terms(message: Option<v1::QuestionTerms>) -> Result<Terms, Failure> {
-    let usual = Terms::default();
+    let defaults = Terms::default();
     let Some(message) = message else {
-        return Ok(usual);
+        return Ok(defaults);
     };
-    let read = |field, given: Option<pbjson_types::Duration>, usual| match given {
-        Some(given) => duration(field, &given),
-        None => Ok(usual),
+    let parse = |field, value: Option<pbjson_types::Duration>, default| match value {
+        Some(value) => duration(field, &value),
+        None => Ok(default),
     };
     Ok(Terms {
         allow_missing: message.allow_missing,
-        node_timeout: read(
+        node_timeout: parse(
             "terms.node_timeout",
             message.node_timeout,
-            usual.node_timeout,
+            defaults.node_timeout,
         )?,
-        max_age: read("terms.max_age", message.max_age, usual.max_age)?,
+        max_age: parse("terms.max_age", message.max_age, defaults.max_age)?,
     })
 }
 
 impl From<Terms> for v1::QuestionTerms {
-    fn from(terms: Terms) -> Self {
+    fn from(options: Terms) -> Self {
         Self {
-            allow_missing: terms.allow_missing,
-            node_timeout: Some(convert::duration(terms.node_timeout)),
-            max_age: Some(convert::duration(terms.max_age)),
+            allow_missing: options.allow_missing,
+            node_timeout: Some(convert::duration(options.node_timeout)),
+            max_age: Some(convert::duration(options.max_age)),
         }
     }
 }
 
-fn duration(field: &'static str, given: &pbjson_types::Duration) -> Result<Duration, Failure> {
-    let seconds = u64::try_from(given.seconds);
-    let nanos = u32::try_from(given.nanos);
+fn duration(field: &'static str, value: &pbjson_types::Duration) -> Result<Duration, Failure> {
+    let seconds = u64::try_from(value.seconds);
+    let nanos = u32::try_from(value.nanos);
     match (seconds, nanos) {
         (Ok(seconds), Ok(nanos)) if seconds <= LONGEST.as_secs() && nanos < 1_000_000_000 => {
             Ok(Duration::new(seconds, nanos))
         }
         _ => Err(Failure::InvalidArgument {
             field,
-            problem: format!("{} s is out of range: use 0 s to 100 years", given.seconds),
+            problem: format!("{} s is out of range: use 0 s to 100 years", value.seconds),
         }),
     }
 }
@@ -71,22 +70,22 @@ fn invalid(field: &'static str, problem: impl Into<String>) -> Failure {
     }
 }
 
-/// The check, if it can be answered.
+/// Validates a check.
 ///
 /// # Errors
-/// When a field is missing or out of its range.
+/// Fails if a field is missing or out of range.
 pub fn check(message: Option<Check>) -> Result<Check, Failure> {
     let check = message.ok_or_else(|| invalid("check", "a value is required"))?;
-    let named = |field, name: &str| match name {
+    let require_name = |field, name: &str| match name {
         "" => Err(invalid(field, "a value is required")),
         _ => Ok(()),
     };
     match &check {
         Check::RollingRestart(check) => {
-            named("rolling_restart.backend", &check.backend)?;
+            require_name("rolling_restart.backend", &check.backend)?;
             if check.at_a_time == 0 {
-                let words = "must be at least 1";
-                return Err(invalid("rolling_restart.at_a_time", words));
+                let message = "must be at least 1";
+                return Err(invalid("rolling_restart.at_a_time", message));
             }
             share("rolling_restart.min_up_millionths", check.min_up_millionths)?;
         }
@@ -95,7 +94,7 @@ pub fn check(message: Option<Check>) -> Result<Check, Failure> {
         }
         Check::RestartImpact(check) => few("restart_impact.servers", &check.servers)?,
         Check::Up(check) => {
-            named("up.backend", &check.backend)?;
+            require_name("up.backend", &check.backend)?;
             least("up.warn_below", check.warn_below)?;
             least("up.crit_below", check.crit_below)?;
         }
@@ -112,19 +111,19 @@ pub fn check(message: Option<Check>) -> Result<Check, Failure> {
     Ok(check)
 }
 
-/// Each of them is looked for in all rows.
+/// Limits the number of servers, because each one is searched for in all statistics rows.
 fn few(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     match servers.len() {
         0..=MAX_SERVERS => Ok(()),
-        found => {
-            let problem = format!("too many servers: {found}, but the limit is {MAX_SERVERS}");
+        count => {
+            let problem = format!("too many servers: {count}, but the limit is {MAX_SERVERS}");
             Err(invalid(field, problem))
         }
     }
 }
 
-fn least(field: &'static str, given: Option<v1::LeastServers>) -> Result<(), Failure> {
-    match given.map(|given| given.least) {
+fn least(field: &'static str, value: Option<v1::LeastServers>) -> Result<(), Failure> {
+    match value.map(|value| value.least) {
         Some(None) => Err(invalid(field, "a value is required")),
         Some(Some(Least::Millionths(millionths))) => share(field, millionths),
         Some(Some(Least::Count(_))) | None => Ok(()),
@@ -132,19 +131,19 @@ fn least(field: &'static str, given: Option<v1::LeastServers>) -> Result<(), Fai
 }
 
 fn share(field: &'static str, millionths: u32) -> Result<(), Failure> {
-    let share = Share::from_millionths(millionths);
-    let share = share.map_err(|error| invalid(field, error.to_string()));
-    share.map(drop)
+    let fraction = Share::from_millionths(millionths);
+    let fraction = fraction.map_err(|error| invalid(field, error.to_string()));
+    fraction.map(drop)
 }
 
-/// Reads what is wanted of a node.
+/// Parses a request for one node's contribution to a query.
 ///
 /// # Errors
-/// When a time is out of range.
+/// Fails if the timestamp is out of range or there are too many servers.
 pub fn wanted(message: v1::GetPartRequest) -> Result<Wanted, Failure> {
     let until = message.certificates_until.map(|until| {
-        let read = Timestamp::new(until.seconds, until.nanos);
-        read.map_err(|error| invalid("certificates_until", error.to_string()))
+        let parsed = Timestamp::new(until.seconds, until.nanos);
+        parsed.map_err(|error| invalid("certificates_until", error.to_string()))
     });
     let table = message.table.map(|table| {
         let kinds = [
@@ -153,7 +152,7 @@ pub fn wanted(message: v1::GetPartRequest) -> Result<Wanted, Failure> {
             (table.servers, RowKind::Server),
             (table.listeners, RowKind::Listener),
         ];
-        let kinds = kinds.into_iter().filter(|(is_wanted, _)| *is_wanted);
+        let kinds = kinds.into_iter().filter(|(is_selected, _)| *is_selected);
         Selection {
             kinds: kinds.map(|(_, kind)| kind).collect(),
             columns: columns(table.columns),
@@ -186,26 +185,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_names_no_more_servers_than_can_be_looked_for() {
-        let asked = |count| {
+    fn server_count_is_limited() {
+        let is_accepted = |count| {
             let servers = vec!["s1".to_owned(); count];
             let impact = v1::RestartImpactCheck {
                 servers: servers.clone(),
             };
             let check = check(Some(Check::RestartImpact(impact)));
-            let wanted = wanted(v1::GetPartRequest {
+            let part_request = wanted(v1::GetPartRequest {
                 servers,
                 ..v1::GetPartRequest::default()
             });
-            [check.is_ok(), wanted.is_ok()]
+            [check.is_ok(), part_request.is_ok()]
         };
-        assert_eq!(asked(MAX_SERVERS), [true; 2]);
-        assert_eq!(asked(MAX_SERVERS + 1), [false; 2]);
+        assert_eq!(is_accepted(MAX_SERVERS), [true; 2]);
+        assert_eq!(is_accepted(MAX_SERVERS + 1), [false; 2]);
     }
 
     #[test]
-    fn questions_survive_the_wire() {
-        let wanted = Wanted {
+    fn part_request_round_trips() {
+        let request = Wanted {
             backend: Some("app".into()),
             figures: true,
             table: Some(Selection {
@@ -216,24 +215,24 @@ mod tests {
             info: Columns::All,
             ..Wanted::default()
         };
-        assert_eq!(super::wanted(wanted.clone().into()).unwrap(), wanted);
+        assert_eq!(super::wanted(request.clone().into()).unwrap(), request);
     }
 
     #[test]
-    fn what_a_question_lacks_is_named() {
-        let words = |message| super::check(message).unwrap_err().to_string();
-        assert_eq!(words(None), "check: a value is required");
+    fn errors_name_the_invalid_field() {
+        let error_for = |message| super::check(message).unwrap_err().to_string();
+        assert_eq!(error_for(None), "check: a value is required");
         let check = v1::RollingRestartCheck {
             backend: "app".into(),
             ..v1::RollingRestartCheck::default()
         };
-        assert!(words(Some(Check::RollingRestart(check))).contains("at_a_time: must be at least 1"));
+        assert!(error_for(Some(Check::RollingRestart(check))).contains("at_a_time: must be at least 1"));
         let check = v1::RollingRestartCheck {
             backend: "app".into(),
             at_a_time: 1,
             min_up_millionths: 1_000_001,
         };
-        assert!(words(Some(Check::RollingRestart(check))).contains("is not a share"));
+        assert!(error_for(Some(Check::RollingRestart(check))).contains("is not a share"));
         let terms = v1::QuestionTerms {
             max_age: Some(pbjson_types::Duration {
                 seconds: -1,

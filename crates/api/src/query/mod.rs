@@ -1,5 +1,5 @@
-//! The `Query` service: questions over all load balancers. It reads a question, has it answered through [`Questions`],
-//! and writes the answer.
+//! The `Query` service, which runs checks and expressions across all nodes. It validates each request and delegates it
+//! to a [`QueryHandler`].
 
 pub mod convert;
 
@@ -22,14 +22,14 @@ use crate::v1::query_client::QueryClient;
 use crate::v1::query_server::{Query, QueryServer};
 use crate::{Failure, v1};
 
-/// How strictly a question is to be answered.
+/// The completeness and freshness that a query requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Terms {
-    /// So many nodes may be missing.
+    /// The number of nodes that may be missing from the result.
     pub allow_missing: u32,
-    /// How long a node may take.
+    /// The time to wait for each node.
     pub node_timeout: Duration,
-    /// How old a node's data may be.
+    /// The maximum age of a node's data.
     pub max_age: Duration,
 }
 
@@ -43,28 +43,28 @@ impl Default for Terms {
     }
 }
 
-/// What an agent must be able to do for questions.
+/// The query operations that the agent implements.
 #[async_trait]
 pub trait Questions: Send + Sync + 'static {
-    /// Answers a check of `caller` over all known nodes.
-    async fn check(&self, check: Check, terms: Terms, caller: &Caller) -> Answer;
+    /// Runs a check across all known nodes on behalf of `caller`.
+    async fn check(&self, check: Check, options: Terms, caller: &Caller) -> Answer;
 
-    /// Evaluates an expression of `caller` over all known nodes.
+    /// Evaluates an expression across all known nodes on behalf of `caller`.
     ///
     /// # Errors
-    /// When it was not begun.
+    /// Fails if the evaluation could not be started.
     async fn evaluate(
         &self,
         expression: Expression,
-        terms: Terms,
+        options: Terms,
         caller: &Identity,
     ) -> Result<Evaluation, Failure>;
 
-    /// What this node alone contributes.
-    async fn part(&self, wanted: Wanted) -> Result<Part, Failure>;
+    /// Collects this node's contribution to a query.
+    async fn part(&self, part_request: Wanted) -> Result<Part, Failure>;
 }
 
-/// A client of the `Query` service over `channel`.
+/// Creates a `Query` client with the same message size limits as the server.
 pub fn client<S>(channel: S) -> QueryClient<S>
 where
     S: GrpcService<Body, Error: Into<StdError>>,
@@ -76,29 +76,29 @@ where
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Serves questions.
+/// The gRPC adapter for a [`QueryHandler`].
 pub struct QueryService {
     questions: Arc<dyn Questions>,
 }
 
 impl QueryService {
-    /// The service for a server's router. It answers nothing that has not come through a [`crate::Gate`].
-    pub fn server(questions: Arc<dyn Questions>) -> Behind<QueryServer<Self>> {
-        let server = QueryServer::new(Self { questions })
+    /// Creates the server. It rejects requests that have not passed a [`crate::Gate`].
+    pub fn server(handler: Arc<dyn Questions>) -> Behind<QueryServer<Self>> {
+        let server = QueryServer::new(Self { questions: handler })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         InterceptedService::new(server, only_admitted as OnlyAdmitted)
     }
 }
 
-/// Does `work` on a thread that nobody else waits for.
+/// Runs `work` on tokio's blocking thread pool.
 #[expect(
     clippy::disallowed_methods,
     reason = "the sizes of the expression and of the result are bounded"
 )]
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| Failure::Internal(error.to_string()))
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| Failure::Internal(error.to_string()))
 }
 
 #[tonic::async_trait]
@@ -109,10 +109,10 @@ impl Query for QueryService {
     ) -> Result<Response<v1::CheckAnswer>, Status> {
         let caller = caller(&request)?.clone();
         let request = request.into_inner();
-        let terms = convert::terms(request.terms)?;
+        let options = convert::terms(request.terms)?;
         let check = convert::check(request.check)?;
-        let answer = self.questions.check(check, terms, &caller).await;
-        Ok(Response::new(answer))
+        let result = self.questions.check(check, options, &caller).await;
+        Ok(Response::new(result))
     }
 
     async fn evaluate(
@@ -121,13 +121,13 @@ impl Query for QueryService {
     ) -> Result<Response<v1::EvaluateAnswer>, Status> {
         let caller = caller(&request)?.identity.clone();
         let request = request.into_inner();
-        let terms = convert::terms(request.terms)?;
+        let options = convert::terms(request.terms)?;
         let expression = aside(move || Expression::compile(&request.expression)).await?;
         let expression = expression.map_err(|error| Failure::InvalidArgument {
             field: "expression",
             problem: error.to_string(),
         })?;
-        let evaluation = self.questions.evaluate(expression, terms, &caller).await?;
+        let evaluation = self.questions.evaluate(expression, options, &caller).await?;
         Ok(Response::new(aside(move || evaluation.into()).await?))
     }
 
@@ -135,8 +135,8 @@ impl Query for QueryService {
         &self,
         request: Request<v1::GetPartRequest>,
     ) -> Result<Response<v1::NodePart>, Status> {
-        let wanted = convert::wanted(request.into_inner())?;
-        let part = self.questions.part(wanted).await?;
+        let part_request = convert::wanted(request.into_inner())?;
+        let part = self.questions.part(part_request).await?;
         Ok(Response::new(part.into()))
     }
 }
