@@ -171,7 +171,7 @@ fn is_passing(error: &CredentialsError) -> bool {
         status >= 500 || status == 429 || is_throttled || PASSING.contains(&code.as_str())
     });
     let metadata = find::<ImdsError>(error).is_some_and(|error| {
-        matches!(error, ImdsError::ErrorResponse(answer) if answer.response().status().is_server_error())
+        matches!(error, ImdsError::ErrorResponse(failure) if failure.response().status().is_server_error())
     });
     sts || metadata
 }

@@ -10,7 +10,6 @@ use crate::cause::{NoCredentials, causes, refusal};
 ///
 /// In each variant, `what` names the source or call, and `reason` describes the failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum SourceError {
     /// The source is unreachable or timed out.
     #[error("{what} is unreachable: {why}")]

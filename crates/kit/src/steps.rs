@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 
 /// A timed step of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +56,7 @@ impl Stopwatch {
 /// current-thread runtime.
 pub fn occupy<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => block_in_place(body),
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(body),
         // There is no other worker to take over the tasks. Agents always use a multi-threaded runtime.
         _ => body(),
     }
