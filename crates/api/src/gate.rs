@@ -66,7 +66,7 @@ impl Gate {
             ))
         })?;
         let reported_address = metadata.get(CALLER_ADDRESS);
-        let reported_address: Option<SocketAddr> = reported_address.and_then(|reported_address| reported_address.to_str().ok()?.parse().ok());
+        let reported_address: Option<SocketAddr> = reported_address.and_then(|value| value.to_str().ok()?.parse().ok());
         let remote = reported_address.unwrap_or(peer.remote);
         Ok(Caller {
             via: Some(node.clone()),

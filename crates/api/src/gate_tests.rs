@@ -232,9 +232,9 @@ async fn legacy_forwarding_is_denied_with_upgrade_hint() {
             .call(request.body(Body::empty()).unwrap());
         Status::from_header_map(response.await.unwrap().headers())
     };
-    let refused = call("/hafleet.v1.Admin/ApplySpec").await.unwrap();
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("lb1") && refused.message().contains("upgrade it"));
+    let denial = call("/hafleet.v1.Admin/ApplySpec").await.unwrap();
+    assert_eq!(denial.code(), Code::PermissionDenied);
+    assert!(denial.message().contains("lb1") && denial.message().contains("upgrade it"));
     let record = fixture.last_record();
     assert!(record.message.contains("upgrade it"), "{record:?}");
     // The node can still make the calls that it may make on its own behalf.

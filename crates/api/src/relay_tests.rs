@@ -1,4 +1,5 @@
 //! Tests of call forwarding, with a mock local service and a remote agent on loopback.
+
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Mutex;

@@ -135,7 +135,7 @@ mod tests {
                     false => Ok(batch_ids.iter().map(|id| instance(id)).collect()),
                 }
             });
-            result.await.map(|result| result.len())
+            result.await.map(|instances| instances.len())
         }
 
         fn asked(&self) -> usize {
@@ -152,7 +152,7 @@ mod tests {
         let aws = Aws::default();
         for _ in 0..3 {
             let results = join_all(pairs().map(|ids| aws.get(ids))).await;
-            assert!(results.iter().all(|results| *results == Ok(2)));
+            assert!(results.iter().all(|result| *result == Ok(2)));
         }
         assert_eq!(aws.asked(), 1);
         assert_eq!(aws.get(["i-new".to_owned()].into()).await, Ok(1));

@@ -1,4 +1,5 @@
 //! Tests of the file operations. Those that involve another user run only as root.
+
 use super::*;
 
 use std::fs;

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_step_ends_where_the_next_begins() {
+    fn starting_a_step_finishes_the_previous_one() {
         let mut stopwatch = Stopwatch::default();
         assert!(stopwatch.take().is_empty());
         stopwatch.begin("read");

@@ -1,4 +1,5 @@
 //! Tests of parsing, selecting from and serializing statistics pages.
+
 use proptest::prelude::*;
 
 use super::*;
