@@ -14,7 +14,7 @@ use crate::certificates::Held;
 pub(super) const MAP: &str = "acme";
 
 /// The rules of a frontend that answer. What is asked at other names goes on to applications, which may have certificates of their own.
-pub const ANSWER: [&str; 2] = [
+pub const ANSWER_TO_ISSUERS: [&str; 2] = [
     r#"http-request set-var(txn.hafleet_acme) "req.hdr(host),lower,regsub(:[0-9]*\$,),rtrim(.),map_str('${HAFLEET_MAPS}/acme.map')" if { path -m reg ^/[.]well-known/acme-challenge/[A-Za-z0-9_-]+$ }"#,
     "http-request return status 200 content-type text/plain lf-string %[path,field(4,/)].%[var(txn.hafleet_acme)] if { var(txn.hafleet_acme) -m found }",
 ];
@@ -50,7 +50,7 @@ pub(super) fn fault(frame: &str) -> Option<Finding> {
     let message = format!(
         "issuers ask for a proof at the names, and no frontend of mode http answers: add one, or these lines to yours, before \
          other rules, or use `challenge: dns`\n{}",
-        ANSWER.join("\n")
+        ANSWER_TO_ISSUERS.join("\n")
     );
     (!is_answered).then(|| Finding::new("certificates", message))
 }
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn the_lines_name_the_map() {
-        assert!(ANSWER[0].contains(&format!("${{{MAPS}}}/{MAP}.map")));
-        assert_eq!(fault(ANSWER[0]), None);
+        assert!(ANSWER_TO_ISSUERS[0].contains(&format!("${{{MAPS}}}/{MAP}.map")));
+        assert_eq!(fault(ANSWER_TO_ISSUERS[0]), None);
     }
 }

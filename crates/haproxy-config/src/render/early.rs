@@ -23,7 +23,7 @@ macro_rules! looked_up {
 }
 
 /// The line that refuses blocked clients, for frontends in the author's own words: in mode http, and in mode tcp.
-pub const REFUSAL: [&str; 2] = [
+pub const REFUSAL_OF_BLOCKED: [&str; 2] = [
     looked_up!("http-request deny if {", " -m found }"),
     looked_up!("tcp-request session reject if {", " -m found }"),
 ];
@@ -80,11 +80,11 @@ pub(super) fn raw(
     }
     let mut rules = Vec::new();
     if answers_issuers && frontend.mode == Mode::Http {
-        rules.extend(acme::ANSWER);
+        rules.extend(acme::ANSWER_TO_ISSUERS);
     }
     let of_mode = usize::from(frontend.mode == Mode::Tcp);
     rules.extend(counting.map(|(_, count)| count[of_mode]));
-    rules.push(REFUSAL[of_mode]);
+    rules.push(REFUSAL_OF_BLOCKED[of_mode]);
     let write = |lines: &mut Lines| {
         for rule in &rules {
             lines.line(path, rule).end();
@@ -143,7 +143,7 @@ mod tests {
     fn the_lines_name_the_map() {
         let file = format!("${{{MAPS}}}/{BLOCKS}");
         let counting = COUNTING.iter().flat_map(|(_, lines)| lines);
-        for line in counting.chain(&REFUSAL) {
+        for line in counting.chain(&REFUSAL_OF_BLOCKED) {
             assert!(line.contains(&file) && is_about_blocks(line), "{line}");
         }
     }

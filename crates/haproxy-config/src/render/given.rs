@@ -14,7 +14,7 @@ use crate::patterns::Usage;
 use crate::text::{FileKind, named_files, split};
 
 /// Where they are in the directory of what stands beside the configuration.
-pub const DIR: &str = "files";
+pub const GIVEN_DIR: &str = "files";
 
 /// A file that came with the spec, as HAProxy is to find it. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -276,7 +276,7 @@ fn path_behind(before: &str, name: &str) -> String {
 
 /// The path of the file `name`, as it stands between double quotes.
 pub(super) fn path_of(name: &str) -> String {
-    format!("${{{MAPS}}}/{DIR}/{name}")
+    format!("${{{MAPS}}}/{GIVEN_DIR}/{name}")
 }
 
 /// The quotation mark that is open at the end of `line`.

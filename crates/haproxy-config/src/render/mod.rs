@@ -53,21 +53,21 @@ use crate::version::Version;
 
 pub use crate::text::quote_word;
 pub use access::SharedRate;
-pub use acme::ANSWER as ANSWER_TO_ISSUERS;
+pub use acme::ANSWER_TO_ISSUERS;
 pub use backend::{RenderedBackend, algorithm};
 pub use beside::CertificateList;
 pub use changeable_servers::{
     ChangeableBackend, ChangeableBackends, ChangeableServer, without_empty_slots,
 };
-pub use early::{BLOCKS, REFUSAL as REFUSAL_OF_BLOCKED};
-pub use given::{DIR as GIVEN_DIR, GivenFile};
+pub use early::{BLOCKS, REFUSAL_OF_BLOCKED};
+pub use given::{GIVEN_DIR, GivenFile};
 pub use hafleet_model::overrides::AdminState;
 pub use listener::{Listener, by_line as listeners_by_line, in_line as listeners_in_line};
 pub use prelude::{MAPS, Prelude, UnspeakablePath};
 pub use raw_servers::RawServer;
 pub use reload_signature::ReloadSignature;
 pub use rendered::Rendered;
-pub use routes::{RenderedMap, deciding as deciding_route};
+pub use routes::{RenderedMap, deciding_route};
 pub use server::RenderedServer;
 pub use server_keys::KnownBy;
 

@@ -54,7 +54,7 @@ impl RenderedMap {
 }
 
 /// Which of `routes` leads a request for `path` at `host` to `backend`, of those that ask for nothing but a host and a path.
-pub fn deciding(routes: &[Route], host: &str, path: &str, backend: &str) -> Option<usize> {
+pub fn deciding_route(routes: &[Route], host: &str, path: &str, backend: &str) -> Option<usize> {
     let HostPattern::Exact(host) = normal_host(host) else {
         return None;
     };

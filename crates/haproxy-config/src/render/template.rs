@@ -17,8 +17,8 @@ use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{Finding, Findings};
 use serde_json::json;
 
-use super::acme::ANSWER;
-use super::early::REFUSAL;
+use super::acme::ANSWER_TO_ISSUERS;
+use super::early::REFUSAL_OF_BLOCKED;
 use crate::certificates::Held;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Template, TemplateError};
@@ -51,8 +51,8 @@ pub(super) fn expand(
             "frontends": spec.frontends,
             "backends": spec.backends,
             "vars": spec.vars,
-            "acme": ANSWER.join("\n"),
-            "blocks": REFUSAL[0],
+            "acme": ANSWER_TO_ISSUERS.join("\n"),
+            "blocks": REFUSAL_OF_BLOCKED[0],
         }),
         certificates: Some(CertificateFiles {
             fleet: fleet.collect(),
