@@ -115,7 +115,8 @@ pub(super) fn limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: 
             }
             None => lines.fault(
                 &path,
-                "HAProxy counts three things of a request, and lines in `raw` use some of them (sc0, sc1, sc2): have fewer",
+                "HAProxy has three sticky counters (sc0, sc1, sc2), and `raw` lines use some of \
+                 them: use fewer rate limits or counters",
             ),
         }
     }

@@ -48,8 +48,8 @@ pub(super) fn map(spec: &Spec, held: &Held) -> RenderedMap {
 pub(super) fn fault(frame: &str) -> Option<Finding> {
     let is_answered = frame.contains(&format!("/{MAP}.map"));
     let message = format!(
-        "issuers ask for a proof at the names, and no frontend of mode http answers: add one, or these lines to yours, before \
-         other rules, or use `challenge: dns`\n{}",
+        "no frontend in mode http responds to ACME HTTP-01 challenges: add one, use `challenge: \
+         dns`, or put these lines before the other rules of your frontend\n{}",
         ANSWER_TO_ISSUERS.join("\n")
     );
     (!is_answered).then(|| Finding::new("certificates", message))

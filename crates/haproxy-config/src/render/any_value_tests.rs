@@ -142,7 +142,7 @@ proptest! {
             }
         } else {
             let is_free = matches!(place, 0..=8 | 21..);
-            prop_assert!(!is_free || value.chars().any(char::is_control), "refused without need");
+            prop_assert!(!is_free || value.chars().any(char::is_control), "a valid value was rejected");
         }
     }
 }

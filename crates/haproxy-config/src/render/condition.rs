@@ -26,13 +26,13 @@ impl<'a> Condition<'a> {
     ) -> Self {
         if let Some(host) = host.filter(|host| !is_host(host)) {
             let message = format!(
-                "{host:?} is not a host: write a name such as www.example.com or *.example.com"
+                "{host:?} is not a valid host: use a name such as www.example.com or *.example.com"
             );
             lines.fault(&format!("{path}.host"), message);
         }
         if let Some(prefix) = path_prefix.filter(|prefix| !is_path(prefix)) {
             let message =
-                format!("{prefix:?} is not a path: it begins with / and has no space, ? or #");
+                format!("{prefix:?} is not a valid path: it must start with / and contain no space, ? or #");
             lines.fault(&format!("{path}.path_prefix"), message);
         }
         Self::known(host, path_prefix)
@@ -51,7 +51,7 @@ impl<'a> Condition<'a> {
     pub(super) fn at(self, lines: &mut Lines, path: &str, wanted: Option<&'a str>) -> Self {
         if let Some(wanted) = wanted.filter(|wanted| !is_path(wanted)) {
             let message =
-                format!("{wanted:?} is not a path: it begins with / and has no space, ? or #");
+                format!("{wanted:?} is not a valid path: it must start with / and contain no space, ? or #");
             lines.fault(&format!("{path}.path"), message);
         }
         Self {

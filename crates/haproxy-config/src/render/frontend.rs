@@ -190,8 +190,8 @@ fn certificates(
         Err(_) if fits => Certificates::OnTheLine(files),
         Err(file) => {
             let message = format!(
-                "more than {ON_THE_LINE} certificates stand in a list, which cannot have {file:?}: use a path without spaces, \
-                 brackets, # and \\"
+                "more than {ON_THE_LINE} certificates require a crt-list, which cannot contain \
+                 {file:?}: use a path without spaces, brackets, # or \\"
             );
             lines.fault(&format!("{path}.tls.certificates"), message);
             Certificates::OnTheLine(Vec::new())

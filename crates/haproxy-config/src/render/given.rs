@@ -219,7 +219,7 @@ impl Names {
                 continue;
             };
             let Some(text) = spec.files.get(name).and_then(SpecFile::text) else {
-                let message = "its content is not here: apply the spec from where its files are";
+                let message = "file content is missing: apply the spec from the location of its files";
                 faults.push(Finding::new(format!("files.{name}"), message));
                 continue;
             };

@@ -129,7 +129,7 @@ impl Lines {
         if text.contains('\0') {
             self.fault(
                 origin,
-                "it has a NUL character, which HAProxy does not read",
+                "contains a NUL character, which HAProxy cannot parse",
             );
         }
         for line in self.names.resolve(text).lines() {
@@ -260,7 +260,7 @@ impl<'a> Line<'a> {
     fn quoted(&mut self, value: &str) -> String {
         quote_word(value).unwrap_or_else(|| {
             let message = format!(
-                "{value:?} has a control character, which no configuration of HAProxy can hold"
+                "{value:?} contains a control character, which is not allowed in an HAProxy configuration"
             );
             self.lines.fault(&self.origin, message);
             "''".to_owned()
@@ -284,7 +284,7 @@ impl<'a> Line<'a> {
     pub(super) fn pattern(self, value: impl Display) -> Self {
         let value = value.to_string();
         if value == "}" {
-            let message = "a brace alone is nothing that HAProxy can compare";
+            let message = "HAProxy cannot match a lone closing brace";
             self.lines.fault(&self.origin, message);
         }
         self.word(value)
@@ -342,7 +342,7 @@ impl<'a> Line<'a> {
     /// An expression of HAProxy's own, in quotes, if what it has of others is `names`.
     fn naming(mut self, names: &[&str], expression: &str) -> Self {
         if let Some(other) = names.iter().find(|name| !super::is_name(name)) {
-            let message = format!("{other:?} is no name of a file of ours, nor of an entry in one");
+            let message = format!("{other:?} is not a valid name for a generated file or a map key");
             self.lines.fault(&self.origin, message);
             return self;
         }
@@ -395,7 +395,8 @@ impl<'a> Line<'a> {
         let may_be_long = self.text.len() >= 2 * MOST_WORDS;
         if may_be_long && split(&self.text).len() > MOST_WORDS {
             let message = format!(
-                "as a line of HAProxy's it has more than {MOST_WORDS} words, which are all that HAProxy reads: ask for less in one rule"
+                "the generated line has more than {MOST_WORDS} words, which is HAProxy's limit: \
+                 split the rule or use fewer values"
             );
             self.lines.fault(&self.origin, message);
         }

@@ -360,7 +360,7 @@ fn no_double_bind(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
             };
             if let Some(first) = taken.insert((address, bind.port), path.clone()) {
                 let message = format!(
-                    "on node {} this is {address} port {}, which {first} binds already",
+                    "on node {} this bind resolves to {address} port {}, which {first} already binds",
                     node.id, bind.port
                 );
                 return Err(Findings::from(Finding::new(path, message)).into());
@@ -372,7 +372,7 @@ fn no_double_bind(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
 
 fn no_nul(path: &str, text: &str) -> Result<(), RenderError> {
     if text.contains('\0') {
-        let message = "it has a NUL character, which HAProxy does not read";
+        let message = "contains a NUL character, which HAProxy cannot parse";
         return Err(Findings::from(Finding::new(path, message)).into());
     }
     Ok(())
@@ -384,7 +384,7 @@ fn expect_name(lines: &mut Lines, path: &str, text: &str) {
     if !is_name(text) {
         lines.fault(
             path,
-            format!("{text:?} is not a name: use A-Z, a-z, 0-9, '-', '_', '.' and ':'"),
+            format!("{text:?} is not a valid name: use A-Z, a-z, 0-9, '-', '_', '.' and ':'"),
         );
     }
 }

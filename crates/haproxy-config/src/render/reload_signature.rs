@@ -80,7 +80,7 @@ impl ReloadSignature {
             if order.is_some() && order == earlier.order() {
                 return None;
             }
-            words.push_str("sections stand in another order");
+            words.push_str("section order changed");
         }
         Some(words)
     }

@@ -234,8 +234,8 @@ impl Rendered {
         let is_asked = self.maps.iter().any(|map| map.name == acme::MAP);
         let is_heard = |listener: &Listener| listener.port == PORT && !listener.tls;
         let message = format!(
-            "issuers ask for a proof at port {PORT} without TLS, which no frontend listens at: add it, unless what stands before \
-             this fleet leads them here"
+            "ACME HTTP-01 challenges arrive on port {PORT} without TLS, but no frontend listens \
+             there: add a bind, unless a proxy in front of this fleet forwards them"
         );
         (is_asked && !self.listeners.iter().any(is_heard))
             .then(|| Finding::new("certificates", message))
@@ -285,7 +285,8 @@ impl Rendered {
         let left = lines.filter_map(|(index, line)| {
             let words = line.strip_prefix(LEFT_TO_AGENT)?.trim();
             let message = format!(
-                "{words} is left out: it is for services, and here the agent starts HAProxy and looks after it"
+                "{words} is ignored: it applies when HAProxy runs as a service, but here the agent \
+                 starts and supervises HAProxy"
             );
             Some(Finding::new(self.origin(index + 1)?, message))
         });
