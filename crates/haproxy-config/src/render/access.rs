@@ -1,4 +1,4 @@
-//! Who may ask for what, by network and by password, and how often.
+//! Access control for frontends: CIDR allow and deny lists, basic authentication, and rate limits.
 
 use hafleet_model::spec::{Access, Frontend, Mode, RateKey, RateLimit, RateScope, TimeSpan};
 
@@ -6,7 +6,7 @@ use super::condition::{Condition, except_paths};
 use super::lines::{Line, Lines};
 use super::lists::{Lists, Side};
 
-/// Writes who is turned away by the network that it is in.
+/// Writes the rules that reject clients by source address.
 pub(super) fn by_network(
     lines: &mut Lines,
     path: &str,
@@ -44,7 +44,7 @@ pub(super) fn by_network(
     }
 }
 
-/// Begins a rule that turns clients away.
+/// Starts a rule that rejects clients.
 fn refuse<'l>(lines: &'l mut Lines, path: &str, mode: Mode, condition: &Condition<'_>) -> Line<'l> {
     let rule = match mode {
         Mode::Http => "http-request deny if",
@@ -62,12 +62,12 @@ fn condition<'a>(lines: &mut Lines, path: &str, access: &'a Access) -> Condition
     )
 }
 
-/// The name of the list of people for the rule `index`.
+/// Returns the name of the `userlist` section for access rule `index`.
 fn userlist(frontend: &Frontend, index: usize) -> String {
     format!("{}:users:{index}", frontend.name)
 }
 
-/// Writes who has to say a password.
+/// Writes the rules that require basic authentication.
 pub(super) fn by_password(
     lines: &mut Lines,
     path: &str,
@@ -89,13 +89,13 @@ pub(super) fn by_password(
         if access.without_password.is_empty() {
             line.end();
         } else {
-            let free = lists.keep(&format!("free:{index}"), &access.without_password);
-            free.ask(line, Side::Out).end();
+            let exempt = lists.keep(&format!("free:{index}"), &access.without_password);
+            exempt.ask(line, Side::Out).end();
         }
     }
 }
 
-/// Writes how often clients may ask.
+/// Writes the rate limits, each with a sticky counter that no raw line uses.
 pub(super) fn limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: &mut Lists<'_>) {
     let raw = frontend.raw.iter();
     let counters = COUNTERS
@@ -106,12 +106,12 @@ pub(super) fn limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: 
         let path = format!("{path}.rate_limits[{index}]");
         match counters.next() {
             Some(counter) => {
-                let place = Place {
+                let location = Place {
                     path: &path,
                     frontend,
                     index,
                 };
-                one_limit(lines, place, limit, counter, lists);
+                one_limit(lines, location, limit, counter, lists);
             }
             None => lines.fault(
                 &path,
@@ -122,7 +122,7 @@ pub(super) fn limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: 
     }
 }
 
-/// What HAProxy follows a key of a request by (Configuration Manual, section 4.2, `http-request track-sc0`).
+/// One of HAProxy's sticky counters (Configuration Manual, section 4.2, `http-request track-sc0`).
 struct Counter {
     name: &'static str,
     track: &'static str,
@@ -147,10 +147,10 @@ const COUNTERS: [Counter; 3] = [
     },
 ];
 
-/// Whose requests are counted together: a client's of IPv6 are those of one network.
+/// The sample that identifies a client: its IPv4 address, or its IPv6 /64.
 const CLIENT: &str = "src,ipmask(32,64)";
 
-/// Where a limit stands.
+/// The position of a rate limit in the spec.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     path: &'a str,
@@ -162,14 +162,14 @@ fn table(frontend: &Frontend, index: usize) -> String {
     format!("{}:limit:{index}", frontend.name)
 }
 
-/// A rate limit for which load balancers tell each other what they have counted.
+/// A fleet-wide rate limit, for which nodes exchange their counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedRate {
-    /// The table in which HAProxy counts requests, by the client's address.
+    /// The stick table in which HAProxy counts requests per client address.
     pub table: String,
-    /// The table that has what the others have counted, as `gpc0`. HAProxy forgets it after 5 s.
+    /// The stick table that holds the other nodes' counts in `gpc0`. Entries expire after 5 s.
     pub others: String,
-    /// How many requests are allowed.
+    /// The number of requests allowed per period.
     pub requests: u32,
 }
 
@@ -182,7 +182,7 @@ impl SharedRate {
         })
     }
 
-    /// Those of `frontend`.
+    /// Returns the fleet-wide rate limits of `frontend`.
     pub(super) fn all_of(frontend: &Frontend) -> impl Iterator<Item = Self> {
         let limits = frontend.rate_limits.iter().enumerate();
         limits.filter_map(|(index, limit)| Self::of(frontend, index, limit))
@@ -191,7 +191,7 @@ impl SharedRate {
 
 fn one_limit(
     lines: &mut Lines,
-    place: Place<'_>,
+    location: Place<'_>,
     limit: &RateLimit,
     counter: &Counter,
     lists: &mut Lists<'_>,
@@ -200,7 +200,7 @@ fn one_limit(
         path,
         frontend,
         index,
-    } = place;
+    } = location;
     let condition = Condition::new(
         lines,
         path,
@@ -218,37 +218,37 @@ fn one_limit(
     };
     let line = lines.line(path, counter.track).word(key);
     let line = line.fixed("table").word(table(frontend, index));
-    let is_always =
+    let is_unconditional =
         condition.is_always() && limit.except_paths.is_empty() && limit.except_networks.is_empty();
-    let line = condition.append(line.flag("if", !is_always));
+    let line = condition.append(line.flag("if", !is_unconditional));
     let line = except_paths(line, &limit.except_paths);
     if limit.except_networks.is_empty() {
         line.end();
     } else {
-        let free = lists.keep(&format!("uncounted:{index}"), &limit.except_networks);
-        free.ask(line, Side::Out).end();
+        let exempt = lists.keep(&format!("uncounted:{index}"), &limit.except_networks);
+        exempt.ask(line, Side::Out).end();
     }
     let line = lines.line(path, "http-request deny deny_status 429 if");
-    let (line, most) = match SharedRate::of(frontend, index, limit) {
+    let (line, converters) = match SharedRate::of(frontend, index, limit) {
         Some(shared) => {
-            let others = format!(
+            let peer_count = format!(
                 "{CLIENT},table_gpc0({}),set-var(txn.hafleet_others)",
                 shared.others
             );
-            let line = line.fixed("{").word(others).fixed("-m found }");
+            let line = line.fixed("{").word(peer_count).fixed("-m found }");
             (line, ",sub(txn.hafleet_others),set-var(txn.hafleet_most)")
         }
         None => (line, ",set-var(txn.hafleet_most)"),
     };
     let key = format!("limit:{index}");
     lists
-        .number(line.fixed("{"), &key, limit.requests, most)
+        .number(line.fixed("{"), &key, limit.requests, converters)
         .fixed("-m found }")
         .fixed(counter.rate)
         .end();
 }
 
-/// Writes the sections that the rules above name: people with their passwords, and tables to count in.
+/// Writes the sections that the rules refer to: user lists and stick tables.
 pub(super) fn sections(lines: &mut Lines, path: &str, frontend: &Frontend) {
     for (index, access) in frontend.access.iter().enumerate() {
         if access.users.is_empty() {
@@ -281,15 +281,15 @@ pub(super) fn sections(lines: &mut Lines, path: &str, frontend: &Frontend) {
             .end();
         if let Some(shared) = SharedRate::of(frontend, index, limit) {
             lines.section(&path, "backend").word(shared.others).end();
-            let counts = "stick-table type ipv6 size 100k expire 5s store gpc0";
-            lines.line(&path, counts).end();
+            let stick_table = "stick-table type ipv6 size 100k expire 5s store gpc0";
+            lines.line(&path, stick_table).end();
         }
     }
 }
 
-/// HAProxy reckons a rate of this period and the one before.
-fn twice(span: TimeSpan) -> TimeSpan {
-    let longest = i32::MAX.unsigned_abs();
-    let millis = u32::try_from(span.duration().as_millis()).unwrap_or(longest);
-    TimeSpan::from_millis(millis.saturating_mul(2).min(longest))
+/// Returns twice the rate period, because HAProxy computes a rate from the current and the previous period.
+fn twice(period: TimeSpan) -> TimeSpan {
+    let max_millis = i32::MAX.unsigned_abs();
+    let millis = u32::try_from(period.duration().as_millis()).unwrap_or(max_millis);
+    TimeSpan::from_millis(millis.saturating_mul(2).min(max_millis))
 }

@@ -1,12 +1,12 @@
-//! What operators ask of servers, and maintenance in the configuration itself.
+//! Writes a server's maintenance state into the configuration.
 
 use super::lines::Origin;
 
-/// The keyword (Configuration Manual, section 5.2, `disabled`), at the end of a server's line.
+/// The keyword that ends the line of a server in maintenance (Configuration Manual, section 5.2, `disabled`).
 const DISABLED: &str = " disabled";
 
-/// Adds the keyword to the line of a server, given by its backend and name, or takes it away from there. `origins` tells
-/// which lines of `body` are of the spec's own servers.
+/// Adds or removes `disabled` on the line of a structured server. `origins` identifies the lines of `body` that belong
+/// to structured servers.
 pub(super) fn disable(
     body: &mut String,
     origins: &[Origin],
@@ -14,23 +14,23 @@ pub(super) fn disable(
     is_disabled: bool,
 ) {
     let section = format!("backend {backend}");
-    let beginning = format!("    server {server} ");
-    let mut is_here = false;
-    let mut changed = String::with_capacity(body.len() + DISABLED.len());
+    let line_prefix = format!("    server {server} ");
+    let mut is_in_backend = false;
+    let mut updated = String::with_capacity(body.len() + DISABLED.len());
     for (line, origin) in body.lines().zip(origins) {
         let is_server = matches!(origin, Origin::Server(..));
         if !is_server && !line.starts_with(' ') && !line.is_empty() {
-            is_here = line == section;
+            is_in_backend = line == section;
         }
-        let is_it = is_here && is_server && line.starts_with(&beginning);
-        match (is_it, is_disabled) {
-            (true, false) => changed.push_str(line.strip_suffix(DISABLED).unwrap_or(line)),
-            (is_it, _) => {
-                changed.push_str(line);
-                changed.push_str(if is_it { DISABLED } else { "" });
+        let is_target = is_in_backend && is_server && line.starts_with(&line_prefix);
+        match (is_target, is_disabled) {
+            (true, false) => updated.push_str(line.strip_suffix(DISABLED).unwrap_or(line)),
+            (is_target, _) => {
+                updated.push_str(line);
+                updated.push_str(if is_target { DISABLED } else { "" });
             }
         }
-        changed.push('\n');
+        updated.push('\n');
     }
-    *body = changed;
+    *body = updated;
 }

@@ -1,5 +1,4 @@
-//! Whatever stands in a spec: no value becomes another word or line of HAProxy's, and what is rendered after another is as if
-//! rendered anew.
+//! Property tests: no spec value can inject words or lines, and incremental rendering equals a full rendering.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +11,14 @@ use crate::fixture::InProcess;
 use crate::render::{Held, Machine, render, render_with};
 
 #[test]
-fn a_value_that_cannot_be_written_is_told_with_its_path() {
+fn invalid_value_is_reported_with_its_path() {
     let mut spec = load(FULL).unwrap().spec;
     Arc::make_mut(&mut spec.backends[0].servers[1]).address = "192.0.2.1 check\n".into();
     spec.backends[0].name = "a b".into();
     spec.frontends[0].routes[0].host = Some("}".into());
     spec.frontends[0].routes[1].path_prefix = Some("-f".into());
     spec.global.user = Some("x\nuser root".into());
-    let paths: Vec<_> = faults(&spec).into_iter().map(|f| f.path).collect();
+    let paths: Vec<_> = faults(&spec).into_iter().map(|diagnostic| diagnostic.path).collect();
     let expected = [
         "global.user",
         "frontends[0].routes[0].host",
@@ -39,13 +38,13 @@ fn server(backend: &mut Backend, index: usize) -> &mut Server {
     Arc::make_mut(&mut backend.servers[index])
 }
 
-/// Puts `value` into one of the places where a spec has text that is not raw.
-fn put(spec: &mut Spec, place: usize, value: &str) {
+/// Sets the non-raw text field number `field` to `value`.
+fn put(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let (frontend, backend) = (&mut spec.frontends[0], &mut spec.backends[0]);
     let tls = frontend.binds[1].tls.as_mut().unwrap();
     let check = backend.health_check.as_mut().unwrap();
-    match place {
+    match field {
         0 => tls.certificates[0] = value(),
         1 => tls.alpn = Some(vec![format!("a{}", value())]),
         2 => tls.client_ca = Some(value()),
@@ -65,7 +64,7 @@ fn put(spec: &mut Spec, place: usize, value: &str) {
         16 => backend.balance = format!("uri {}", value()),
         17 => backend.cookie.as_mut().unwrap().name = value(),
         18 => server(backend, 0).name = value(),
-        // With a slash before it, it would be the path of a socket.
+        // A leading slash would make it a socket path.
         19 => server(backend, 2).address = value().replace('/', ""),
         20 => server(backend, 2).tls.as_mut().unwrap().server_name = Some(value()),
         21 => server(backend, 2).tls.as_mut().unwrap().ca = Some(value()),
@@ -74,7 +73,8 @@ fn put(spec: &mut Spec, place: usize, value: &str) {
     }
 }
 
-/// A backend `app` with servers of two names' worth of variety, and a health check of `interval` seconds.
+/// Returns a spec whose backend `app` has `servers` (name to host and weight) and a health check every `interval`
+/// seconds.
 fn with_servers(servers: &BTreeMap<u8, (u8, u16)>, interval: u8) -> Spec {
     let servers = servers.iter().map(|(name, (host, weight))| {
         format!("{{name: s{name}, address: 192.0.2.{host}, port: 80, weight: {weight}}}")
@@ -89,7 +89,7 @@ fn with_servers(servers: &BTreeMap<u8, (u8, u16)>, interval: u8) -> Spec {
 
 proptest! {
     #[test]
-    fn what_is_taken_from_the_last_rendering_is_as_if_rendered_anew(
+    fn incremental_rendering_equals_full_rendering(
         [one, other] in [(); 2].map(|()| proptest::collection::btree_map(0..12_u8, (0..3_u8, 1..3_u16), 0..9)),
         intervals in (1..3_u8, 1..3_u8),
     ) {
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn a_server_that_comes_at_the_end_gets_its_place_among_the_others(
+    fn appended_server_is_rendered_in_order(
         names in Just((0..12_u8).collect::<Vec<_>>()).prop_shuffle(),
         backups in 0..4_u8,
     ) {
@@ -132,7 +132,7 @@ proptest! {
         if let Ok(found) = render(&spec, &node(), &InProcess) {
             let mut expected = structure(&render(&plain, &node(), &InProcess).unwrap());
             let mut changed = structure(&found);
-            // Servers are sorted by name, so that a new name moves its line.
+            // Servers are sorted by name, so renaming one moves its line.
             expected.sort();
             changed.sort();
             prop_assert_eq!(changed, expected, "{}", found.body());

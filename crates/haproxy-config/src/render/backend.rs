@@ -1,4 +1,4 @@
-//! A backend's section: how to choose a server, how to tell that one works, and the servers by name.
+//! Renders a `backend` section: the balancing algorithm, the health check and the servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,38 +16,38 @@ use super::server_keys::{KnownBy, ids};
 use super::{Machine, expect_name, process, strip};
 use crate::render::AdminState;
 
-/// From so many servers on, each is written with the id that HAProxy would give it. Without ids, HAProxy compares the names of
-/// all with all, and takes seconds to start with ten thousand.
+/// In a backend with at least this many servers, each server is written with the ID that HAProxy would assign. Without
+/// IDs, HAProxy compares all pairs of names, and takes seconds to start with 10,000 servers.
 const MANY: usize = 500;
 
-/// A backend as it is written.
+/// A structured backend as it was rendered, with the details that the planner needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedBackend {
-    /// Its name.
     pub name: String,
-    /// Whether servers may come and go while HAProxy runs.
+    /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
-    /// The digest of its health check.
+    /// The digest of the health check, if there is one.
     pub check: Option<Digest>,
-    /// Whether health checks can be turned on and off while HAProxy runs, where it has loaded them.
+    /// Whether health checks that HAProxy has loaded can be enabled and disabled at runtime.
     pub is_check_apart: bool,
-    /// Its servers, by name.
+    /// The servers, sorted by name.
     pub servers: Vec<Arc<RenderedServer>>,
-    /// The names of its backups in the order in which HAProxy takes them, where people alone say which there are.
+    /// The names of the backup servers in failover order. Empty if the backend has discovery sources.
     pub backups: Vec<Arc<str>>,
-    /// How long connections to one that was removed may go on, where the spec says it for this backend.
+    /// How long connections to a removed server may stay open, if the backend sets it.
     pub patience: Option<Duration>,
-    /// Its kind, if others of this kind can come while HAProxy runs: the name of a section of `defaults`.
+    /// The name of the backend template (a `defaults` section) from which such backends can be created at runtime.
     pub kind: Option<Arc<str>>,
-    /// Whether its clients get errors while it has no server: a frontend leads to it, and no raw line may answer them.
+    /// Whether clients get errors while the backend has no server: a frontend routes to it, and it has no raw line that
+    /// could respond instead.
     pub needs_servers: bool,
-    /// The places that its servers have in the spec.
+    /// For each entry of `servers`, its index in the spec.
     order: Vec<usize>,
     traits: Traits,
 }
 
 impl RenderedBackend {
-    /// How many of its servers should take requests.
+    /// Returns the number of servers that should receive requests.
     pub fn expected(&self) -> u64 {
         let servers = self.servers.iter();
         let serving =
@@ -55,56 +55,57 @@ impl RenderedBackend {
         u64::try_from(serving.count()).unwrap_or(u64::MAX)
     }
 
-    /// Whether a server of one form is right in both or in none: HAProxy looks at nothing else of a backend.
+    /// Returns whether both backends accept the same server options. No other backend setting affects whether HAProxy
+    /// accepts a server.
     pub fn is_like(&self, other: &Self) -> bool {
-        let own = Traits {
+        let settings = Traits {
             backend: Arc::clone(&other.traits.backend),
             ..self.traits.clone()
         };
-        self.is_dynamic && own == other.traits
+        self.is_dynamic && settings == other.traits
     }
 
-    /// The forms of its servers, each once or a little more often.
+    /// Returns the fixed options of the servers. Consecutive duplicates are skipped, but other duplicates may remain.
     pub fn forms(&self) -> impl Iterator<Item = &Arc<str>> {
-        let mut last: Option<&Arc<str>> = None;
+        let mut previous: Option<&Arc<str>> = None;
         let forms = self.servers.iter().map(|server| &server.form);
-        forms.filter(move |form| {
-            let before = last.replace(form);
-            before.is_none_or(|before| !Arc::ptr_eq(before, form))
+        forms.filter(move |current| {
+            let previous = previous.replace(current);
+            previous.is_none_or(|previous| !Arc::ptr_eq(previous, current))
         })
     }
 }
 
-/// What a backend is rendered with.
+/// The inputs for rendering a backend, other than its own spec.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) machine: Machine,
     pub(super) has_agent_check: bool,
-    /// Whether the defaults have a raw `default-server`.
+    /// Whether `defaults` has a raw `default-server` line.
     pub(super) has_default_server: bool,
-    /// The lengths of the prefixes that routes take off, by backend.
+    /// The lengths of the path prefixes that routes strip, by backend.
     pub(super) stripped: &'a BTreeMap<&'a str, BTreeSet<usize>>,
-    /// The backends that frontends lead to.
+    /// The backends that frontends route to.
     pub(super) led_to: &'a BTreeSet<&'a str>,
-    /// The files of the spec's that servers name as their authorities.
+    /// The spec files that servers use as CA files.
     pub(super) authorities: &'a Arc<BTreeSet<String>>,
-    /// The same backend as it was rendered last.
+    /// The previous rendering of this backend.
     pub(super) last: Option<&'a RenderedBackend>,
 }
 
-/// Writes the section of `backend`, which stands at `path` in the spec, and returns what was written.
+/// Writes the section for `backend`, whose spec path is `path`.
 pub(super) fn backend(
     lines: &mut Lines,
     path: &str,
     backend: &Backend,
     context: Context<'_>,
-    beside: &mut Beside,
-    kinds: &mut Kinds,
+    aux_files: &mut Beside,
+    templates: &mut Kinds,
 ) -> RenderedBackend {
     expect_name(lines, &format!("{path}.name"), &backend.name);
     lines.section(path, "backend").word(&backend.name).end();
-    let begun = lines.mark();
+    let section_start = lines.mark();
     lines
         .line(&format!("{path}.mode"), "mode")
         .fixed(backend.mode.as_str())
@@ -123,14 +124,14 @@ pub(super) fn backend(
         .end();
     }
     process::timeouts(lines, path, &backend.timeouts);
-    // Backends with the same pages are of one kind.
+    // A shared file name lets backends with identical pages share a backend template.
     let owner = match context.machine.takes_backends {
         true => "backends",
         false => &backend.name,
     };
-    pages(lines, path, owner, &backend.error_pages, beside);
-    if let Some(item) = &backend.cookie {
-        cookie(lines, &format!("{path}.cookie"), item);
+    pages(lines, path, owner, &backend.error_pages, aux_files);
+    if let Some(settings) = &backend.cookie {
+        cookie(lines, &format!("{path}.cookie"), settings);
     }
     if let Some(check) = &backend.health_check {
         let path = format!("{path}.health_check");
@@ -146,7 +147,7 @@ pub(super) fn backend(
     }
     process::raw(lines, path, &backend.raw);
 
-    let traits = Traits {
+    let server_settings = Traits {
         backend: backend.name.as_str().into(),
         mode: backend.mode,
         proto: backend.proto,
@@ -159,121 +160,124 @@ pub(super) fn backend(
         is_check_apart: is_check_apart(backend, context),
         authorities: Arc::clone(context.authorities),
     };
-    let may_come = traits.is_dynamic && backend.raw.is_empty();
-    let kind = may_come.then(|| kinds.of(lines, begun)).flatten();
+    let can_add_at_runtime = server_settings.is_dynamic && backend.raw.is_empty();
+    let template = can_add_at_runtime.then(|| templates.of(lines, section_start)).flatten();
     let order = by_name(backend, context.last);
-    let (servers, backups) = servers(lines, path, (backend, &order), &traits, context);
+    let (servers, backups) = servers(lines, path, (backend, &order), &server_settings, context);
     let check = match context.last {
-        Some(last) if last.traits.health_check == backend.health_check => last.check,
+        Some(previous) if previous.traits.health_check == backend.health_check => previous.check,
         _ => backend.health_check.as_ref().map(digest),
     };
     RenderedBackend {
         name: backend.name.clone(),
-        is_dynamic: traits.is_dynamic,
+        is_dynamic: server_settings.is_dynamic,
         check,
-        is_check_apart: traits.is_check_apart,
+        is_check_apart: server_settings.is_check_apart,
         servers,
         backups: match backend.sources.is_empty() {
             true => backups,
             false => Vec::new(),
         },
         patience: backend.drain_timeout.map(TimeSpan::duration),
-        kind,
+        kind: template,
         needs_servers: backend.raw.is_empty() && context.led_to.contains(backend.name.as_str()),
         order,
-        traits,
+        traits: server_settings,
     }
 }
 
-/// The places of the servers of `backend` in the spec, by their names. It begins with the order of the `last` rendering, which stays where
-/// servers came at the end.
-fn by_name(backend: &Backend, last: Option<&RenderedBackend>) -> Vec<usize> {
+/// Returns the spec indices of the servers, sorted by server name. If only one server was appended, the `previous`
+/// order is reused.
+fn by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
-    let key = |index: &usize| (servers.get(*index).map(|one| &one.name), *index);
-    let last = last.filter(|last| last.order.len() <= servers.len());
-    let mut order = last.map(|last| last.order.clone()).unwrap_or_default();
-    let new = order.len()..servers.len();
-    let stays = |(known, index): (&Arc<RenderedServer>, &usize)| {
-        // The one before a new server was read anew with it.
-        servers.get(*index) == Some(&known.source)
+    let key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
+    let previous = previous.filter(|previous| previous.order.len() <= servers.len());
+    let mut order = previous.map(|previous| previous.order.clone()).unwrap_or_default();
+    let appended = order.len()..servers.len();
+    let is_unchanged = |(rendered, index): (&Arc<RenderedServer>, &usize)| {
+        // Compare by value, because the server before a new one is parsed again with it.
+        servers.get(*index) == Some(&rendered.source)
     };
-    if new.len() == 1 && last.is_some_and(|last| last.servers.iter().zip(&order).all(stays)) {
-        let place = order.partition_point(|index| key(index) < key(&new.start));
-        order.insert(place, new.start);
+    if appended.len() == 1 && previous.is_some_and(|previous| previous.servers.iter().zip(&order).all(is_unchanged)) {
+        let position = order.partition_point(|index| key(index) < key(&appended.start));
+        order.insert(position, appended.start);
         return order;
     }
-    order.extend(new);
+    order.extend(appended);
     order.sort_by_key(key);
     order
 }
 
-/// Writes the servers of `backend` by their names, but the backups among them as the spec has them: HAProxy takes the first that works.
-/// One that is as it was in the last rendering is taken from there: of ten thousand, mostly a few differ.
+/// Writes the servers in name order, except that backups keep their spec order, because HAProxy uses the first healthy
+/// backup. Unchanged servers are reused from the previous rendering, since typically only a few of thousands differ.
 ///
-/// Returns all by their names, and the names of the backups as they are written.
+/// Returns the servers in name order, and the names of the backups in written order.
 fn servers(
     lines: &mut Lines,
     path: &str,
     (backend, order): (&Backend, &[usize]),
-    traits: &Traits,
+    settings: &Traits,
     context: Context<'_>,
 ) -> (Vec<Arc<RenderedServer>>, Vec<Arc<str>>) {
     let sorted = order.iter();
     let sorted = sorted.filter_map(|index| Some((*index, backend.servers.get(*index)?)));
-    let ids = match traits.known_by {
+    let ids = match settings.known_by {
         Some(KnownBy::Id) => ids(&backend.servers),
         Some(KnownBy::Address) | None => Vec::new(),
     };
-    let last = context.last.filter(|last| last.traits == *traits);
-    // An id depends on those of other servers.
-    let last = last.filter(|_| ids.is_empty());
-    let mut last = last.into_iter().flat_map(|last| &last.servers).peekable();
-    let is_numbered = backend.servers.len() >= MANY && !has_own_servers(backend);
-    let is_numbered = is_numbered && ids.is_empty();
-    let place: Arc<str> = path.into();
+    let previous = context.last.filter(|previous| previous.traits == *settings);
+    // A server's ID depends on the other servers, so such lines cannot be reused.
+    let previous = previous.filter(|_| ids.is_empty());
+    let mut previous = previous.into_iter().flat_map(|previous| &previous.servers).peekable();
+    let has_explicit_ids = backend.servers.len() >= MANY && !has_own_servers(backend);
+    let has_explicit_ids = has_explicit_ids && ids.is_empty();
+    let backend_path: Arc<str> = path.into();
     let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
-    let origin = |index: usize| Origin::Server(Arc::clone(&place), index);
+    let origin = |index: usize| Origin::Server(Arc::clone(&backend_path), index);
     let mut backups = Vec::new();
-    for (index, item) in sorted {
-        let is_before = |known: &&Arc<RenderedServer>| {
-            !Arc::ptr_eq(&known.source, item) && *known.name < *item.name
+    for (index, source) in sorted {
+        let is_before = |cached: &&Arc<RenderedServer>| {
+            !Arc::ptr_eq(&cached.source, source) && *cached.name < *source.name
         };
-        while last.next_if(is_before).is_some() {}
-        let one = match last.next_if(|known| known.source == *item) {
-            Some(known) => Arc::clone(known),
+        while previous.next_if(is_before).is_some() {}
+        let entry = match previous.next_if(|cached| cached.source == *source) {
+            Some(cached) => Arc::clone(cached),
             None => {
                 let neighbour = rendered.last().map(Arc::as_ref);
                 let path = origin(index).to_string();
                 let id = ids.get(index).copied();
-                let one = server(lines, &path, (item, id), traits, context.node, neighbour);
-                Arc::new(one)
+                let entry = server(lines, &path, (source, id), settings, context.node, neighbour);
+                Arc::new(entry)
             }
         };
-        lines.server_shape(&one.line);
-        if item.backup {
-            backups.push((index, Arc::clone(&one)));
+        lines.server_shape(&entry.line);
+        if source.backup {
+            backups.push((index, Arc::clone(&entry)));
         }
-        rendered.push(one);
+        rendered.push(entry);
     }
     backups.sort_by_key(|(index, _)| *index);
-    let mut next_backups = backups.iter().map(|(index, one)| (index, one));
-    for (own, id) in order.iter().zip(&rendered).zip(1..) {
-        // A backup leaves its place to whichever is next.
-        let (index, one) = match !backups.is_empty() && own.1.source.backup {
-            true => next_backups.next().unwrap_or(own),
-            false => own,
+    let mut next_backups = backups.iter().map(|(index, entry)| (index, entry));
+    for (slot, id) in order.iter().zip(&rendered).zip(1..) {
+        // Fill each backup's slot with the next backup in spec order.
+        let (index, entry) = match !backups.is_empty() && slot.1.source.backup {
+            true => next_backups.next().unwrap_or(slot),
+            false => slot,
         };
-        lines.server(origin(*index), &one.line, is_numbered.then_some(id));
+        lines.server(origin(*index), &entry.line, has_explicit_ids.then_some(id));
     }
-    let names = backups.iter().map(|(_, one)| Arc::clone(&one.name));
+    let names = backups.iter().map(|(_, entry)| Arc::clone(&entry.name));
     let names = names.collect();
     (rendered, names)
 }
 
-/// Whether servers may come and go while HAProxy runs: where the algorithm takes them and their order means nothing (as it
-/// does to `first`), where no setting applies to them that `add server` does not inherit (`default-server`) or, in older versions,
-/// refuses (`cookie`), and where no raw line makes servers of its own (Configuration Manual, section 5.2; Management Guide,
-/// section 9.3, `add server`).
+/// Returns whether servers can be added and removed at runtime. This requires that:
+///
+/// - the algorithm is dynamic and, unlike `first`, ignores server order;
+/// - no setting applies that `add server` does not inherit (`default-server`) or that older versions reject (`cookie`);
+/// - no raw line defines servers.
+///
+/// See Configuration Manual, section 5.2, and Management Guide, section 9.3, `add server`.
 fn is_dynamic(backend: &Backend, context: Context<'_>) -> bool {
     has_changeable_weights(backend)
         && !backend.balance.starts_with("first")
@@ -283,36 +287,36 @@ fn is_dynamic(backend: &Backend, context: Context<'_>) -> bool {
         && !context.has_default_server
 }
 
-/// Whether clients are kept on their servers by a cookie, which each server then needs a value for.
+/// Returns whether the backend uses cookie-based sticky sessions, for which each server needs a cookie value.
 pub(super) fn has_cookie(backend: &Backend) -> bool {
     let mut lines = backend.raw.iter().flat_map(|text| text.lines());
     backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie "))
 }
 
-/// Whether health checks can be turned on and off while HAProxy runs: where nothing but the spec's servers is checked, and
-/// nothing but the spec says how. The lines of the section that say how (`option httpchk`) mean nothing to servers that
-/// are not checked.
+/// Returns whether health checks can be enabled and disabled at runtime. This requires that only structured servers are
+/// checked, and only structured fields configure the checks. Lines such as `option httpchk` have no effect on unchecked
+/// servers.
 fn is_check_apart(backend: &Backend, context: Context<'_>) -> bool {
     !has_own_servers(backend) && !context.has_agent_check && !context.has_default_server
 }
 
-/// Whether a raw line makes servers or says what they are.
+/// Returns whether a raw line defines, configures or selects servers.
 fn has_own_servers(backend: &Backend) -> bool {
-    let of_its_own = ["server", "server-template", "default-server", "use-server"];
+    let server_keywords = ["server", "server-template", "default-server", "use-server"];
     let mut lines = backend.raw.iter().flat_map(|text| text.lines());
     lines.any(|line| {
         let first = line.split_whitespace().next().unwrap_or_default();
-        of_its_own.contains(&first)
+        server_keywords.contains(&first)
     })
 }
 
-/// The algorithm of a `balance`, without its arguments.
+/// Returns the algorithm of a `balance` value, without its arguments.
 pub fn algorithm(balance: &str) -> &str {
     balance.split([' ', '(']).next().unwrap_or_default()
 }
 
-/// Whether the algorithm takes weights at run time. The others are static, unless hashing is consistent (Configuration Manual, section
-/// 4.2, `balance`); a reload is right for them in any case.
+/// Returns whether the algorithm supports weight changes at runtime. The other algorithms are static unless hashing is
+/// consistent (Configuration Manual, section 4.2, `balance`), and need a reload.
 fn has_changeable_weights(backend: &Backend) -> bool {
     let algorithm = algorithm(&backend.balance);
     let is_overridden = backend
@@ -336,16 +340,17 @@ fn cookie(lines: &mut Lines, path: &str, cookie: &Cookie) {
         .end();
 }
 
-/// The digest of a health check. Notes of earlier versions know no users and no TLS, and hold for checks that say nothing of them.
+/// Returns the digest of a health check. Earlier releases had no `user` and `tls` fields, so these are omitted when
+/// unset to keep stored digests valid.
 fn digest(check: &HealthCheck) -> Digest {
     let text = format!("{check:?}").replace(", user: None", "");
     let text = text.replace(", tls: None", "");
     Digest::of(text.as_bytes())
 }
 
-fn health_check(lines: &mut Lines, path: &str, check: &HealthCheck, is_apart: bool) {
+fn health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
     let end = |line: Line<'_>| {
-        if is_apart {
+        if can_toggle {
             line.end_apart();
         } else {
             line.end();
@@ -372,9 +377,9 @@ fn health_check(lines: &mut Lines, path: &str, check: &HealthCheck, is_apart: bo
         HealthCheckType::Redis => {
             end(lines.line(path, "option tcp-check"));
             end(lines.line(path, r"tcp-check send PING\r\n"));
-            // HAProxy's own `option redis-check` takes one that wants a password for dead.
-            let answer = "tcp-check expect rstring ^(\\+PONG|-NOAUTH)";
-            end(lines.line(path, answer));
+            // HAProxy's `option redis-check` would mark a server that requires a password as down.
+            let expect_rule = "tcp-check expect rstring ^(\\+PONG|-NOAUTH)";
+            end(lines.line(path, expect_rule));
         }
         HealthCheckType::Pgsql => {
             let user = check.user.as_deref().unwrap_or("haproxy");

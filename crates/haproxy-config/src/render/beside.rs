@@ -1,5 +1,7 @@
-//! Files that stand beside the configuration: the certificates of a bind, since a line of HAProxy's has 64 words and each
-//! certificate takes two, and pages, since a line has no line ends.
+//! Auxiliary files that are generated with the configuration.
+//!
+//! Long certificate lists need a file, because a line has at most 64 words and each certificate takes two. Error pages
+//! need one because a line cannot contain newlines.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -10,41 +12,41 @@ use hafleet_model::spec::ErrorPages;
 use super::lines::Lines;
 use super::routes::RenderedMap;
 
-/// As many certificates stand in the `bind` line itself.
+/// The most certificates that are written on a `bind` line. More go into a crt-list.
 pub(super) const ON_THE_LINE: usize = 16;
-/// What the name of a list of certificates ends with, behind its digest.
 const LIST_ENDING: &str = ".crt-list";
 
-/// What stands beside the configuration.
+/// Collects the outputs of rendering other than the configuration text.
 #[derive(Debug, Default)]
 pub(super) struct Beside {
-    /// What routes, lists and numbers are looked up in.
+    /// The maps for routes, CIDR lists and numbers.
     pub(super) maps: Vec<RenderedMap>,
-    /// Everything else.
+    /// Error pages and crt-lists.
     pub(super) files: Vec<FileBeside>,
-    /// Those of the lists of certificates in which a running process can be told others.
+    /// The crt-lists that can be updated at runtime.
     pub(super) certificate_lists: Vec<CertificateList>,
-    /// The frontends that count the requests of blocked clients.
+    /// The frontends that count requests from blocked clients.
     pub(super) counting: Vec<String>,
 }
 
-/// The certificates of a bind, where they can come and go while HAProxy runs: all are the fleet's, and the first stays.
+/// A bind's crt-list that can be updated at runtime. It holds only fleet certificates, and its first entry cannot
+/// change without a reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateList {
-    /// The frontend's name, a dot, and the number of the bind.
+    /// `FRONTEND.INDEX`, where `INDEX` is the position of the bind.
     pub name: String,
-    /// The files of the certificates, in their order.
+    /// The certificate paths, in order.
     pub files: Vec<String>,
 }
 
 impl CertificateList {
-    /// Whether the file `path` beside a configuration is such a list.
+    /// Returns whether `path` names a generated crt-list.
     pub fn is_one(path: &Path) -> bool {
         let file = path.file_name().and_then(OsStr::to_str);
         file.is_some_and(|file| file.ends_with(LIST_ENDING))
     }
 
-    /// Whether the file `path` is this list, with whatever certificates.
+    /// Returns whether `path` names any version of this crt-list.
     pub fn is_in(&self, path: &Path) -> bool {
         let file = path.file_name().and_then(OsStr::to_str);
         let stem = file.and_then(|file| file.strip_suffix(LIST_ENDING)?.rsplit_once('-'));
@@ -52,34 +54,33 @@ impl CertificateList {
     }
 }
 
-/// A file that HAProxy reads when it starts.
+/// A generated file that HAProxy reads at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileBeside {
-    /// Its name. One with another content has another, so that the configuration is another as well.
+    /// The name includes a digest of the content, so new content also changes the configuration.
     pub file_name: String,
-    /// Its content.
     pub text: String,
 }
 
 impl FileBeside {
-    fn new(name: &str, ending: &str, text: String) -> Self {
+    fn new(name: &str, suffix: &str, text: String) -> Self {
         let digest = Digest::of(text.as_bytes()).to_string();
         Self {
-            file_name: format!("{name}-{}{ending}", &digest[..16]),
+            file_name: format!("{name}-{}{suffix}", &digest[..16]),
             text,
         }
     }
 
-    /// The page of the proxy `name` for answers of `status`.
+    /// Creates the error page of proxy `name` for `status`.
     pub(super) fn page(name: &str, status: &str, page: &str) -> Self {
         Self::new(&format!("{name}.{status}"), ".html", page.to_owned())
     }
 
-    /// The list of `files` for the bind `name`: a file a line, the one for clients that name no host first
-    /// (Configuration Manual, section 5.1, `crt-list`).
+    /// Creates the crt-list for the bind `name`, with one path per line. The first certificate is the default for
+    /// clients without SNI (Configuration Manual, section 5.1, `crt-list`).
     ///
     /// # Errors
-    /// The first of `files` whose path cannot stand in a list.
+    /// Returns the first path with a character that a crt-list cannot contain.
     pub(super) fn crt_list(name: &str, files: &[String]) -> Result<Self, String> {
         let is_special = |c: char| c.is_whitespace() || c.is_control() || "[]#\\".contains(c);
         if let Some(file) = files.iter().find(|file| file.contains(is_special)) {
@@ -90,13 +91,13 @@ impl FileBeside {
     }
 }
 
-/// Writes the pages of the proxy `name`, which stands at `path` in the spec: it answers with them in place of HAProxy's own.
+/// Writes the `http-error` lines that replace HAProxy's built-in error pages for proxy `name`.
 pub(super) fn pages(
     lines: &mut Lines,
     path: &str,
     name: &str,
     pages: &ErrorPages,
-    beside: &mut Beside,
+    aux_files: &mut Beside,
 ) {
     for (status, page) in &pages.0 {
         let origin = format!("{path}.error_pages.{status}");
@@ -107,8 +108,8 @@ pub(super) fn pages(
             .fixed("content-type 'text/html; charset=utf-8' file")
             .file_beside(&page.file_name)
             .end();
-        if !beside.files.contains(&page) {
-            beside.files.push(page);
+        if !aux_files.files.contains(&page) {
+            aux_files.files.push(page);
         }
     }
 }

@@ -1,14 +1,13 @@
-//! When a route or a redirect applies: the request's host, and the beginning of its path.
+//! Host and path conditions for routes, redirects and other rules.
 //!
-//! Both are compared as plain strings with one lookup each: the host against a normalised copy kept in the
-//! transaction, the path with a slash put behind it. Those are also the keys of the maps that routes become
-//! ([`super::routes`]), with the same meaning.
+//! Each is a single string comparison: the host against a normalised copy in a transaction variable, and the path with
+//! a slash appended. The route maps ([`super::routes`]) use the same keys with the same meaning.
 
 use std::net::Ipv6Addr;
 
 use super::lines::{Line, Lines};
 
-/// What a rule asks of a request. All that is given has to hold.
+/// The request properties that a rule matches. All that are set must match.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Condition<'a> {
     host: Option<&'a str>,
@@ -17,7 +16,7 @@ pub(super) struct Condition<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Takes the condition of the rule at `path`, and notes what no request could match.
+    /// Creates the condition of the rule at `path`, and reports a host or prefix that no request could match.
     pub(super) fn new(
         lines: &mut Lines,
         path: &str,
@@ -38,7 +37,7 @@ impl<'a> Condition<'a> {
         Self::known(host, path_prefix)
     }
 
-    /// The same of one that was looked at already.
+    /// Creates a condition from values that were already validated.
     pub(super) fn known(host: Option<&'a str>, path_prefix: Option<&'a str>) -> Self {
         Self {
             host,
@@ -47,25 +46,25 @@ impl<'a> Condition<'a> {
         }
     }
 
-    /// The same for requests of exactly this path alone.
-    pub(super) fn at(self, lines: &mut Lines, path: &str, wanted: Option<&'a str>) -> Self {
-        if let Some(wanted) = wanted.filter(|wanted| !is_path(wanted)) {
+    /// Restricts the condition to requests for exactly `exact_path`.
+    pub(super) fn at(self, lines: &mut Lines, path: &str, exact_path: Option<&'a str>) -> Self {
+        if let Some(exact_path) = exact_path.filter(|exact_path| !is_path(exact_path)) {
             let message =
-                format!("{wanted:?} is not a valid path: it must start with / and contain no space, ? or #");
+                format!("{exact_path:?} is not a valid path: it must start with / and contain no space, ? or #");
             lines.fault(&format!("{path}.path"), message);
         }
         Self {
-            path: wanted,
+            path: exact_path,
             ..self
         }
     }
 
-    /// Whether it holds for every request.
+    /// Returns whether the condition matches every request.
     pub(super) fn is_always(&self) -> bool {
         self.host.is_none() && self.path_prefix.is_none() && self.path.is_none()
     }
 
-    /// Adds it to a line that has its `if` already.
+    /// Appends the condition to a line that already has its `if`.
     pub(super) fn append<'l>(&self, line: Line<'l>) -> Line<'l> {
         let line = match self.host.map(normal_host) {
             Some(HostPattern::Exact(name)) => line
@@ -92,7 +91,8 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// Adds to a line that has its `if` already that the path begins with none of `paths`, in whole segments.
+/// Appends a condition that the path starts with none of `paths`, matching whole segments. The line must already have
+/// its `if`.
 pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
     if paths.is_empty() {
         return line;
@@ -102,30 +102,30 @@ pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
     prefixes.fold(line, Line::word).fixed("}")
 }
 
-/// The same for the host, which is none of `hosts`.
+/// Appends a condition that the host is none of `hosts`. The line must already have its `if`.
 pub(super) fn except_hosts<'l>(line: Line<'l>, hosts: &[String]) -> Line<'l> {
-    let (mut exact, mut below) = (Vec::new(), Vec::new());
+    let (mut exact, mut suffixes) = (Vec::new(), Vec::new());
     for host in hosts {
         match normal_host(host) {
             HostPattern::Exact(name) => exact.push(name),
-            HostPattern::Below(suffix) => below.push(suffix),
+            HostPattern::Below(suffix) => suffixes.push(suffix),
         }
     }
-    let kinds = [
+    let matchers = [
         ("!{ var(txn.hafleet_host) -m str --", exact),
-        ("!{ var(txn.hafleet_host) -m end --", below),
+        ("!{ var(txn.hafleet_host) -m end --", suffixes),
     ];
-    let there = kinds.into_iter().filter(|(_, names)| !names.is_empty());
-    there.fold(line, |line, (begin, names)| {
-        let line = line.fixed(begin);
+    let used = matchers.into_iter().filter(|(_, names)| !names.is_empty());
+    used.fold(line, |line, (matcher, names)| {
+        let line = line.fixed(matcher);
         names.into_iter().fold(line, Line::pattern).fixed("}")
     })
 }
 
-/// The request's host: lower case, without port and without the root's dot.
+/// The sample expression for the request's host, in lower case and without port or trailing dot.
 const HOST: &str = "req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.)";
 
-/// Keeps the request's host in the transaction, for redirects and other rules.
+/// Writes a rule that stores the request's host in a transaction variable, for redirects and other rules.
 pub(super) fn remember_host(lines: &mut Lines, path: &str) {
     lines
         .line(path, "http-request set-var(txn.hafleet_host)")
@@ -133,20 +133,19 @@ pub(super) fn remember_host(lines: &mut Lines, path: &str) {
         .end();
 }
 
-/// Adds a condition that keeps the host as it is when all `http-request` rules have had their say: one may have set another, and
-/// one that allows the request ends them. It holds where the request has a host.
+/// Appends a condition that stores the host, and matches if the request has one. Routes need the value after all
+/// `http-request` rules have run: a rule may rewrite the host, and `allow` skips the remaining rules.
 pub(super) fn remember_host_for_routes(line: Line<'_>) -> Line<'_> {
     line.fixed("{")
         .word(format!("{HOST},set-var(txn.hafleet_host)"))
         .fixed("-m found }")
 }
 
-/// A host as routes compare it: lower case, without the root's dot, and IPv6 addresses in brackets, as requests have them.
+/// A normalised host: in lower case, without trailing dot, and with IPv6 addresses in brackets as in requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostPattern {
-    /// This name.
     Exact(String),
-    /// All names that end in this, which begins with a dot.
+    /// A wildcard that matches all names with this suffix, which starts with a dot.
     Below(String),
 }
 
@@ -163,8 +162,8 @@ pub(super) fn normal_host(host: &str) -> HostPattern {
     }
 }
 
-/// The prefix with exactly one slash at its end: with one put behind the path too, `/api/` begins `/api/` and `/api/x/`
-/// but not `/apix/`.
+/// Returns `prefix` with exactly one trailing slash. A slash is appended to the path too, so `/api/` matches `/api` and
+/// `/api/x` but not `/apix`.
 pub(super) fn normal_prefix(prefix: &str) -> String {
     format!("{}/", prefix.trim_end_matches('/'))
 }

@@ -1,5 +1,6 @@
-//! What a frontend does with requests before the rules of its author: issuers of certificates are answered, and blocked clients
-//! refused. Who is blocked stands in a map that changes while HAProxy runs, beside the configuration and not as a part of it.
+//! Frontend rules that run before the user's rules: ACME challenge responses and the blocklist.
+//!
+//! The blocklist is a map that is updated at runtime. Its content is not part of the rendered configuration.
 
 use hafleet_model::spec::{Frontend, Mode};
 
@@ -7,11 +8,11 @@ use super::acme;
 use super::lines::Lines;
 use crate::text::plain_words;
 
-/// The file of the map of blocked networks, each of which leads to itself. It is in the directory of the maps, also where no line
-/// names it.
+/// The file name of the blocklist map, in which each CIDR maps to itself. The file exists in the maps directory even if
+/// no line references it.
 pub const BLOCKS: &str = "blocks.map";
 
-/// A line that looks a client up among the blocked.
+/// Builds a line that looks up the client in the blocklist.
 macro_rules! looked_up {
     ($before:literal, $after:literal) => {
         concat!(
@@ -22,16 +23,18 @@ macro_rules! looked_up {
     };
 }
 
-/// The line that refuses blocked clients, for frontends in the author's own words: in mode http, and in mode tcp.
+/// The rule that rejects blocked clients, for mode http and for mode tcp. Users add it to frontends that they write
+/// themselves.
 pub const REFUSAL_OF_BLOCKED: [&str; 2] = [
     looked_up!("http-request deny if {", " -m found }"),
     looked_up!("tcp-request session reject if {", " -m found }"),
 ];
 
-/// The table in which a frontend counts the requests and connections that it has refused, each under its network.
+/// The stick table in which a frontend counts rejected requests and connections per blocked CIDR.
 const TABLE: &str = "stick-table type string len 64 size 10k expire 24d store conn_cnt";
 
-/// What counts them, in mode http and in mode tcp: by a counter that no raw line uses.
+/// The tracking rules of each sticky counter, for mode http and for mode tcp. The first counter that no raw line uses
+/// is chosen.
 const COUNTING: [(&str, [&str; 2]); 3] = [
     (
         "sc2",
@@ -56,36 +59,37 @@ const COUNTING: [(&str, [&str; 2]); 3] = [
     ),
 ];
 
-/// Whether `line` is about blocked clients, and so means nothing to others.
+/// Returns whether `line` implements the blocklist, and therefore does not affect other clients.
 pub(crate) fn is_about_blocks(line: &str) -> bool {
     let line = line.trim();
     line == TABLE || line.contains("/blocks.map')")
 }
 
-/// Writes the `raw` lines of `frontend`, which stands at `path`, with the early rules before the first rule among them. What stands
-/// before that is nothing that decides on requests, or HAProxy looks at it earlier in any case, and warns where it stands later.
-/// Returns whether the frontend counts what it refuses.
+/// Writes the `raw` lines of `frontend`, inserting the early rules before the first raw rule. Lines before that point
+/// either do not decide on requests, or HAProxy evaluates them earlier anyway and would warn if they came later.
+///
+/// Returns whether the frontend counts blocked requests.
 pub(super) fn raw(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    answers_issuers: bool,
+    serves_acme_challenges: bool,
 ) -> bool {
     let raw = &frontend.raw;
-    let has = |word: &str| raw.iter().any(|text| text.contains(word));
-    let counting = COUNTING.iter().find(|(counter, _)| !has(counter));
-    let counting = counting.filter(|_| !has("stick-table"));
-    if counting.is_some() {
+    let mentions = |word: &str| raw.iter().any(|text| text.contains(word));
+    let tracking = COUNTING.iter().find(|(counter, _)| !mentions(counter));
+    let tracking = tracking.filter(|_| !mentions("stick-table"));
+    if tracking.is_some() {
         lines.line(path, TABLE).end();
     }
     let mut rules = Vec::new();
-    if answers_issuers && frontend.mode == Mode::Http {
+    if serves_acme_challenges && frontend.mode == Mode::Http {
         rules.extend(acme::ANSWER_TO_ISSUERS);
     }
-    let of_mode = usize::from(frontend.mode == Mode::Tcp);
-    rules.extend(counting.map(|(_, count)| count[of_mode]));
-    rules.push(REFUSAL_OF_BLOCKED[of_mode]);
-    let write = |lines: &mut Lines| {
+    let mode_index = usize::from(frontend.mode == Mode::Tcp);
+    rules.extend(tracking.map(|(_, by_mode)| by_mode[mode_index]));
+    rules.push(REFUSAL_OF_BLOCKED[mode_index]);
+    let write_early_rules = |lines: &mut Lines| {
         for rule in &rules {
             lines.line(path, rule).end();
         }
@@ -94,38 +98,38 @@ pub(super) fn raw(
     for (index, text) in raw.iter().enumerate() {
         let origin = format!("{path}.raw[{index}]");
         match first {
-            Some((at, offset)) if at == index => {
+            Some((entry, offset)) if entry == index => {
                 let (before, after) = text.split_at(offset);
                 lines.verbatim(&origin, "    ", before);
-                write(lines);
+                write_early_rules(lines);
                 lines.verbatim(&origin, "    ", after);
             }
             _ => lines.verbatim(&origin, "    ", text),
         }
     }
     if first.is_none() {
-        write(lines);
+        write_early_rules(lines);
     }
-    counting.is_some()
+    tracking.is_some()
 }
 
-/// Where the first rule of `raw` begins, or the condition (`.if`) around it: in which text, and at which byte.
+/// Returns the entry index and byte offset of the first rule in `raw`, or of the outermost `.if` around it.
 fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
     let (mut depth, mut outermost) = (0_usize, None);
     for (index, text) in raw.iter().enumerate() {
         let mut offset = 0;
         for line in text.split_inclusive('\n') {
-            let at = (index, offset);
+            let position = (index, offset);
             offset += line.len();
             match (plain_words(line).as_slice(), mode) {
                 ([".if", ..], _) => {
-                    outermost = outermost.filter(|_| depth > 0).or(Some(at));
+                    outermost = outermost.filter(|_| depth > 0).or(Some(position));
                     depth += 1;
                 }
                 ([".endif", ..], _) => depth = depth.saturating_sub(1),
                 (["http-request" | "redirect" | "use_backend", ..], _)
                 | (["tcp-request", "session" | "content", ..], Mode::Tcp) => {
-                    return outermost.filter(|_| depth > 0).or(Some(at));
+                    return outermost.filter(|_| depth > 0).or(Some(position));
                 }
                 _ => {}
             }
@@ -140,22 +144,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lines_name_the_map() {
+    fn rules_reference_the_blocklist_map() {
         let file = format!("${{{MAPS}}}/{BLOCKS}");
-        let counting = COUNTING.iter().flat_map(|(_, lines)| lines);
-        for line in counting.chain(&REFUSAL_OF_BLOCKED) {
+        let tracking = COUNTING.iter().flat_map(|(_, lines)| lines);
+        for line in tracking.chain(&REFUSAL_OF_BLOCKED) {
             assert!(line.contains(&file) && is_about_blocks(line), "{line}");
         }
     }
 
     #[test]
-    fn the_early_rules_come_before_what_decides() {
-        let place = |raw: &[&str], mode| {
+    fn early_rules_precede_the_first_raw_rule() {
+        let from_first_rule = |raw: &[&str], mode| {
             let raw: Vec<_> = raw.iter().map(ToString::to_string).collect();
             let (index, offset) = first_rule(&raw, mode)?;
             Some(raw[index][offset..].to_owned())
         };
-        let in_http = |raw: &[&str]| place(raw, Mode::Http);
+        let in_http = |raw: &[&str]| from_first_rule(raw, Mode::Http);
         assert_eq!(
             in_http(&["acl a src 192.0.2.1", "tcp-request content accept"]),
             None
@@ -173,6 +177,6 @@ mod tests {
         assert_eq!(in_http(&conditional).as_deref(), Some(rest));
         let connections = ["tcp-request connection accept\ntcp-request content accept"];
         let rest = "tcp-request content accept";
-        assert_eq!(place(&connections, Mode::Tcp).as_deref(), Some(rest));
+        assert_eq!(from_first_rule(&connections, Mode::Tcp).as_deref(), Some(rest));
     }
 }

@@ -1,4 +1,4 @@
-//! What applications are told of clients: the address, scheme, host and port, and the client's certificate.
+//! Headers that pass client details to applications: address, scheme, host, port and client certificate.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use hafleet_model::spec::{Forwarded, Frontend};
 use super::lines::Lines;
 use super::lists::{Lists, Side};
 
-/// How many trusted proxies may stand one behind another.
+/// One rule per hop, so that up to four trusted proxies can be chained.
 const HOPS: [&str; 4] = [
     "http-request set-src hdr_ip(x-forwarded-for,-1) if",
     "http-request set-src hdr_ip(x-forwarded-for,-2) if",
@@ -15,12 +15,12 @@ const HOPS: [&str; 4] = [
     "http-request set-src hdr_ip(x-forwarded-for,-4) if",
 ];
 
-/// By what a frontend knows that a client came by TLS.
+/// How a frontend determines whether a client used TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scheme {
-    /// By its own connection.
+    /// From the frontend's own connection.
     Seen,
-    /// By the word of a trusted proxy, or else by its own connection.
+    /// From a trusted proxy's `X-Forwarded-Proto`, falling back to the connection.
     Told,
 }
 
@@ -32,7 +32,7 @@ impl Scheme {
         }
     }
 
-    /// The condition that it did.
+    /// Returns the condition that matches TLS clients.
     pub(super) fn is_tls(self) -> &'static str {
         match self {
             Self::Seen => "{ ssl_fc }",
@@ -40,7 +40,7 @@ impl Scheme {
         }
     }
 
-    /// The condition that it did not.
+    /// Returns the condition that matches plaintext clients.
     pub(super) fn is_clear(self) -> &'static str {
         match self {
             Self::Seen => "!{ ssl_fc }",
@@ -49,7 +49,7 @@ impl Scheme {
     }
 }
 
-/// Writes the headers that tell applications of clients. From here on `src` is the client's address.
+/// Writes the `X-Forwarded-*` and `X-Real-IP` rules. In later rules, `src` is the original client's address.
 pub(super) fn forwarded(
     lines: &mut Lines,
     path: &str,
@@ -57,11 +57,11 @@ pub(super) fn forwarded(
     lists: &mut Lists<'_>,
 ) {
     let path = format!("{path}.forwarded");
-    let is_told = !forwarded.trusted.is_empty();
-    if is_told {
+    let has_trusted_proxies = !forwarded.trusted.is_empty();
+    if has_trusted_proxies {
         trust(lines, &path, forwarded, lists);
     }
-    let fixed: &[&'static str] = match is_told {
+    let origin_rules: &[&'static str] = match has_trusted_proxies {
         false => &[
             "http-request set-header X-Forwarded-Proto http if !{ ssl_fc }",
             "http-request set-header X-Forwarded-Proto https if { ssl_fc }",
@@ -76,18 +76,19 @@ pub(super) fn forwarded(
             "http-request set-header X-Forwarded-Port 80 if !{ req.hdr(x-forwarded-port) -m found }",
         ],
     };
-    let addresses = [
+    let address_rules = [
         "http-request set-header X-Forwarded-For %[src]",
         "http-request set-header X-Real-IP %[src]",
-        // The standard's own header says the same, and some applications believe it more.
+        // Some applications prefer the standard `Forwarded` header, which a client could forge.
         "http-request del-header Forwarded",
     ];
-    for line in addresses.iter().chain(fixed) {
+    for line in address_rules.iter().chain(origin_rules) {
         lines.line(&path, line).end();
     }
 }
 
-/// Takes the word of trusted proxies for the scheme and for the client's address: the last one that no trusted proxy has.
+/// Writes the rules that take the scheme and the client address from trusted proxies. The client is the last address in
+/// `X-Forwarded-For` that is not a trusted proxy.
 fn trust(lines: &mut Lines, path: &str, forwarded: &Forwarded, lists: &mut Lists<'_>) {
     let trusted = lists.keep("trusted", &forwarded.trusted);
     for line in [
@@ -112,15 +113,15 @@ fn trust(lines: &mut Lines, path: &str, forwarded: &Forwarded, lists: &mut Lists
     }
 }
 
-/// Writes the headers that say whose certificate the client has.
+/// Writes the headers that carry the subject of the client certificate.
 pub(super) fn client_headers(lines: &mut Lines, path: &str, frontend: &Frontend) {
     let binds = frontend.binds.iter().enumerate();
-    let named = binds.filter_map(|(index, bind)| {
+    let headers = binds.filter_map(|(index, bind)| {
         let name = bind.tls.as_ref()?.client_header.as_deref()?;
         Some((index, name))
     });
-    let mut seen = BTreeSet::new();
-    for (index, name) in named.filter(|(_, name)| seen.insert(name.to_ascii_lowercase())) {
+    let mut written = BTreeSet::new();
+    for (index, name) in headers.filter(|(_, name)| written.insert(name.to_ascii_lowercase())) {
         let origin = format!("{path}.binds[{index}].tls.client_header");
         super::expect_name(lines, &origin, name);
         lines

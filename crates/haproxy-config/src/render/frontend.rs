@@ -1,8 +1,10 @@
-//! A frontend's section: binds, what is known of a request, then the spec's `raw` lines, then who may ask, redirects, routes
-//! and the default. Issuers of certificates are answered, and blocked clients refused, before all that decides.
+//! Renders a `frontend` section.
 //!
-//! `raw` comes before what decides, because the first rule that matches does: so raw rules can take precedence, and what they
-//! leave goes the structured way.
+//! The order is: binds, logging and forwarded headers, the spec's `raw` lines, access control, redirects, routes and
+//! the default backend. ACME challenges and the blocklist are handled before any other rule that decides on a request.
+//!
+//! The first matching rule wins, so `raw` rules take precedence, and the structured rules handle the remaining
+//! requests.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,34 +24,33 @@ use super::{
 };
 use crate::certificates::Held;
 
-/// Where a frontend is rendered for.
+/// The inputs for rendering a frontend, other than its own spec.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) families: Families,
     pub(super) held: &'a Held,
-    /// Whether certificates are to come while HAProxy runs, with the services that they are for.
+    /// Whether certificates should be added at runtime, together with their backends.
     pub(super) takes_certificates: bool,
-    /// Whether the defaults have requests logged, in a form that mode tcp does not know.
+    /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) is_logged: bool,
-    /// The port at which browsers that name ports find TLS.
+    /// The HTTPS port for redirecting requests whose host includes a port.
     pub(super) tls_port: u16,
-    /// Whether issuers of certificates look for proofs here.
     pub(super) answers_issuers: bool,
-    /// Addresses that the machine has at times.
+    /// The fleet's VIPs, which this machine holds only at times.
     pub(super) moving: &'a BTreeSet<IpAddr>,
-    /// The spec's own backends.
+    /// The names of the structured backends.
     pub(super) backends: &'a BTreeSet<&'a str>,
 }
 
-/// Writes the section of `frontend`, which stands at `path` in the spec, and those that its rules name. What stands beside the
-/// configuration goes to `beside`.
+/// Writes the section for `frontend`, whose spec path is `path`, and the sections that its rules refer to. Generated
+/// files are added to `aux_files`.
 pub(super) fn frontend(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    place: Place<'_>,
-    beside: &mut Beside,
+    context: Place<'_>,
+    aux_files: &mut Beside,
 ) {
     expect_name(lines, &format!("{path}.name"), &frontend.name);
     lines.section(path, "frontend").word(&frontend.name).end();
@@ -58,25 +59,25 @@ pub(super) fn frontend(
         .fixed(frontend.mode.as_str())
         .end();
     if frontend.mode == Mode::Tcp {
-        // The defaults have it, and HAProxy warns of it where no requests are read.
+        // `defaults` sets this option, and HAProxy warns about it in mode tcp.
         lines.line(path, "no option idle-close-on-response").end();
-        if place.is_logged && frontend.log.is_none() {
+        if context.is_logged && frontend.log.is_none() {
             lines.line(path, "option tcplog").end();
         }
     }
-    for (index, item) in frontend.binds.iter().enumerate() {
+    for (index, bind_spec) in frontend.binds.iter().enumerate() {
         let origin = format!("{path}.binds[{index}]");
-        let certificates = match &item.tls {
-            Some(tls) => certificates(lines, &origin, tls, (&frontend.name, index), place),
+        let certificates = match &bind_spec.tls {
+            Some(tls) => certificates(lines, &origin, tls, (&frontend.name, index), context),
             None => Certificates::OnTheLine(Vec::new()),
         };
-        bind(lines, &origin, item, frontend.mode, place, &certificates);
-        if item.http3 {
-            http3::bind(lines, &origin, item, place, &certificates);
+        bind(lines, &origin, bind_spec, frontend.mode, context, &certificates);
+        if bind_spec.http3 {
+            http3::bind(lines, &origin, bind_spec, context, &certificates);
         }
-        if let Certificates::InAList(file, changeable) = certificates {
-            beside.files.push(file);
-            beside.certificate_lists.extend(changeable);
+        if let Certificates::InAList(file, runtime_list) = certificates {
+            aux_files.files.push(file);
+            aux_files.certificate_lists.extend(runtime_list);
         }
     }
     http3::tell(lines, path, frontend);
@@ -87,65 +88,65 @@ pub(super) fn frontend(
             .end();
     }
     process::timeouts(lines, path, &frontend.timeouts);
-    pages(lines, path, &frontend.name, &frontend.error_pages, beside);
-    if let Some(item) = &frontend.compression {
-        headers::compression(lines, path, item);
+    pages(lines, path, &frontend.name, &frontend.error_pages, aux_files);
+    if let Some(compression) = &frontend.compression {
+        headers::compression(lines, path, compression);
     }
     let mut lists = Lists::new(&frontend.name);
-    if let Some(item) = &frontend.log {
-        request_log::log(lines, path, frontend.mode, item);
+    if let Some(log) = &frontend.log {
+        request_log::log(lines, path, frontend.mode, log);
     }
-    if let Some(item) = &frontend.forwarded {
-        forwarded::forwarded(lines, path, item, &mut lists);
+    if let Some(forwarding) = &frontend.forwarded {
+        forwarded::forwarded(lines, path, forwarding, &mut lists);
     }
     forwarded::client_headers(lines, path, frontend);
-    if early::raw(lines, path, frontend, place.answers_issuers) {
-        beside.counting.push(frontend.name.clone());
+    if early::raw(lines, path, frontend, context.answers_issuers) {
+        aux_files.counting.push(frontend.name.clone());
     }
-    rules(lines, path, frontend, place.tls_port, &mut lists);
-    routing::routes(lines, path, frontend, place, &mut lists, beside);
+    rules(lines, path, frontend, context.tls_port, &mut lists);
+    routing::routes(lines, path, frontend, context, &mut lists, aux_files);
     if let Some(name) = &frontend.default_backend {
         let origin = format!("{path}.default_backend");
         expect_name(lines, &origin, name);
         lines.line(&origin, "default_backend").word(name).end();
     }
     access::sections(lines, path, frontend);
-    beside.maps.extend(lists.into_maps());
+    aux_files.maps.extend(lists.into_maps());
 }
 
-/// Writes what is done with requests before a backend is chosen. A password is asked for behind the redirects, so that nobody
-/// says it before TLS is spoken.
+/// Writes the rules that run before a backend is selected. Authentication follows the redirects, so that clients send
+/// no password before they have switched to TLS.
 fn rules(lines: &mut Lines, path: &str, frontend: &Frontend, tls_port: u16, lists: &mut Lists<'_>) {
-    let hosts = [
-        frontend.access.iter().any(|item| item.host.is_some()),
-        frontend.rate_limits.iter().any(|item| item.host.is_some()),
+    let uses_host = [
+        frontend.access.iter().any(|rule| rule.host.is_some()),
+        frontend.rate_limits.iter().any(|limit| limit.host.is_some()),
         frontend
             .redirects
             .iter()
-            .any(|item| item.host.is_some() || !item.except_hosts.is_empty()),
+            .any(|rule| rule.host.is_some() || !rule.except_hosts.is_empty()),
     ];
-    if hosts.contains(&true) {
+    if uses_host.contains(&true) {
         remember_host(lines, path);
     }
     access::by_network(lines, path, frontend, lists);
-    if let Some(item) = &frontend.cors {
-        headers::cors(lines, path, item);
+    if let Some(cors) = &frontend.cors {
+        headers::cors(lines, path, cors);
     }
     access::limits(lines, path, frontend, lists);
-    let mut clear = frontend.binds.iter().filter(|bind| bind.tls.is_none());
-    let tls_port = clear.any(|bind| bind.port != 80).then_some(tls_port);
-    for (index, item) in frontend.redirects.iter().enumerate() {
+    let mut plaintext_binds = frontend.binds.iter().filter(|bind| bind.tls.is_none());
+    let tls_port = plaintext_binds.any(|bind| bind.port != 80).then_some(tls_port);
+    for (index, rule) in frontend.redirects.iter().enumerate() {
         let path = format!("{path}.redirects[{index}]");
-        redirect::redirect(lines, &path, item, Scheme::of(frontend), tls_port);
+        redirect::redirect(lines, &path, rule, Scheme::of(frontend), tls_port);
     }
     access::by_password(lines, path, frontend, lists);
     headers::headers(lines, path, frontend);
 }
 
-/// Where the certificates of a bind are named.
+/// How a bind references its certificates.
 pub(super) enum Certificates {
     OnTheLine(Vec<String>),
-    /// With what is in it, if that can change while HAProxy runs.
+    /// A crt-list file, with its entries if they can change at runtime.
     InAList(FileBeside, Option<CertificateList>),
 }
 
@@ -158,7 +159,7 @@ impl Certificates {
             }
             Self::InAList(file, None) => line.fixed("crt-list").file_beside(&file.file_name),
             Self::InAList(file, Some(list)) => {
-                // It is shown to clients that name no host, and HAProxy keeps it for that.
+                // The first entry is the default for clients without SNI, and HAProxy does not allow removing it.
                 let first = list.files.first().map_or("", String::as_str);
                 line.fixed("crt-list")
                     .changeable_file_beside(&file.file_name, first)
@@ -172,12 +173,12 @@ fn certificates(
     path: &str,
     tls: &BindTls,
     (frontend, index): (&str, usize),
-    place: Place<'_>,
+    context: Place<'_>,
 ) -> Certificates {
-    let dir = &place.node.certificate_dir;
+    let dir = &context.node.certificate_dir;
     let files = tls.certificates.iter();
-    let files: Vec<_> = files.map(|file| place.held.resolve(file, dir)).collect();
-    let can_change = place.takes_certificates && files.iter().all(|file| place.held.has_file(file));
+    let files: Vec<_> = files.map(|file| context.held.resolve(file, dir)).collect();
+    let can_change = context.takes_certificates && files.iter().all(|file| context.held.has_file(file));
     let fits = files.len() <= ON_THE_LINE;
     if fits && !can_change {
         return Certificates::OnTheLine(files);
@@ -204,36 +205,36 @@ fn bind(
     path: &str,
     bind: &Bind,
     mode: Mode,
-    place: Place<'_>,
+    context: Place<'_>,
     certificates: &Certificates,
 ) {
     let port = bind.port;
     let address = match bind.address {
         BindAddress::Any => None,
-        BindAddress::Node => Some(place.node.address),
+        BindAddress::Node => Some(context.node.address),
         BindAddress::Ip(address) => Some(address),
     };
     let line = lines.line(path, "bind");
-    // `*` alone would be IPv4 only, and with `v4v6` applications would see IPv4 clients in an IPv6 form (Configuration Manual,
-    // section 5.1).
-    let line = match (address, place.families) {
+    // `*` alone would be IPv4 only, and with `v4v6` applications would see IPv4-mapped IPv6 addresses (Configuration
+    // Manual, section 5.1).
+    let line = match (address, context.families) {
         (None, Families::Both) => {
             let both = format!("0.0.0.0:{port},[::]:{port}");
             line.word(both).fixed("v6only")
         }
         (None, Families::Ipv4) => line.word(format!("0.0.0.0:{port}")),
         (Some(IpAddr::V4(v4)), _) => line.word(format!("{v4}:{port}")),
-        // `::` written by hand means IPv6 only, so that `0.0.0.0` may stand beside it.
+        // An explicit `::` means IPv6 only, so that `0.0.0.0` can be bound as well.
         (Some(IpAddr::V6(v6)), _) => line
             .word(format!("[{v6}]:{port}"))
             .flag("v6only", v6.is_unspecified()),
     };
     let line = line.flag("accept-proxy", bind.accept_proxy);
-    // It listens there before the address comes.
-    let moves = address.is_some_and(|address| place.moving.contains(&address));
-    let line = line.flag("transparent", moves);
+    // `transparent` lets HAProxy bind a VIP that this node does not hold yet.
+    let is_vip = address.is_some_and(|address| context.moving.contains(&address));
+    let line = line.flag("transparent", is_vip);
     let line = match &bind.tls {
-        Some(tls) => bind_tls(line, tls, mode, place, certificates),
+        Some(tls) => bind_tls(line, tls, mode, context, certificates),
         None => line,
     };
     line.end();
@@ -243,7 +244,7 @@ fn bind_tls<'l>(
     line: Line<'l>,
     tls: &BindTls,
     mode: Mode,
-    place: Place<'_>,
+    context: Place<'_>,
     certificates: &Certificates,
 ) -> Line<'l> {
     let line = certificates.name(line.fixed("ssl"));
@@ -257,12 +258,12 @@ fn bind_tls<'l>(
         .fixed("ssl-min-ver")
         .fixed(tls.min_version.as_str())
         .option("ciphers", tls.ciphers.as_ref());
-    of_clients(line, tls, place)
+    of_clients(line, tls, context)
 }
 
-/// Whether clients have to show a certificate.
-pub(super) fn of_clients<'l>(line: Line<'l>, tls: &BindTls, place: Place<'_>) -> Line<'l> {
-    let dir = &place.node.certificate_dir;
+/// Appends the options that verify client certificates.
+pub(super) fn of_clients<'l>(line: Line<'l>, tls: &BindTls, context: Place<'_>) -> Line<'l> {
+    let dir = &context.node.certificate_dir;
     match &tls.client_ca {
         Some(file) => line
             .fixed("ca-file")

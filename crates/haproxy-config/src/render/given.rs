@@ -1,4 +1,4 @@
-//! Files that come with the spec. A configuration names them by their names, and HAProxy finds them by paths.
+//! Files that are distributed with the spec. Users refer to them by name, and rendering replaces the names with paths.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,10 @@ use crate::certificates::Held;
 use crate::patterns::Usage;
 use crate::text::{FileKind, named_files, split};
 
-/// Where they are in the directory of what stands beside the configuration.
+/// The subdirectory of the maps directory that holds the spec's files.
 pub const GIVEN_DIR: &str = "files";
 
-/// A file that came with the spec, as HAProxy is to find it. Cheap to clone.
+/// A spec file with the content that HAProxy reads. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct GivenFile(Arc<Content>);
 
@@ -24,23 +24,23 @@ pub struct GivenFile(Arc<Content>);
 struct Content {
     name: String,
     text: Arc<str>,
-    /// The text in the spec, where that is another.
+    /// The text in the spec. It differs from `text` only for a crt-list.
     source: Arc<str>,
     digest: Digest,
     purpose: Purpose,
     is_sure: bool,
 }
 
-/// What HAProxy does with a file.
+/// How HAProxy uses a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// It looks up entries, which can be changed while it runs.
+    /// A map or ACL list, whose entries can be changed at runtime.
     Patterns(Usage),
-    /// It reads the names of certificates when it starts.
+    /// A crt-list, which is read at startup.
     Certificates,
-    /// It reads it as data when it starts.
+    /// Data that is read at startup.
     Once,
-    /// It evaluates the content, which can therefore read other files and environment variables.
+    /// Content that HAProxy evaluates, and that can therefore read other files and environment variables.
     Code,
 }
 
@@ -52,17 +52,17 @@ impl Purpose {
 
 impl PartialEq for GivenFile {
     fn eq(&self, other: &Self) -> bool {
-        let of = |file: &Self| (file.0.digest, file.0.purpose);
-        Arc::ptr_eq(&self.0, &other.0) || (of(self) == of(other) && self.name() == other.name())
+        let key = |file: &Self| (file.0.digest, file.0.purpose);
+        Arc::ptr_eq(&self.0, &other.0) || (key(self) == key(other) && self.name() == other.name())
     }
 }
 
 impl Eq for GivenFile {}
 
 impl GivenFile {
-    fn new(name: &str, source: &Arc<str>, purpose: Purpose, held: &Held) -> Self {
+    fn new(name: &str, source: &Arc<str>, purpose: Purpose, certificates: &Held) -> Self {
         let text = match purpose {
-            Purpose::Certificates => with_paths(source, held).into(),
+            Purpose::Certificates => with_paths(source, certificates).into(),
             _ => Arc::clone(source),
         };
         Self(Arc::new(Content {
@@ -78,22 +78,19 @@ impl GivenFile {
         }))
     }
 
-    /// Its name in the spec.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Its content.
     pub fn text(&self) -> &Arc<str> {
         &self.0.text
     }
 
-    /// The digest of its content.
     pub fn digest(&self) -> Digest {
         self.0.digest
     }
 
-    /// What its entries are used for, where they can be changed while HAProxy runs.
+    /// Returns how the file's entries are used, if they can be changed at runtime.
     pub fn usage(&self) -> Option<Usage> {
         match self.0.purpose {
             Purpose::Patterns(usage) => Some(usage),
@@ -101,36 +98,36 @@ impl GivenFile {
         }
     }
 
-    /// Returns whether it is a map, a list, a static page or a CA file. HAProxy evaluates nothing in those.
+    /// Returns whether the file is a map, a list, a static page or a CA file. HAProxy evaluates nothing in those.
     pub fn is_data(&self) -> bool {
         self.0.purpose.is_data()
     }
 
-    /// Whether it names certificates.
+    /// Returns whether the file is a crt-list.
     pub fn is_certificate_list(&self) -> bool {
         self.0.purpose == Purpose::Certificates
     }
 
-    /// Whether HAProxy takes it in any case.
+    /// Returns whether HAProxy is certain to accept the file, so that it needs no check.
     pub fn is_sure(&self) -> bool {
         self.0.is_sure
     }
 }
 
-/// A list of certificates with the files of the fleet's, which it may call by their names.
-fn with_paths(list: &str, held: &Held) -> String {
+/// Replaces the names of fleet certificates in a crt-list with their paths.
+fn with_paths(list: &str, certificates: &Held) -> String {
     let lines = list.split_inclusive('\n').map(|line| {
         let end = line.find(|c: char| c.is_whitespace() || c == '[');
         let (name, rest) = line.split_at(end.unwrap_or(line.len()));
-        match held.iter().find(|held| held.name().as_str() == name) {
-            Some(held) => format!("{}{rest}", held.path()),
+        match certificates.iter().find(|certificate| certificate.name().as_str() == name) {
+            Some(certificate) => format!("{}{rest}", certificate.path()),
             None => line.to_owned(),
         }
     });
     lines.collect()
 }
 
-/// The names of the spec's files, and what the configuration asks of those that it names.
+/// The names of the spec's files, and the purpose of each file that the configuration references.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     purposes: BTreeMap<String, Option<Purpose>>,
@@ -138,46 +135,46 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn of(spec: &Spec) -> Self {
-        let names = spec.files.keys().map(|name| (name.clone(), None));
+        let registry = spec.files.keys().map(|name| (name.clone(), None));
         Self {
-            purposes: names.collect(),
+            purposes: registry.collect(),
         }
     }
 
-    /// Those that servers of `spec` name as their authorities.
+    /// Registers and returns the spec files that servers use as CA files.
     pub(super) fn of_authorities(&mut self, spec: &Spec) -> Arc<BTreeSet<String>> {
-        let mut found = BTreeSet::new();
+        let mut ca_files = BTreeSet::new();
         if !self.purposes.is_empty() {
             let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
-            let named = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
-            found.extend(named.filter(|name| self.note(name, Purpose::Once)).cloned());
+            let referenced = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
+            ca_files.extend(referenced.filter(|name| self.note(name, Purpose::Once)).cloned());
         }
-        Arc::new(found)
+        Arc::new(ca_files)
     }
 
-    /// Notes that `name` is used for `purpose`, if it is one of them; whether it is.
+    /// Records that `name` is used for `purpose`. Returns `false` if the spec has no such file.
     pub(super) fn note(&mut self, name: &str, purpose: Purpose) -> bool {
-        let Some(known) = self.purposes.get_mut(name) else {
+        let Some(registered) = self.purposes.get_mut(name) else {
             return false;
         };
-        *known = Some(match (*known, purpose) {
+        *registered = Some(match (*registered, purpose) {
             (None, purpose) => purpose,
-            (Some(Purpose::Patterns(one)), Purpose::Patterns(other)) => {
-                Purpose::Patterns(one.and(other))
+            (Some(Purpose::Patterns(first)), Purpose::Patterns(second)) => {
+                Purpose::Patterns(first.and(second))
             }
-            (Some(known), purpose) if known == purpose => known,
-            (Some(known), purpose) if known.is_data() && purpose.is_data() => Purpose::Once,
+            (Some(registered), purpose) if registered == purpose => registered,
+            (Some(registered), purpose) if registered.is_data() && purpose.is_data() => Purpose::Once,
             _ => Purpose::Code,
         });
         true
     }
 
-    /// `text`, a part of a configuration in the author's words, with paths in the places of names.
+    /// Replaces the names of spec files in the verbatim `text` with their paths, and registers their use.
     pub(super) fn resolve<'t>(&mut self, text: &'t str) -> Cow<'t, str> {
         if self.purposes.is_empty() {
             return Cow::Borrowed(text);
         }
-        let (mut resolved, mut done) = (String::new(), 0);
+        let (mut resolved, mut copied_to) = (String::new(), 0);
         for file in named_files(text) {
             let before = text.get(..file.range.start).unwrap_or_default();
             let line = before.rsplit('\n').next().unwrap_or_default();
@@ -188,60 +185,60 @@ impl Names {
                 _ => Purpose::Code,
             };
             if self.note(file.name, purpose) {
-                resolved.push_str(text.get(done..file.range.start).unwrap_or_default());
+                resolved.push_str(text.get(copied_to..file.range.start).unwrap_or_default());
                 resolved.push_str(&path_behind(line, file.name));
-                done = file.range.end;
+                copied_to = file.range.end;
             }
         }
-        match done {
+        match copied_to {
             0 => Cow::Borrowed(text),
-            _ => Cow::Owned(resolved + text.get(done..).unwrap_or_default()),
+            _ => Cow::Owned(resolved + text.get(copied_to..).unwrap_or_default()),
         }
     }
 
-    /// The files of `spec` that HAProxy reads with the configuration `frame`; those that are as in the `last` one are taken from there.
-    /// What no line names, a program in Lua may read.
+    /// Returns the spec files that HAProxy reads with `config`, reusing unchanged files from the `previous` rendering.
+    /// If Lua is loaded, all files are included, because a script may read any of them.
     ///
     /// # Errors
-    /// Those whose content is not in `spec`.
+    /// Reports each required file whose content is missing from `spec`.
     pub(super) fn into_files(
         self,
         spec: &Spec,
-        frame: &str,
-        held: &Held,
-        last: Option<&Rendered>,
+        config: &str,
+        certificates: &Held,
+        previous: Option<&Rendered>,
     ) -> Result<Vec<GivenFile>, Findings> {
-        let has_programs = !self.purposes.is_empty() && may_run_lua(frame);
-        let unnamed = has_programs.then_some(Purpose::Code);
-        let (mut files, mut faults) = (Vec::new(), Vec::new());
+        let has_lua = !self.purposes.is_empty() && may_run_lua(config);
+        let fallback_purpose = has_lua.then_some(Purpose::Code);
+        let (mut files, mut diagnostics) = (Vec::new(), Vec::new());
         for (name, purpose) in &self.purposes {
-            let Some(purpose) = purpose.or(unnamed) else {
+            let Some(purpose) = purpose.or(fallback_purpose) else {
                 continue;
             };
             let Some(text) = spec.files.get(name).and_then(SpecFile::text) else {
                 let message = "file content is missing: apply the spec from the location of its files";
-                faults.push(Finding::new(format!("files.{name}"), message));
+                diagnostics.push(Finding::new(format!("files.{name}"), message));
                 continue;
             };
-            let mut known = last.into_iter().flat_map(Rendered::given);
-            let same = known.find(|known| {
-                let Content { source, .. } = &*known.0;
-                known.name() == name
-                    && known.0.purpose == purpose
+            let mut previous_files = previous.into_iter().flat_map(Rendered::given);
+            let unchanged = previous_files.find(|file| {
+                let Content { source, .. } = &*file.0;
+                file.name() == name
+                    && file.0.purpose == purpose
                     && purpose != Purpose::Certificates
                     && (Arc::ptr_eq(source, text) || source == text)
             });
-            let made = || GivenFile::new(name, text, purpose, held);
-            files.push(same.cloned().unwrap_or_else(made));
+            let create = || GivenFile::new(name, text, purpose, certificates);
+            files.push(unchanged.cloned().unwrap_or_else(create));
         }
-        match faults.is_empty() {
+        match diagnostics.is_empty() {
             true => Ok(files),
-            false => Err(Findings(faults)),
+            false => Err(Findings(diagnostics)),
         }
     }
 }
 
-/// Whether something in `text` may have HAProxy run a program in Lua.
+/// Returns whether `text` may load a Lua script.
 fn may_run_lua(text: &str) -> bool {
     let lines = text.lines().map(str::trim_start);
     let mut lines = lines.filter(|line| line.starts_with(['l', '"', '\'', '\\', '$']));
@@ -251,18 +248,18 @@ fn may_run_lua(text: &str) -> bool {
     })
 }
 
-/// The path of the file `name`, as a part of the word that `before`, the line up to there, has begun.
+/// Returns the path of the file `name`, quoted to continue the line `before`.
 fn path_behind(before: &str, name: &str) -> String {
     let path = path_of(name);
     let (quote, last) = (open_quote(before), before.chars().next_back());
-    // An argument of a converter is read once more, and ends at a comma.
+    // A converter's argument is parsed a second time, and ends at a comma.
     let is_escaped = before.ends_with("\\\"") || before.ends_with("\\'");
     let is_inner = |last| "\"'".contains(last) && quote != Some(last);
     let is_quoted = is_escaped || last.is_some_and(is_inner);
-    let called = before.trim_end_matches(['"', '\'', '\\']);
-    let called = called.strip_suffix("opt@").unwrap_or(called);
+    let callee = before.trim_end_matches(['"', '\'', '\\']);
+    let callee = callee.strip_suffix("opt@").unwrap_or(callee);
     let is_argument =
-        called.ends_with('(') && !called.ends_with("-map(") && !called.ends_with("-acl(");
+        callee.ends_with('(') && !callee.ends_with("-map(") && !callee.ends_with("-acl(");
     let path = match is_argument && !is_quoted {
         true => format!("'{path}'"),
         false => path,
@@ -274,12 +271,12 @@ fn path_behind(before: &str, name: &str) -> String {
     }
 }
 
-/// The path of the file `name`, as it stands between double quotes.
+/// Returns the path of the file `name`, for use inside double quotes.
 pub(super) fn path_of(name: &str) -> String {
     format!("${{{MAPS}}}/{GIVEN_DIR}/{name}")
 }
 
-/// The quotation mark that is open at the end of `line`.
+/// Returns the quote character that is still open at the end of `line`.
 fn open_quote(line: &str) -> Option<char> {
     let mut open = None;
     let mut chars = line.chars();
@@ -299,14 +296,14 @@ mod tests {
     use super::*;
 
     fn names() -> Names {
-        let names = ["a.map", "b.lst", "c.lua"].map(|name| (name.to_owned(), None));
+        let entries = ["a.map", "b.lst", "c.lua"].map(|name| (name.to_owned(), None));
         Names {
-            purposes: names.into(),
+            purposes: entries.into(),
         }
     }
 
     #[test]
-    fn names_become_paths_whatever_quotes_are_around_them() {
+    fn names_resolve_to_paths_in_any_quoting() {
         let cases = [
             ("lua-load c.lua 1", r#"lua-load "${M}/c.lua" 1"#),
             ("lua-load 'c.lua'", r#"lua-load ''"${M}/c.lua"''"#),
@@ -345,10 +342,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_used_in_two_ways_is_read_once() {
-        let mut names = names();
-        names.resolve("acl a path,map(a.map) x\nerrorfile 503 a.map\nacl b src -f b.lst\n");
-        let purposes: Vec<_> = names.purposes.values().copied().collect();
+    fn file_used_as_map_and_page_is_static_data() {
+        let mut registry = names();
+        registry.resolve("acl a path,map(a.map) x\nerrorfile 503 a.map\nacl b src -f b.lst\n");
+        let purposes: Vec<_> = registry.purposes.values().copied().collect();
         assert_eq!(purposes[0], Some(Purpose::Once));
         assert!(matches!(purposes[1], Some(Purpose::Patterns(_))));
         assert_eq!(purposes[2], None);
@@ -362,11 +359,11 @@ mod tests {
             "filter spoe config a.map",
             "bind :443 ssl crt-list a.map",
         ] {
-            let mut names = names();
-            names.resolve(&format!(
+            let mut registry = names();
+            registry.resolve(&format!(
                 "errorfile 503 a.map\n{line}\nacl a src -f a.map\n"
             ));
-            assert_eq!(names.purposes["a.map"], Some(Purpose::Code), "{line}");
+            assert_eq!(registry.purposes["a.map"], Some(Purpose::Code), "{line}");
         }
     }
 }

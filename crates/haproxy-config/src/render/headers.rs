@@ -1,11 +1,11 @@
-//! Headers of requests and answers, cross-origin requests, and compression.
+//! Rules for request and response headers, HSTS, CORS and compression.
 
 use hafleet_model::spec::{Compression, Cors, Frontend, Headers, Hsts};
 
 use super::forwarded::Scheme;
 use super::lines::{Line, Lines};
 
-/// Where headers are changed: what HAProxy's rules for it begin with.
+/// The HAProxy actions that modify headers in one direction.
 struct Rules {
     set: &'static str,
     add: &'static str,
@@ -18,31 +18,31 @@ const REQUEST: Rules = Rules {
     remove: "http-request del-header",
 };
 
-/// Answers of HAProxy's own are among them, such as redirects.
+/// `http-after-response` also applies to responses that HAProxy generates, such as redirects.
 const ANSWER: Rules = Rules {
     set: "http-after-response set-header",
     add: "http-after-response add-header",
     remove: "http-after-response del-header",
 };
 
-/// Writes all that the frontend changes in headers, but for those that tell of clients.
+/// Writes the frontend's header rules, except for those in [`super::forwarded`].
 pub(super) fn headers(lines: &mut Lines, path: &str, frontend: &Frontend) {
-    let requests = format!("{path}.request_headers");
-    change(lines, &requests, &frontend.request_headers, &REQUEST);
+    let request_path = format!("{path}.request_headers");
+    change(lines, &request_path, &frontend.request_headers, &REQUEST);
     if let Some(hsts) = &frontend.hsts {
         strict_transport(lines, &format!("{path}.hsts"), hsts, Scheme::of(frontend));
     }
-    let answers = format!("{path}.response_headers");
-    change(lines, &answers, &frontend.response_headers, &ANSWER);
+    let response_path = format!("{path}.response_headers");
+    change(lines, &response_path, &frontend.response_headers, &ANSWER);
 }
 
-fn change(lines: &mut Lines, path: &str, headers: &Headers, rules: &Rules) {
+fn change(lines: &mut Lines, path: &str, headers: &Headers, actions: &Rules) {
     for name in &headers.remove {
-        lines.line(path, rules.remove).word(name).end();
+        lines.line(path, actions.remove).word(name).end();
     }
-    for (rule, headers) in [(rules.set, &headers.set), (rules.add, &headers.add)] {
+    for (action, headers) in [(actions.set, &headers.set), (actions.add, &headers.add)] {
         for (name, value) in headers {
-            let line = lines.line(path, rule).word(name);
+            let line = lines.line(path, action).word(name);
             line.format_word(value).end();
         }
     }
@@ -50,11 +50,11 @@ fn change(lines: &mut Lines, path: &str, headers: &Headers, rules: &Rules) {
 
 fn strict_transport(lines: &mut Lines, path: &str, hsts: &Hsts, scheme: Scheme) {
     let mut value = format!("max-age={}", u64::from(hsts.days) * 86_400);
-    for (word, is_given) in [
+    for (directive, is_enabled) in [
         ("; includeSubDomains", hsts.subdomains),
         ("; preload", hsts.preload),
     ] {
-        value.push_str(if is_given { word } else { "" });
+        value.push_str(if is_enabled { directive } else { "" });
     }
     lines
         .line(
@@ -67,16 +67,16 @@ fn strict_transport(lines: &mut Lines, path: &str, hsts: &Hsts, scheme: Scheme) 
         .end();
 }
 
-/// Writes who else's pages may ask. What browsers ask beforehand (RFC 9110 knows it as `OPTIONS`) is answered here.
+/// Writes the CORS rules. HAProxy itself responds to preflight (`OPTIONS`, RFC 9110) requests.
 pub(super) fn cors(lines: &mut Lines, path: &str, cors: &Cors) {
     const IS_MEANT: &str = "{ var(txn.hafleet_origin) -m found }";
     let path = format!("{path}.cors");
-    let is_any = cors.origins.iter().any(|origin| origin == "*");
+    let allows_any_origin = cors.origins.iter().any(|origin| origin == "*");
     let line = lines.line(
         &path,
         "http-request set-var(txn.hafleet_origin) req.hdr(origin) if",
     );
-    match is_any {
+    match allows_any_origin {
         true => line.fixed("{ req.hdr(origin) -m found }").end(),
         false => {
             let line = line.fixed("{ req.hdr(origin) -i -m str --");
@@ -101,13 +101,13 @@ pub(super) fn cors(lines: &mut Lines, path: &str, cors: &Cors) {
         .fixed("if { method OPTIONS } { req.hdr(access-control-request-method) -m found }")
         .fixed(IS_MEANT)
         .end();
-    let allowed = match is_any {
+    let allow_origin_rule = match allows_any_origin {
         true => "http-after-response set-header Access-Control-Allow-Origin * if",
         false => {
             "http-after-response set-header Access-Control-Allow-Origin %[var(txn.hafleet_origin)] if"
         }
     };
-    lines.line(&path, allowed).fixed(IS_MEANT).end();
+    lines.line(&path, allow_origin_rule).fixed(IS_MEANT).end();
     if cors.credentials {
         let line = "http-after-response set-header Access-Control-Allow-Credentials true if";
         lines.line(&path, line).fixed(IS_MEANT).end();
@@ -120,13 +120,12 @@ pub(super) fn cors(lines: &mut Lines, path: &str, cors: &Cors) {
             .fixed(IS_MEANT)
             .end();
     }
-    if !is_any {
+    if !allows_any_origin {
         let line = "http-after-response add-header Vary Origin";
         lines.line(&path, line).end();
     }
 }
 
-/// Writes which answers are compressed.
 pub(super) fn compression(lines: &mut Lines, path: &str, compression: &Compression) {
     let path = format!("{path}.compression");
     lines.line(&path, "compression algo gzip").end();

@@ -1,4 +1,4 @@
-//! HTTP/3: the same address and port as a bind has, by QUIC over UDP.
+//! HTTP/3: a QUIC listener on the same address and port as a TLS bind.
 
 use std::net::IpAddr;
 
@@ -8,27 +8,27 @@ use super::Families;
 use super::frontend::{Certificates, Place, of_clients};
 use super::lines::Lines;
 
-/// For so long clients remember it, in seconds: they ask in vain where it is taken away, before they go on without.
+/// The `Alt-Svc` lifetime. After HTTP/3 is disabled, clients try it for up to this long before falling back to TCP.
 const REMEMBERED_S: u32 = 3600;
-/// Only root, or who has a right to it, listens below.
+/// Binding a lower port requires root or `CAP_NET_BIND_SERVICE`.
 const UNPRIVILEGED: u16 = 1024;
 
-/// Writes the `bind` line of `bind`, which stands at `path` in the spec.
+/// Writes the QUIC `bind` line for `bind`, whose spec path is `path`.
 pub(super) fn bind(
     lines: &mut Lines,
     path: &str,
     bind: &Bind,
-    place: Place<'_>,
+    context: Place<'_>,
     certificates: &Certificates,
 ) {
     let port = bind.port;
     let address = match bind.address {
         BindAddress::Any => None,
-        BindAddress::Node => Some(place.node.address),
+        BindAddress::Node => Some(context.node.address),
         BindAddress::Ip(address) => Some(address),
     };
     let line = lines.line(&format!("{path}.http3"), "bind");
-    let line = match (address, place.families) {
+    let line = match (address, context.families) {
         (None, Families::Both) => {
             let both = format!("quic4@0.0.0.0:{port},quic6@[::]:{port}");
             line.word(both).fixed("v6only")
@@ -41,11 +41,11 @@ pub(super) fn bind(
     };
     if let Some(tls) = &bind.tls {
         let line = certificates.name(line.fixed("ssl")).fixed("alpn h3");
-        of_clients(line, tls, place).end();
+        of_clients(line, tls, context).end();
     }
 }
 
-/// Writes what tells clients of it (RFC 7838), which come by TCP at first.
+/// Writes the `Alt-Svc` header (RFC 7838) that advertises HTTP/3 to clients, which first connect over TCP.
 pub(super) fn tell(lines: &mut Lines, path: &str, frontend: &Frontend) {
     for (index, bind) in frontend.binds.iter().enumerate() {
         if bind.http3 {
@@ -65,8 +65,8 @@ pub(super) fn tell(lines: &mut Lines, path: &str, frontend: &Frontend) {
     }
 }
 
-/// Whether connections need a right that HAProxy gives up with root's: each has a socket of its own, without which it would end at a
-/// reload (Configuration Manual, section 3.1, `setcap`).
+/// Returns whether HAProxy must keep `CAP_NET_BIND_SERVICE` after dropping root. Each QUIC connection binds its own
+/// socket, without which it would not survive a reload (Configuration Manual, section 3.1, `setcap`).
 pub(super) fn needs_right(spec: &Spec) -> bool {
     let mut binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     binds.any(|bind| bind.http3 && bind.port < UNPRIVILEGED)

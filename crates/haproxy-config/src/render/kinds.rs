@@ -1,8 +1,9 @@
-//! Kinds of backends, for those that come while HAProxy runs (`add backend`, Management Guide, section 9.3).
+//! Backend templates, from which a running HAProxy creates backends (`add backend`, Management Guide, section 9.3).
 //!
-//! Such a backend is made of a `defaults` section that has a name and was there when the process started. So the file ends with one
-//! for each kind of backend that it has: what the defaults say, and then what the backends of this kind say besides their servers.
-//! Nothing else reads these sections, and all other lines are as they would be without them.
+//! `add backend` needs a named `defaults` section that existed when the process started. The file therefore ends with
+//! one such section for each distinct combination of backend settings. Each holds the spec's defaults, followed by the
+//! backend's lines except its servers. Nothing else refers to these sections, so they do not affect the rest of the
+//! configuration.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use hafleet_model::Digest;
 use super::lines::{Excerpt, Lines, Mark};
 use crate::text::plain_words;
 
-/// What may stand in such a section of the words that people write into the defaults. HAProxy has ended itself at `add backend` where
-/// certain others did.
+/// The keywords in `defaults.raw` that are safe in a backend template. Some others have crashed HAProxy in `add
+/// backend`.
 const KEYWORDS: [&str; 10] = [
     "backlog",
     "errorfile",
@@ -26,7 +27,7 @@ const KEYWORDS: [&str; 10] = [
     "retry-on",
     "timeout",
 ];
-/// The same of options.
+/// The `option` names that are safe in a backend template.
 const OPTIONS: [&str; 10] = [
     "abortonclose",
     "dontlognull",
@@ -40,18 +41,19 @@ const OPTIONS: [&str; 10] = [
     "tcplog",
 ];
 
-/// The kinds of a configuration under construction.
+/// The backend templates of a configuration under construction.
 #[derive(Debug, Default)]
 pub(super) struct Kinds {
-    /// What the defaults say; none where no backend can come.
+    /// The lines of the `defaults` section, or `None` if backends cannot be added at runtime.
     inherited: Option<Excerpt>,
     all: BTreeMap<Arc<str>, Excerpt>,
-    /// Their names by what they say. A thousand backends are of a few kinds.
+    /// Template names by backend text. This avoids repeated hashing, since a thousand backends typically share a few
+    /// templates.
     names: HashMap<String, Arc<str>>,
 }
 
 impl Kinds {
-    /// None yet, of backends that inherit what was written since `defaults`.
+    /// Creates an empty set whose templates inherit the lines written since `defaults`.
     pub(super) fn inheriting(lines: &Lines, defaults: Mark, raw: &[String]) -> Self {
         let mut raw = raw.iter().flat_map(|text| text.lines());
         Self {
@@ -60,28 +62,29 @@ impl Kinds {
         }
     }
 
-    /// The name of the kind of a backend that says what was written since `section`.
+    /// Returns the name of the template for the backend lines written since `section`, creating it if necessary.
     pub(super) fn of(&mut self, lines: &Lines, section: Mark) -> Option<Arc<str>> {
         let inherited = self.inherited.as_ref()?;
-        let own = lines.since(section);
-        if let Some(name) = self.names.get(own.text()) {
+        let backend_lines = lines.since(section);
+        if let Some(name) = self.names.get(backend_lines.text()) {
             return Some(Arc::clone(name));
         }
-        let text = [inherited.text(), own.text()].concat();
+        let text = [inherited.text(), backend_lines.text()].concat();
         let digest = Digest::of(text.as_bytes()).to_string();
         let name: Arc<str> = format!("hafleet-{}", &digest[..16]).into();
-        self.names.insert(own.text().to_owned(), Arc::clone(&name));
-        self.all.insert(Arc::clone(&name), own);
+        self.names.insert(backend_lines.text().to_owned(), Arc::clone(&name));
+        self.all.insert(Arc::clone(&name), backend_lines);
         Some(name)
     }
 
-    /// Writes them, which has to come after all else: a section without `from` takes the last `defaults` before it.
+    /// Writes the templates. They must come last, because a section without `from` inherits from the preceding
+    /// `defaults`.
     pub(super) fn write(self, lines: &mut Lines) {
         let Some(inherited) = self.inherited else {
             return;
         };
-        for (name, own) in self.all {
-            lines.aside(&format!("defaults {name}"), [&inherited, &own]);
+        for (name, backend_lines) in self.all {
+            lines.aside(&format!("defaults {name}"), [&inherited, &backend_lines]);
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Lines under construction: each knows which part of the spec it came from, and what of it may change at run time.
+//! A builder for configuration lines. It records the spec path of each line, and which values can change at runtime.
 //!
-//! Keywords enter as `&'static str`; everything that comes from a spec enters through [`Line::word`] and its
-//! relatives, which quote. Only [`Lines::verbatim`], for `raw` fields, lets text through as it is. So an injection
-//! is a type error, not a matter of care.
+//! Keywords are passed as `&'static str`. Values from a spec go through [`Line::word`] and related methods, which quote
+//! them. Only [`Lines::verbatim`], for `raw` fields, copies text unchanged. An injection is therefore a type error.
 
 use std::fmt::{self, Display, Write as _};
 use std::sync::Arc;
@@ -14,10 +13,10 @@ use super::prelude::MAPS;
 use crate::patterns::Usage;
 use crate::text::{format_literal, quote_word, split};
 
-/// The most words that HAProxy reads of a line (`MAX_LINE_ARGS`).
+/// HAProxy's limit on the words in a line (`MAX_LINE_ARGS`).
 const MOST_WORDS: usize = 64;
 
-/// A configuration under construction.
+/// A configuration under construction. [`BuiltConfig`] describes the fields.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     text: String,
@@ -25,25 +24,24 @@ pub(super) struct Lines {
     frame: String,
     origins: Vec<Origin>,
     findings: Vec<Finding>,
-    /// The files that come with the spec.
     names: Names,
 }
 
 /// The part of the spec that a line came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// What stands at a path.
+    /// A path in the spec, such as `frontends[0].binds[1]`.
     Path(String),
-    /// One of the servers of the backend at a path, by its place among them.
+    /// The path of a backend, and the index of one of its servers.
     Server(Arc<str>, usize),
 }
 
 impl Origin {
-    /// Whether the line is in the words of the spec's author, who may have written anything.
+    /// Returns whether the line was copied unchecked from the spec, and may therefore contain anything.
     pub(super) fn is_verbatim(&self) -> bool {
-        let whole = ["raw", "template", "haproxy_cfg"];
-        let is_own = |path: &str| whole.contains(&path) || path.contains(".raw[");
-        matches!(self, Self::Path(path) if is_own(path))
+        let verbatim_fields = ["raw", "template", "haproxy_cfg"];
+        let is_verbatim_path = |path: &str| verbatim_fields.contains(&path) || path.contains(".raw[");
+        matches!(self, Self::Path(path) if is_verbatim_path(path))
     }
 }
 
@@ -56,24 +54,24 @@ impl Display for Origin {
     }
 }
 
-/// The line of a server, to be written as often as the server stays as it is.
+/// A rendered `server` line, which is reused while the server is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServerLine {
     text: Box<str>,
-    /// Where in it an id can go.
+    /// The byte offset at which an `id` option can be inserted.
     id_at: Option<usize>,
-    /// The same with a blank in place of each value that the Runtime API can change; none where that can add and remove it.
+    /// The line's contribution to the reload signature, or `None` if the Runtime API can add and remove the server.
     shape: Option<Box<str>>,
 }
 
-/// A place in a configuration under construction.
+/// A position in a configuration under construction.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mark {
     at: usize,
     line: usize,
 }
 
-/// Lines that stand in a configuration, and what each came from.
+/// A copy of consecutive lines, with their origins.
 #[derive(Debug)]
 pub(super) struct Excerpt {
     text: String,
@@ -81,37 +79,35 @@ pub(super) struct Excerpt {
 }
 
 impl Excerpt {
-    /// The lines.
     pub(super) fn text(&self) -> &str {
         &self.text
     }
 }
 
-/// What [`Lines`] amount to.
+/// The result of [`Lines::finish`].
 #[derive(Debug)]
 pub(super) struct Built {
-    /// The configuration.
     pub(super) text: String,
-    /// The same with a blank in place of each value that the Runtime API can change.
+    /// The input of the reload signature: `text` with a placeholder for each value that the Runtime API can change.
     pub(super) shape: String,
-    /// The same without the lines of the spec's own servers.
+    /// `text` without the lines of the spec's structured servers.
     pub(super) frame: String,
-    /// What each line of `text` came from.
+    /// The origin of each line of `text`.
     pub(super) origins: Vec<Origin>,
-    /// The files that come with the spec, with what is asked of them.
+    /// The spec's files, and how the configuration uses them.
     pub(super) names: Names,
 }
 
 impl Lines {
-    /// None yet, in which `names` stand for files.
-    pub(super) fn naming(names: Names) -> Self {
+    /// Creates an empty configuration that resolves file names through `file_registry`.
+    pub(super) fn naming(file_registry: Names) -> Self {
         Self {
-            names,
+            names: file_registry,
             ..Self::default()
         }
     }
 
-    /// Begins a section after an empty line, such as `frontend web`.
+    /// Starts a section header such as `frontend web`, preceded by an empty line.
     pub(super) fn section(&mut self, origin: &str, keyword: &'static str) -> Line<'_> {
         if !self.text.is_empty() {
             self.push("", Some(""), origin.to_owned());
@@ -119,12 +115,12 @@ impl Lines {
         Line::new(self, origin, "").fixed(keyword)
     }
 
-    /// A line inside a section.
+    /// Starts an indented line inside a section.
     pub(super) fn line(&mut self, origin: &str, keyword: &'static str) -> Line<'_> {
         Line::new(self, origin, "    ").fixed(keyword)
     }
 
-    /// A `raw` field's text as it is, one or more lines.
+    /// Writes the lines of a `raw` field unchanged, except that names of spec files become paths.
     pub(super) fn verbatim(&mut self, origin: &str, indent: &str, text: &str) {
         if text.contains('\0') {
             self.fault(
@@ -138,7 +134,7 @@ impl Lines {
         }
     }
 
-    /// Where the next line will stand.
+    /// Returns the position of the next line.
     pub(super) fn mark(&self) -> Mark {
         Mark {
             at: self.text.len(),
@@ -146,7 +142,7 @@ impl Lines {
         }
     }
 
-    /// What was written since `mark`.
+    /// Returns the lines that were written since `mark`.
     pub(super) fn since(&self, mark: Mark) -> Excerpt {
         Excerpt {
             text: self.text.get(mark.at..).unwrap_or_default().to_owned(),
@@ -154,7 +150,7 @@ impl Lines {
         }
     }
 
-    /// Writes a section of `lines` that stand elsewhere too. That it changes is no reason to reload.
+    /// Writes a section that repeats `lines` from elsewhere. It is not part of the reload signature.
     pub(super) fn aside(&mut self, header: &str, lines: [&Excerpt; 2]) {
         self.push("", None, String::new());
         self.push(header, None, String::new());
@@ -165,12 +161,12 @@ impl Lines {
         }
     }
 
-    /// Writes the line of a server, with the number that HAProxy would give it if it is to have one: it changes nothing to have that
-    /// written, or not.
+    /// Writes a server's line. `id` is the ID that HAProxy would assign anyway, so writing it does not change
+    /// behaviour.
     pub(super) fn server(&mut self, origin: Origin, line: &ServerLine, id: Option<usize>) {
         match line.id_at.zip(id) {
-            Some((at, id)) => {
-                let (before, after) = line.text.split_at(at);
+            Some((offset, id)) => {
+                let (before, after) = line.text.split_at(offset);
                 self.text.push_str(before);
                 let _ = write!(self.text, " id {id}");
                 push_line(&mut self.text, after);
@@ -180,22 +176,23 @@ impl Lines {
         self.origins.push(origin);
     }
 
-    /// Notes what of a server only a reload can change. Their order is the names': the one in the text alone is worth no reload.
+    /// Adds a server to the reload signature. Callers add servers in name order, so that the order in the text does not
+    /// affect the signature.
     pub(super) fn server_shape(&mut self, line: &ServerLine) {
-        if let Some(shape) = &line.shape {
-            push_line(&mut self.shape, shape);
+        if let Some(signature_text) = &line.shape {
+            push_line(&mut self.shape, signature_text);
         }
     }
 
-    /// Notes that a value cannot be written.
+    /// Reports that the value at `path` cannot be rendered.
     pub(super) fn fault(&mut self, path: &str, message: impl Into<String>) {
         self.findings.push(Finding::new(path, message));
     }
 
-    /// The finished text.
+    /// Returns the finished configuration.
     ///
     /// # Errors
-    /// All values that cannot be written.
+    /// Returns a diagnostic for each value that could not be rendered.
     pub(super) fn finish(self) -> Result<Built, Vec<Finding>> {
         if !self.findings.is_empty() {
             return Err(self.findings);
@@ -209,22 +206,22 @@ impl Lines {
         })
     }
 
-    fn push(&mut self, text: &str, shape: Option<&str>, origin: String) {
+    fn push(&mut self, text: &str, signature_text: Option<&str>, origin: String) {
         push_line(&mut self.text, text);
         push_line(&mut self.frame, text);
-        if let Some(shape) = shape {
-            push_line(&mut self.shape, shape);
+        if let Some(signature_text) = signature_text {
+            push_line(&mut self.shape, signature_text);
         }
         self.origins.push(Origin::Path(origin));
     }
 }
 
-fn push_line(all: &mut String, line: &str) {
-    all.push_str(line);
-    all.push('\n');
+fn push_line(buffer: &mut String, line: &str) {
+    buffer.push_str(line);
+    buffer.push('\n');
 }
 
-/// One line under construction; it is written when dropped by [`Line::end`].
+/// A line under construction. Nothing is written until [`Line::end`] is called.
 #[must_use = "a line is written by end()"]
 pub(super) struct Line<'a> {
     lines: &'a mut Lines,
@@ -247,9 +244,9 @@ impl<'a> Line<'a> {
         }
     }
 
-    fn append(&mut self, text: &str, shape: &str) {
-        let shape = (!self.is_apart).then_some((&mut self.shape, shape));
-        for (line, word) in [(&mut self.text, text)].into_iter().chain(shape) {
+    fn append(&mut self, text: &str, signature_text: &str) {
+        let signature_text = (!self.is_apart).then_some((&mut self.shape, signature_text));
+        for (line, word) in [(&mut self.text, text)].into_iter().chain(signature_text) {
             if !line.trim_start().is_empty() {
                 line.push(' ');
             }
@@ -267,20 +264,21 @@ impl<'a> Line<'a> {
         })
     }
 
-    /// One or more words of HAProxy's own.
+    /// Appends HAProxy syntax without quoting it.
     pub(super) fn fixed(mut self, words: &'static str) -> Self {
         self.append(words, words);
         self
     }
 
-    /// A value, as one word.
+    /// Appends a value, quoted as a single word.
     pub(super) fn word(mut self, value: impl Display) -> Self {
         let word = self.quoted(&value.to_string());
         self.append(&word, &word);
         self
     }
 
-    /// A value that is compared, inside the braces of a condition. They end at a word that is a brace, in quotes too.
+    /// Appends a pattern inside the braces of an anonymous ACL. A lone `}` is rejected, because it would close the ACL
+    /// even if quoted.
     pub(super) fn pattern(self, value: impl Display) -> Self {
         let value = value.to_string();
         if value == "}" {
@@ -290,59 +288,60 @@ impl<'a> Line<'a> {
         self.word(value)
     }
 
-    /// A value where HAProxy expects a log-format string; it stands for itself.
+    /// Appends a value where HAProxy expects a log-format string, escaped so that it is taken literally.
     pub(super) fn format_word(self, value: &str) -> Self {
         self.word(format_literal(value))
     }
 
-    /// A value that the Runtime API can change while HAProxy runs.
+    /// Appends a value that the Runtime API can change. The reload signature gets a placeholder.
     pub(super) fn changeable(mut self, value: impl Display) -> Self {
         let word = self.quoted(&value.to_string());
         self.append(&word, "_");
         self
     }
 
-    /// Notes a `name` at `path` that is none, for one that stands inside an expression.
+    /// Reports an error at `path` unless `name` is safe to use inside an expression.
     pub(super) fn expect_name(self, path: &str, name: &str) -> Self {
         super::expect_name(self.lines, path, name);
         self
     }
 
-    /// Here an id can go.
+    /// Marks the position at which an `id` option can be inserted.
     pub(super) fn id(mut self) -> Self {
         self.id_at = Some(self.text.len());
         self
     }
 
-    /// An expression of HAProxy's own around a map file of ours; `file` is made of characters of names.
+    /// Appends an expression that reads the generated map `file`, which must be a valid name.
     pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
         self.naming(&[file], &format!("{before}'${{{MAPS}}}/{file}'{after}"))
     }
 
-    /// The number that a map file of ours has for `key`; both are made of characters of names.
+    /// Appends an expression that looks up the integer for `key` in the generated map `file`. Both must be valid names.
     pub(super) fn number_lookup(self, key: &str, file: &str, after: &'static str) -> Self {
         let lookup = format!("str({key}),map_str_int('${{{MAPS}}}/{file}'){after}");
         self.naming(&[key, file], &lookup)
     }
 
-    /// The path of a file that stands beside the configuration, as its maps do; `file` is made of characters of names.
+    /// Appends the path of the auxiliary file `file`, which must be a valid name.
     pub(super) fn file_beside(self, file: &str) -> Self {
         self.naming(&[file], &format!("${{{MAPS}}}/{file}"))
     }
 
-    /// The same of a file whose entries the Runtime API can change, but for the one that `stays`.
-    pub(super) fn changeable_file_beside(self, file: &str, stays: &str) -> Self {
+    /// Appends the path of an auxiliary file whose entries the Runtime API can change. Only `fixed_entry` is part of
+    /// the reload signature.
+    pub(super) fn changeable_file_beside(self, file: &str, fixed_entry: &str) -> Self {
         let length = self.shape.len();
         let mut line = self.file_beside(file);
         line.shape.truncate(length);
-        let _ = write!(line.shape, " {stays} _");
+        let _ = write!(line.shape, " {fixed_entry} _");
         line
     }
 
-    /// An expression of HAProxy's own, in quotes, if what it has of others is `names`.
+    /// Appends `expression` in double quotes, after validating the `names` that were interpolated into it.
     fn naming(mut self, names: &[&str], expression: &str) -> Self {
-        if let Some(other) = names.iter().find(|name| !super::is_name(name)) {
-            let message = format!("{other:?} is not a valid name for a generated file or a map key");
+        if let Some(invalid) = names.iter().find(|name| !super::is_name(name)) {
+            let message = format!("{invalid:?} is not a valid name for a generated file or a map key");
             self.lines.fault(&self.origin, message);
             return self;
         }
@@ -351,17 +350,17 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// The file `name` that came with the spec, or else `other`.
-    pub(super) fn file(mut self, name: &str, purpose: Purpose, other: impl Display) -> Self {
+    /// Appends the path of the spec file `name`, or `fallback` if the spec has no such file.
+    pub(super) fn file(mut self, name: &str, purpose: Purpose, fallback: impl Display) -> Self {
         if !self.lines.names.note(name, purpose) {
-            return self.word(other);
+            return self.word(fallback);
         }
         let word = format!("\"{}\"", given::path_of(name));
         self.append(&word, &word);
         self
     }
 
-    /// The file `name` of patterns that are compared, inside the braces of a condition.
+    /// Appends the pattern file `name` inside the braces of an anonymous ACL.
     pub(super) fn patterns(self, name: &str) -> Self {
         let purpose = Purpose::Patterns(Usage::behind(&self.text));
         match self.lines.names.note(name, purpose) {
@@ -370,7 +369,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// A keyword and its value, if there is one.
+    /// Appends `keyword` and `value`, unless `value` is `None`.
     pub(super) fn option(self, keyword: &'static str, value: Option<impl Display>) -> Self {
         match value {
             Some(value) => self.fixed(keyword).word(value),
@@ -378,20 +377,20 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// A keyword without value, if it holds.
-    pub(super) fn flag(self, keyword: &'static str, holds: bool) -> Self {
-        if holds { self.fixed(keyword) } else { self }
+    /// Appends `keyword` if `is_set`.
+    pub(super) fn flag(self, keyword: &'static str, is_set: bool) -> Self {
+        if is_set { self.fixed(keyword) } else { self }
     }
 
-    /// What follows in this line can be turned on and off while HAProxy runs, if `is_apart`.
-    pub(super) fn apart(mut self, is_apart: bool) -> Self {
-        self.is_apart = is_apart;
+    /// Sets whether the following words are left out of the reload signature, because the Runtime API can change them.
+    pub(super) fn apart(mut self, is_outside: bool) -> Self {
+        self.is_apart = is_outside;
         self
     }
 
     /// Writes the line.
     pub(super) fn end(self) {
-        // Counted only where there can be so many.
+        // A shorter line cannot exceed the limit, so it is not split.
         let may_be_long = self.text.len() >= 2 * MOST_WORDS;
         if may_be_long && split(&self.text).len() > MOST_WORDS {
             let message = format!(
@@ -403,12 +402,14 @@ impl<'a> Line<'a> {
         self.lines.push(&self.text, Some(&self.shape), self.origin);
     }
 
-    /// Writes a line that means nothing while the Runtime API has turned off what it is about.
+    /// Writes the line, but leaves it out of the reload signature. This is for lines that have no effect while the
+    /// Runtime API has disabled their feature.
     pub(super) fn end_apart(self) {
         self.lines.push(&self.text, None, self.origin);
     }
 
-    /// Writes nothing, but gives the line of a server, which the Runtime API may be able to add and remove.
+    /// Converts the line to a [`ServerLine`] without writing it. `is_dynamic` means that the Runtime API can add and
+    /// remove the server.
     pub(super) fn of_server(self, is_dynamic: bool) -> ServerLine {
         ServerLine {
             text: self.text.into(),
@@ -417,7 +418,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// What was written so far, without its indent.
+    /// Returns the line so far, without indentation.
     pub(super) fn text(&self) -> &str {
         self.text.trim_start()
     }

@@ -1,10 +1,11 @@
-//! From a spec to the configuration of one node's HAProxy: pure, total and deterministic.
+//! Renders a spec as the HAProxy configuration of one node.
 //!
-//! The same spec and node give the same bytes, so that equal digests mean equal behaviour. Each line remembers the
-//! spec path that it came from, so that what HAProxy says of a line can be said of the spec; and values that HAProxy can
-//! change while it runs are known apart from the rest.
-//! Nothing here reads a file or asks the machine, though templates are expanded elsewhere ([`TemplateEngine`]); hafleet's own
-//! `global` section is added only when a file is written ([`Prelude`]).
+//! Rendering is deterministic: the same spec and node produce the same bytes, so equal digests imply equal behaviour.
+//! Each line records the spec path that it came from, so that HAProxy's errors can be reported against the spec. Values
+//! that the Runtime API can change are left out of the [`ReloadSignature`].
+//!
+//! This module does no I/O, and delegates template expansion to a [`TemplateEngine`]. hafleet's own `global` section,
+//! the [`Prelude`], is added only when the file is written.
 
 mod access;
 mod acme;
@@ -78,30 +79,32 @@ use given::Names;
 use kinds::Kinds;
 use lines::Lines;
 
-/// The servers of a configuration that somebody wrote, in its order.
+/// Returns the servers that a configuration text defines, in order.
 pub fn servers_in_text(text: &str) -> Vec<RawServer> {
     raw_servers::in_text(text, &[])
 }
 
-/// Which address families a wildcard bind can listen on. A property of the machine, not of the spec.
+/// The address families that a wildcard bind listens on. They depend on the machine, not on the spec.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Families {
-    /// IPv4 and IPv6, each on a socket of its own: on one that has both, IPv4 clients look like `::ffff:192.0.2.1`.
+    /// IPv4 and IPv6, on separate sockets. A dual-stack socket would report IPv4 clients as `::ffff:192.0.2.1`.
     #[default]
     Both,
-    /// IPv4 only: the kernel was started without IPv6, where opening an IPv6 socket fails.
+    /// IPv4 only, because IPv6 is disabled in the kernel and opening an IPv6 socket would fail.
     Ipv4,
 }
 
-/// Whether HAProxy, unless told otherwise, asks TLS servers for the name that its clients ask for, and wants their certificates to have it.
+/// Whether HAProxy by default forwards the client's host name to TLS servers as SNI, and verifies their certificates
+/// against it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AutomaticSni {
-    /// Up to 3.2, which ask for none.
+    /// HAProxy 3.2 and older send no SNI by default.
     #[default]
     Never,
-    /// 3.3: servers of the file only, and `add server` does not take the words that forbid it.
+    /// HAProxy 3.3 does so only for servers in the configuration file, and `add server` rejects the keywords that
+    /// disable it.
     InFile,
-    /// From 3.4 on.
+    /// HAProxy 3.4 and newer do so for all servers.
     Always,
 }
 
@@ -115,28 +118,26 @@ impl AutomaticSni {
     }
 }
 
-/// The first version in which `add server` takes a cookie.
+/// The first version whose `add server` accepts a cookie.
 const WITH_COOKIES: Version = Version::new(3, 0, 0);
-/// The first version in which `add backend` and `del backend` can be relied on: 3.4.0 has them, and ends itself at times.
+/// The first version with reliable `add backend` and `del backend`. 3.4.0 has both commands, but sometimes crashes.
 pub const WITH_BACKENDS: Version = Version::new(3, 4, 4);
 
-/// What a configuration depends on besides the spec and the node.
+/// The properties of a machine and its HAProxy that affect rendering.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// The kernel's address families.
     pub families: Families,
-    /// What HAProxy does of itself.
     pub automatic_sni: AutomaticSni,
-    /// How it knows servers where hashing is consistent.
+    /// How consistent hashing identifies servers.
     pub known_by: KnownBy,
-    /// Whether servers with cookies can come while HAProxy runs.
+    /// Whether servers with cookies can be added at runtime.
     pub takes_cookies: bool,
-    /// Whether backends can, and certificates with them.
+    /// Whether backends can be added at runtime. This also enables adding certificates at runtime.
     pub takes_backends: bool,
 }
 
 impl Machine {
-    /// That of a machine with `families` whose HAProxy has `version`, if it has one.
+    /// Derives the properties from the HAProxy `version`, which is `None` if HAProxy is not installed.
     pub fn new(families: Families, version: Option<Version>) -> Self {
         Self {
             families,
@@ -148,15 +149,15 @@ impl Machine {
     }
 }
 
-/// A spec that cannot be rendered for a node, and where its faults are. Permanent: it fails until the spec changes.
+/// The reasons why a spec cannot be rendered for a node. The error is permanent: only a change of the spec fixes it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(transparent)]
 pub struct RenderError(#[from] pub Findings);
 
-/// The configuration of `spec` for `node`, on a machine with both address families. A template is expanded in `engine`.
+/// Renders `spec` for `node`, assuming the default [`HaproxyPlatform`].
 ///
 /// # Errors
-/// What cannot be written: a value with control characters, a host or path with no meaning, or a fault in the template.
+/// Fails if a value contains control characters, a host or path is invalid, or the template cannot be expanded.
 pub fn render(
     spec: &Spec,
     node: &NodeContext,
@@ -165,46 +166,46 @@ pub fn render(
     render_on(spec, node, Machine::default(), engine)
 }
 
-/// The configuration of `spec` for `node` on `machine`.
+/// Renders `spec` for `node` on `platform`.
 ///
 /// # Errors
-/// As [`render`].
+/// See [`render`].
 pub fn render_on(
     spec: &Spec,
     node: &NodeContext,
-    machine: Machine,
+    platform: Machine,
     engine: &dyn TemplateEngine,
 ) -> Result<Rendered, RenderError> {
-    render_with(spec, node, machine, &Held::default(), engine, None)
+    render_with(spec, node, platform, &Held::default(), engine, None)
 }
 
-/// The configuration of `spec` for `node`, which holds certificates of the fleet. What is as in the `last` one of this node is taken
-/// from there.
+/// Renders `spec` for `node` with the fleet's `certificates`, reusing the unchanged parts of the node's `previous`
+/// rendering.
 pub fn render_with(
     spec: &Spec,
     node: &NodeContext,
-    machine: Machine,
-    held: &Held,
+    platform: Machine,
+    certificates: &Held,
     engine: &dyn TemplateEngine,
-    last: Option<&Rendered>,
+    previous: Option<&Rendered>,
 ) -> Result<Rendered, RenderError> {
-    let (mut rendered, names) = render_text(spec, node, machine, held, engine, last)?;
+    let (mut rendered, file_registry) = render_text(spec, node, platform, certificates, engine, previous)?;
     if acme::is_asked(spec) {
-        if let Some(fault) = acme::fault(rendered.frame()) {
-            return Err(Findings::from(fault).into());
+        if let Some(diagnostic) = acme::fault(rendered.frame()) {
+            return Err(Findings::from(diagnostic).into());
         }
-        rendered.look_up(acme::map(spec, held));
+        rendered.look_up(acme::map(spec, certificates));
     }
-    let given = names.into_files(spec, rendered.frame(), held, last)?;
-    if !given.is_empty() {
-        rendered.take(given);
+    let spec_files = file_registry.into_files(spec, rendered.frame(), certificates, previous)?;
+    if !spec_files.is_empty() {
+        rendered.take(spec_files);
     }
     let lists = rendered.files.iter().map(|file| file.text.as_str());
-    let given = rendered.given.iter();
-    let given = given.filter(|file| file.is_certificate_list());
-    let lists = lists.chain(given.map(|file| &**file.text()));
+    let spec_files = rendered.given.iter();
+    let spec_files = spec_files.filter(|file| file.is_certificate_list());
+    let lists = lists.chain(spec_files.map(|file| &**file.text()));
     let texts: Vec<_> = lists.chain([rendered.frame.as_str()]).collect();
-    rendered.certificates = held.used_in(&texts);
+    rendered.certificates = certificates.used_in(&texts);
     if let Some(limit) = spec.global.hard_stop_after {
         rendered.patience = match limit.duration() {
             Duration::ZERO => Duration::MAX,
@@ -217,122 +218,122 @@ pub fn render_with(
 fn render_text(
     spec: &Spec,
     node: &NodeContext,
-    machine: Machine,
-    held: &Held,
+    platform: Machine,
+    certificates: &Held,
     engine: &dyn TemplateEngine,
-    last: Option<&Rendered>,
+    previous: Option<&Rendered>,
 ) -> Result<(Rendered, Names), RenderError> {
-    let mut names = Names::of(spec);
-    let mut whole = |origin: &str, text: &str| {
+    let mut file_registry = Names::of(spec);
+    let mut render_verbatim = |origin: &str, text: &str| {
         no_nul(origin, text)?;
-        let rendered = Rendered::from_text(&names.resolve(text), origin);
-        Ok((rendered, std::mem::take(&mut names)))
+        let rendered = Rendered::from_text(&file_registry.resolve(text), origin);
+        Ok((rendered, std::mem::take(&mut file_registry)))
     };
     if let Some(text) = &spec.haproxy_cfg {
-        return whole("haproxy_cfg", text);
+        return render_verbatim("haproxy_cfg", text);
     }
     if let Some(source) = &spec.template {
-        let text = template::expand(source, spec, node, held, engine)?;
-        return whole("template", &text);
+        let text = template::expand(source, spec, node, certificates, engine)?;
+        return render_verbatim("template", &text);
     }
     no_double_bind(spec, node)?;
-    let authorities = names.of_authorities(spec);
-    let mut lines = Lines::naming(names);
+    let ca_files = file_registry.of_authorities(spec);
+    let mut lines = Lines::naming(file_registry);
     process::global(&mut lines, &spec.global, http3::needs_right(spec));
     let defaults = process::defaults(&mut lines, &spec.global, &spec.defaults);
-    let mut kinds = match machine.takes_backends {
+    let mut backend_templates = match platform.takes_backends {
         true => Kinds::inheriting(&lines, defaults, &spec.defaults.raw),
         false => Kinds::default(),
     };
-    let names = spec
+    let backend_names = spec
         .backends
         .iter()
         .map(|backend| backend.name.as_str())
         .collect();
-    let mut beside = Beside::default();
+    let mut aux_files = Beside::default();
     let tls_port = tls_port(spec);
-    let moving = spec.virtual_routers().map(|(address, _)| address).collect();
-    for (index, item) in spec.frontends.iter().enumerate() {
-        let place = frontend::Place {
+    let vips = spec.virtual_routers().map(|(address, _)| address).collect();
+    for (index, frontend) in spec.frontends.iter().enumerate() {
+        let context = frontend::Place {
             node,
-            families: machine.families,
-            held,
-            takes_certificates: machine.takes_backends,
+            families: platform.families,
+            held: certificates,
+            takes_certificates: platform.takes_backends,
             is_logged: process::is_logged(&spec.global, &spec.defaults),
             tls_port,
             answers_issuers: acme::is_asked(spec),
-            moving: &moving,
-            backends: &names,
+            moving: &vips,
+            backends: &backend_names,
         };
         let path = format!("frontends[{index}]");
-        frontend::frontend(&mut lines, &path, item, place, &mut beside);
+        frontend::frontend(&mut lines, &path, frontend, context, &mut aux_files);
     }
-    let stripped = strip::lengths(&spec.frontends);
+    let strip_lengths = strip::lengths(&spec.frontends);
     let frontends = spec.frontends.iter();
-    let led_to = frontends.flat_map(Frontend::backends).collect();
+    let routed_backends = frontends.flat_map(Frontend::backends).collect();
     let mut backends = Vec::new();
-    let last = last.into_iter().flat_map(|last| last.backends.iter());
-    let last: BTreeMap<_, _> = last.map(|last| (last.name.as_str(), last)).collect();
+    let previous = previous.into_iter().flat_map(|previous| previous.backends.iter());
+    let previous: BTreeMap<_, _> = previous.map(|previous| (previous.name.as_str(), previous)).collect();
     let has_agent = |raw: &[String]| raw.iter().any(|line| line.contains("agent-"));
-    let is_agent_default = has_agent(&spec.defaults.raw);
+    let has_default_agent_check = has_agent(&spec.defaults.raw);
     let default_lines = spec.defaults.raw.iter().flat_map(|text| text.lines());
     let has_default_server = default_lines
         .map(str::trim_start)
         .any(|line| line.starts_with("default-server"));
-    for (index, item) in spec.backends.iter().enumerate() {
+    for (index, backend) in spec.backends.iter().enumerate() {
         let context = backend::Context {
             node,
-            machine,
-            has_agent_check: is_agent_default || has_agent(&item.raw),
+            machine: platform,
+            has_agent_check: has_default_agent_check || has_agent(&backend.raw),
             has_default_server,
-            stripped: &stripped,
-            led_to: &led_to,
-            authorities: &authorities,
-            last: last.get(item.name.as_str()).copied(),
+            stripped: &strip_lengths,
+            led_to: &routed_backends,
+            authorities: &ca_files,
+            last: previous.get(backend.name.as_str()).copied(),
         };
         let path = format!("backends[{index}]");
         backends.push(backend::backend(
             &mut lines,
             &path,
-            item,
+            backend,
             context,
-            &mut beside,
-            &mut kinds,
+            &mut aux_files,
+            &mut backend_templates,
         ));
     }
     if let Some(text) = &spec.raw {
         lines.verbatim("raw", "", "\n");
         lines.verbatim("raw", "", text);
     }
-    kinds.write(&mut lines);
+    backend_templates.write(&mut lines);
     let mut built = lines.finish().map_err(Findings)?;
-    let names = std::mem::take(&mut built.names);
+    let file_registry = std::mem::take(&mut built.names);
     let frontends = spec.frontends.iter();
-    // A raw line has the last word.
-    let frontends = frontends.filter(|item| !item.raw.iter().any(|line| line.contains("maxconn")));
-    let limits = frontends.filter_map(|item| Some((item.name.clone(), item.maxconn?)));
-    let mut rendered = Rendered::from_built(built, backends, beside);
+    // A `maxconn` in a raw line overrides the field.
+    let frontends = frontends.filter(|frontend| !frontend.raw.iter().any(|line| line.contains("maxconn")));
+    let limits = frontends.filter_map(|frontend| Some((frontend.name.clone(), frontend.maxconn?)));
+    let mut rendered = Rendered::from_built(built, backends, aux_files);
     rendered.frontend_limits = limits.collect();
     let frontends = spec.frontends.iter();
     rendered.shared_rates = frontends.flat_map(SharedRate::all_of).collect();
-    Ok((rendered, names))
+    Ok((rendered, file_registry))
 }
 
-/// One digest for the body, the maps and the files that came with the spec, if there are any.
-fn digest(body: &str, maps: &[RenderedMap], given: &[GivenFile]) -> Digest {
-    let mut all = Cow::Borrowed(body);
+/// Returns a digest that covers the body, the maps and the spec files.
+fn digest(body: &str, maps: &[RenderedMap], spec_files: &[GivenFile]) -> Digest {
+    let mut input = Cow::Borrowed(body);
     for map in maps {
-        all.to_mut()
+        input.to_mut()
             .push_str(&format!("\0{}\0{}", map.name, map.text()));
     }
-    for file in given {
-        all.to_mut()
+    for file in spec_files {
+        input.to_mut()
             .push_str(&format!("\0{}\0{}", file.name(), file.digest()));
     }
-    Digest::of(all.as_bytes())
+    Digest::of(input.as_bytes())
 }
 
-/// The port at which browsers are to speak TLS: 443 where that is bound or none is, or else the first that is.
+/// Returns the port for HTTPS redirects: 443 if it has a TLS bind or no TLS bind exists, otherwise the first TLS port.
 fn tls_port(spec: &Spec) -> u16 {
     const USUAL: u16 = 443;
     let frontends = spec.frontends.iter();
@@ -346,10 +347,10 @@ fn tls_port(spec: &Spec) -> u16 {
     first.copied().unwrap_or(USUAL)
 }
 
-/// Refuses two binds that are one on this node, since `node` stands for an address that another bind names. HAProxy
-/// would take both and spread connections over the two frontends.
+/// Rejects two binds that resolve to the same address on this node, because one says `node` and the other gives the
+/// node's address. HAProxy would accept both and split the connections between the two frontends.
 fn no_double_bind(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
-    let mut taken = BTreeMap::new();
+    let mut bound = BTreeMap::new();
     for (index, frontend) in spec.frontends.iter().enumerate() {
         for (bind_index, bind) in frontend.binds.iter().enumerate() {
             let path = format!("frontends[{index}].binds[{bind_index}]");
@@ -358,7 +359,7 @@ fn no_double_bind(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
                 BindAddress::Node => node.address,
                 BindAddress::Ip(address) => address,
             };
-            if let Some(first) = taken.insert((address, bind.port), path.clone()) {
+            if let Some(first) = bound.insert((address, bind.port), path.clone()) {
                 let message = format!(
                     "on node {} this bind resolves to {address} port {}, which {first} already binds",
                     node.id, bind.port
@@ -378,8 +379,8 @@ fn no_nul(path: &str, text: &str) -> Result<(), RenderError> {
     Ok(())
 }
 
-/// Notes a `text` at `path` that is no name. Names also stand where HAProxy reads more than a word, so that quoting
-/// alone would not do.
+/// Reports an error at `path` unless `text` is a valid name. Quoting is not enough, because names also appear inside
+/// HAProxy expressions.
 fn expect_name(lines: &mut Lines, path: &str, text: &str) {
     if !is_name(text) {
         lines.fault(

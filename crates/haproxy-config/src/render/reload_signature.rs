@@ -1,4 +1,7 @@
-//! What of a configuration only a reload can change, section by section.
+//! Per-section digests of the parts of a configuration that only a reload can change.
+//!
+//! Agents store the signature in `applied.json`. If a new release computes a different signature for a body that has
+//! also changed, the upgrade reloads HAProxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,11 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::{begins_section, plain_words};
 
-/// What the header of a backend's section begins with.
 const BACKEND: &str = "backend ";
 
-/// A configuration without what the Runtime API can change: two renderings with equal signatures differ at most in the
-/// addresses, ports and weights of servers that both have.
+/// A fingerprint of a configuration that ignores whatever the Runtime API can change, such as the addresses, ports and
+/// weights of servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReloadSignature {
@@ -20,10 +22,10 @@ pub struct ReloadSignature {
 }
 
 impl ReloadSignature {
-    /// The signature of a configuration in which changeable values are blanked out already.
-    pub(super) fn of(shape: &str) -> Self {
+    /// Computes the signature of `signature_text`, in which values that can change at runtime are already masked.
+    pub(super) fn of(signature_text: &str) -> Self {
         let mut sections: Vec<(String, String)> = Vec::new();
-        for line in shape.lines() {
+        for line in signature_text.lines() {
             let mut words = line.split_whitespace();
             let first = words.next().unwrap_or_default();
             if begins_section(first) {
@@ -31,6 +33,7 @@ impl ReloadSignature {
                 let header = format!("{first} {name}").trim_end().to_owned();
                 sections.push((header, String::new()));
             } else if sections.is_empty() && !first.is_empty() {
+                // This label is stored and compared, so it must not be reworded.
                 sections.push(("the beginning".to_owned(), String::new()));
             }
             if let Some((_, text)) = sections.last_mut() {
@@ -38,28 +41,28 @@ impl ReloadSignature {
                 text.push('\n');
             }
         }
-        let digested =
+        let to_digest =
             |(header, text): (String, String)| (header, Digest::of(text.trim_end().as_bytes()));
         Self {
-            sections: sections.into_iter().map(digested).collect(),
+            sections: sections.into_iter().map(to_digest).collect(),
         }
     }
 
-    /// Has `files` belong to it, by their names: HAProxy reads them when it starts.
+    /// Adds the names and digests of files that HAProxy reads only at startup.
     pub(super) fn add<'f>(&mut self, files: impl Iterator<Item = (&'f str, Digest)>) {
         let files = files.map(|(name, digest)| (name.to_owned(), digest));
         self.sections.extend(files);
     }
 
-    /// How `self` differs from the `earlier` one, in words for people; nothing when they are equal.
+    /// Describes how `self` differs from `earlier`, or returns `None` if the two are equivalent.
     pub fn difference_from(&self, earlier: &Self) -> Option<String> {
         if self == earlier {
             return None;
         }
         let (old, new) = (earlier.by_header(), self.by_header());
-        let keys_without = |some: &BTreeMap<&str, Vec<Digest>>,
+        let keys_without = |sections: &BTreeMap<&str, Vec<Digest>>,
                             others: &BTreeMap<&str, Vec<Digest>>| {
-            let keys = some.keys().filter(|key| !others.contains_key(*key));
+            let keys = sections.keys().filter(|key| !others.contains_key(*key));
             keys.map(|key| (*key).to_owned()).collect::<Vec<_>>()
         };
         let changed = new
@@ -71,30 +74,31 @@ impl ReloadSignature {
             ("added", keys_without(&new, &old)),
             ("removed", keys_without(&old, &new)),
         ];
-        let mut words = String::new();
+        let mut description = String::new();
         for (verb, headers) in parts {
-            append(&mut words, verb, &headers);
+            append(&mut description, verb, &headers);
         }
-        if words.is_empty() {
+        if description.is_empty() {
             let order = self.order();
             if order.is_some() && order == earlier.order() {
                 return None;
             }
-            words.push_str("section order changed");
+            description.push_str("section order changed");
         }
-        Some(words)
+        Some(description)
     }
 
-    /// The sections whose order means something; none where backends may inherit from different defaults.
+    /// Returns the sections whose order matters, which are all but the backends. Returns `None` if backends may inherit
+    /// from different `defaults` sections, because their order then matters too.
     fn order(&self) -> Option<Vec<&(String, Digest)>> {
         let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND);
-        let mut behind = self.sections.iter().skip_while(|it| !is_backend(it));
-        let is_plain = !behind.any(|(header, _)| header.starts_with("defaults"));
-        let others = self.sections.iter().filter(|it| !is_backend(it));
-        is_plain.then(|| others.collect())
+        let mut from_first_backend = self.sections.iter().skip_while(|section| !is_backend(section));
+        let has_same_defaults = !from_first_backend.any(|(header, _)| header.starts_with("defaults"));
+        let others = self.sections.iter().filter(|section| !is_backend(section));
+        has_same_defaults.then(|| others.collect())
     }
 
-    /// The backends that have a section.
+    /// Returns the names of all `backend` sections.
     pub fn backends(&self) -> BTreeSet<&str> {
         let sections = self.sections.iter();
         sections
@@ -102,28 +106,28 @@ impl ReloadSignature {
             .collect()
     }
 
-    /// The same without the sections of `backends`.
+    /// Returns a copy without the sections of `backends`.
     #[must_use]
     pub fn without(&self, backends: &BTreeSet<&str>) -> Self {
-        let is_one = |header: &str| {
+        let is_excluded = |header: &str| {
             let name = header.strip_prefix(BACKEND);
             name.is_some_and(|name| backends.contains(name))
         };
-        let others = self.sections.iter().filter(|(header, _)| !is_one(header));
+        let others = self.sections.iter().filter(|(header, _)| !is_excluded(header));
         Self {
             sections: others.cloned().collect(),
         }
     }
 
-    /// Whether sections called `name`, such as `backend name` and `listen name`, are there and are what they were.
+    /// Returns whether the sections called `name`, such as `backend name` and `listen name`, exist and are unchanged.
     pub fn has_same_sections(&self, earlier: &Self, name: &str) -> bool {
-        let of = |signature: &Self| -> Vec<(String, Digest)> {
+        let named_sections = |signature: &Self| -> Vec<(String, Digest)> {
             let sections = signature.sections.iter();
             let named = sections.filter(|(header, _)| plain_words(header).get(1) == Some(&name));
             named.cloned().collect()
         };
-        let now = of(self);
-        !now.is_empty() && now == of(earlier)
+        let current = named_sections(self);
+        !current.is_empty() && current == named_sections(earlier)
     }
 
     fn by_header(&self) -> BTreeMap<&str, Vec<Digest>> {
@@ -135,20 +139,20 @@ impl ReloadSignature {
     }
 }
 
-/// Adds `frontend web and backend app changed` to a sentence, naming at most four.
-fn append(words: &mut String, verb: &str, headers: &[String]) {
+/// Appends a clause such as `frontend web and backend app changed`, naming at most four sections.
+fn append(description: &mut String, verb: &str, headers: &[String]) {
     let Some((last, others)) = headers.split_last() else {
         return;
     };
-    if !words.is_empty() {
-        words.push_str("; ");
+    if !description.is_empty() {
+        description.push_str("; ");
     }
-    let named = match others.len() {
+    let subject = match others.len() {
         0 => last.clone(),
         1..=3 => format!("{} and {last}", others.join(", ")),
-        more => format!("{} and {} others", others[..3].join(", "), more - 2),
+        count => format!("{} and {} others", others[..3].join(", "), count - 2),
     };
-    let _ = write!(words, "{named} {verb}");
+    let _ = write!(description, "{subject} {verb}");
 }
 
 #[cfg(test)]
@@ -156,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_difference_names_sections() {
+    fn difference_names_sections() {
         let before =
             ReloadSignature::of("global\n  maxconn 1\nfrontend web\n  bind :1\nbackend old\n");
         let after =
@@ -169,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_order_is_a_difference_unless_it_is_that_of_backends() {
+    fn section_order_matters_except_for_backends() {
         let differ = |before: &str, after: &str| {
             let [before, after] = [before, after].map(ReloadSignature::of);
             after.difference_from(&before).is_some()
@@ -189,21 +193,21 @@ mod tests {
     }
 
     #[test]
-    fn backends_are_found_and_left_out() {
-        let found = ReloadSignature::of("defaults\nbackend a\n  b\nbackend ab\nlisten c\n");
-        assert_eq!(found.backends(), ["a", "ab"].into());
+    fn lists_and_removes_backends() {
+        let signature = ReloadSignature::of("defaults\nbackend a\n  b\nbackend ab\nlisten c\n");
+        assert_eq!(signature.backends(), ["a", "ab"].into());
         let others = ReloadSignature::of("defaults\nbackend ab\nlisten c\n");
-        assert_eq!(found.without(&["a", "c"].into()), others);
+        assert_eq!(signature.without(&["a", "c"].into()), others);
     }
 
     #[test]
-    fn many_sections_are_counted() {
+    fn long_section_list_is_abbreviated() {
         let text: String = (0..9).map(|n| format!("backend b{n}\n")).collect();
-        let words = ReloadSignature::of(&text)
+        let description = ReloadSignature::of(&text)
             .difference_from(&ReloadSignature::of(""))
             .unwrap();
         assert_eq!(
-            words,
+            description,
             "backend b0, backend b1, backend b2 and 6 others added"
         );
     }

@@ -1,4 +1,4 @@
-//! What a spec became for one node.
+//! The result of rendering a spec for one node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,17 +25,18 @@ use crate::certificates::{Held, HeldCertificate};
 use crate::text::{plain_words, without_blanks};
 use crate::version::IDLE_CLOSE;
 
-/// Words of `global` that have HAProxy look after its own processes (Configuration Manual, section 3.1).
+/// The `global` keywords of master-worker mode (Configuration Manual, section 3.1).
 const MASTER: [&str; 2] = ["master-worker", "mworker-max-reloads"];
-/// Before a line that has such a word, where an agent does it.
+/// The prefix that comments out a master-worker line when the agent manages the HAProxy process.
+///
+/// Do not reword it: see [`RenderedConfig::comment_out`].
 const LEFT_TO_AGENT: &str = "    # left to hafleet's agent:";
 
-/// The configuration of one node, without hafleet's own `global` section.
+/// The configuration of one node, without the [`Prelude`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rendered {
-    // What is long is shared by clones, of which each change makes some.
+    // Each change clones this struct several times, so the large fields are shared.
     body: Arc<String>,
-    /// The body without the lines of the spec's own servers.
     pub(super) frame: Arc<String>,
     digest: Digest,
     maps: Vec<RenderedMap>,
@@ -56,40 +57,40 @@ pub struct Rendered {
 }
 
 impl Rendered {
-    /// The configuration's text.
+    /// Returns the configuration text.
     pub fn body(&self) -> &str {
         &self.body
     }
 
-    /// The same without the lines of the spec's own servers, which are nearly all of a large configuration and say nothing but where
-    /// servers are and how they are spoken to.
+    /// Returns the body without the lines of the spec's structured servers. Those lines make up most of a large
+    /// configuration, and only give server addresses and options.
     pub fn frame(&self) -> &str {
         &self.frame
     }
 
-    /// The digest of [`Self::body`] and of [`Self::maps`].
+    /// Returns the digest of the body, the maps and the spec files.
     pub fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// The digest of each backend's health check, of those that have one.
+    /// Returns the digest of each health check, by backend name.
     pub fn checks(&self) -> BTreeMap<String, Digest> {
         let backends = self.backends.iter();
         let checks = backends.filter_map(|backend| Some((backend.name.clone(), backend.check?)));
         checks.collect()
     }
 
-    /// The maps that its routes are kept in, in the order in which entries are to be added.
+    /// Returns the generated maps, in the order in which new entries must be added.
     pub fn maps(&self) -> &[RenderedMap] {
         &self.maps
     }
 
-    /// The frontends that count the requests of blocked clients, each in a table of its own name.
+    /// Returns the frontends that count requests from blocked clients. Each has a stick table named after it.
     pub fn counting(&self) -> &[String] {
         &self.counting
     }
 
-    /// The names and contents of the files that belong to it: maps, lists of certificates, and pages.
+    /// Returns the name and content of each generated file: maps, crt-lists and error pages.
     pub fn files_beside(&self) -> Vec<(String, String)> {
         let maps = self.maps.iter().map(|map| (map.file_name(), map.text()));
         let files = self.files.iter();
@@ -97,64 +98,65 @@ impl Rendered {
         maps.chain(files).collect()
     }
 
-    /// The files that came with the spec, as far as HAProxy reads them.
+    /// Returns the spec's files that HAProxy reads.
     pub fn given(&self) -> &[GivenFile] {
         &self.given
     }
 
-    /// The names of the files of the spec that HAProxy reads with it.
+    /// Returns the names of [`Self::spec_files`].
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
         self.given.iter().map(GivenFile::name)
     }
 
-    /// The spec path behind line `line` of the body, counted from 1: such as `frontends[0].binds[1]`,
-    /// `backends[0].servers[3]`, `frontends[0].raw[2]`, `template`, `haproxy_cfg` or `raw`; empty for a line that
-    /// stands for the whole.
+    /// Returns the spec path of the body's 1-based `line`, such as `frontends[0].binds[1]`, `backends[0].servers[3]`,
+    /// `frontends[0].raw[2]`, `template`, `haproxy_cfg` or `raw`. The path is empty for a line that belongs to the spec
+    /// as a whole.
     pub fn origin(&self, line: usize) -> Option<String> {
         let origin = self.origins.get(line.checked_sub(1)?);
         origin.map(Origin::to_string)
     }
 
-    /// Whether a part of it is in the author's own words, which may name any file and any variable.
+    /// Returns whether any line was copied unchecked from the spec. Such lines may reference any file or variable.
     pub fn has_verbatim(&self) -> bool {
         self.origins.iter().any(Origin::is_verbatim)
     }
 
-    /// Returns the lines of the body that are in the author's own words.
+    /// Returns the lines of the body that were copied unchecked from the spec.
     pub fn verbatim_lines(&self) -> impl Iterator<Item = &str> {
         let lines = self.body.lines().zip(self.origins.iter());
         lines.filter_map(|(line, origin)| origin.is_verbatim().then_some(line))
     }
 
-    /// Where the configuration listens on TCP, as far as its text tells: of binds in raw text, those on plain addresses.
+    /// Returns the TCP listeners that can be derived from the text. Raw binds are included only if they have a literal
+    /// address.
     pub fn listeners(&self) -> &[Listener] {
         &self.listeners
     }
 
-    /// The spec path of the bind that makes `listener`.
+    /// Returns the spec path of the bind that creates `listener`.
     pub fn origin_of_listener(&self, listener: &Listener) -> Option<String> {
         let line = self.body.lines().position(|line| {
-            let found = listener::in_line(line);
-            found.iter().any(|found| found.is_same_place(listener))
+            let listeners = listener::in_line(line);
+            listeners.iter().any(|other| other.is_same_place(listener))
         });
         self.origin(line? + 1)
     }
 
-    /// The servers that the spec has, by backend in the spec's order and by name in it. Servers in raw text are not
-    /// among them: [`Self::written`].
+    /// Returns the structured servers, with backends in spec order and servers in name order. See [`Self::raw_servers`]
+    /// for the others.
     pub fn servers(&self) -> impl Iterator<Item = &RenderedServer> {
         let backends = self.backends.iter();
         backends.flat_map(|backend| backend.servers.iter().map(Arc::as_ref))
     }
 
-    /// The servers that raw text, a template or a whole configuration has, in the order of the text. Conditions (`.if`) are not
-    /// looked at.
+    /// Returns the servers in `raw` fields, a template or `haproxy_cfg`, in text order. Conditional blocks (`.if`) are
+    /// not evaluated.
     pub fn written(&self) -> &[RawServer] {
         &self.written
     }
 
-    /// How long a process needs at most to learn the stick tables of the one before it: that one has as long to begin with it, over
-    /// `peers` (Configuration Manual, section 3.5).
+    /// Returns the longest time that a new process needs to learn the old process's stick tables over `peers`. The old
+    /// process has this long to start the transfer (Configuration Manual, section 3.5).
     pub fn teaching_time(&self) -> Duration {
         const LONGEST: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
@@ -162,40 +164,41 @@ impl Rendered {
         if has_peers { LONGEST } else { Duration::ZERO }
     }
 
-    /// Most connections at once to each frontend of which the spec says it (`maxconn`).
+    /// Returns the `maxconn` of each frontend for which the spec sets one.
     pub fn frontend_limits(&self) -> &BTreeMap<String, u32> {
         &self.frontend_limits
     }
 
-    /// The rate limits for which load balancers tell each other what they have counted.
+    /// Returns the rate limits whose counters are shared between nodes.
     pub fn shared_rates(&self) -> &[SharedRate] {
         &self.shared_rates
     }
 
-    /// The backends that the spec has.
+    /// Returns the spec's structured backends.
     pub fn backends(&self) -> &[RenderedBackend] {
         &self.backends
     }
 
-    /// The servers of a whole text that can be changed while HAProxy runs, by backend.
+    /// Returns the servers of a template or `haproxy_cfg` that can be changed at runtime, by backend.
     pub fn changeable_backends(&self) -> &ChangeableBackends {
         &self.changeable_backends
     }
 
-    /// Asks for a server's admin state, as operators do; whether there is such a server. Maintenance stands in the
-    /// configuration (`disabled`), so that HAProxy comes up with it. For drain there is no word: who starts HAProxy
-    /// has to tell it.
+    /// Sets a server's admin state, and returns whether the server exists.
+    ///
+    /// Maintenance is written into the configuration as `disabled`, so that HAProxy starts in that state. Drain has no
+    /// keyword, so the caller must set it through the Runtime API after a start.
     pub fn set_admin(&mut self, backend: &str, server: &str, admin: AdminState) -> bool {
-        let is_it = |item: &Arc<RenderedServer>| *item.name == *server;
+        let has_name = |candidate: &Arc<RenderedServer>| *candidate.name == *server;
         let mut backends = self.backends.iter().enumerate();
-        let found = backends.find(|(_, item)| item.name == backend);
-        let place = found.and_then(|(at, item)| Some((at, item.servers.iter().position(is_it)?)));
-        let Some((of, at)) = place else {
+        let entry = backends.find(|(_, candidate)| candidate.name == backend);
+        let position = entry.and_then(|(index, candidate)| Some((index, candidate.servers.iter().position(has_name)?)));
+        let Some((backend_index, server_index)) = position else {
             return self.ask_written(backend, server, admin);
         };
-        let found = Arc::make_mut(&mut Arc::make_mut(&mut self.backends)[of].servers[at]);
-        let before = std::mem::replace(&mut found.admin, admin);
-        let was_disabled = before == AdminState::Maint;
+        let target = Arc::make_mut(&mut Arc::make_mut(&mut self.backends)[backend_index].servers[server_index]);
+        let previous = std::mem::replace(&mut target.admin, admin);
+        let was_disabled = previous == AdminState::Maint;
         if was_disabled != (admin == AdminState::Maint) {
             admin::disable(
                 Arc::make_mut(&mut self.body),
@@ -209,129 +212,134 @@ impl Rendered {
     }
 
     fn ask_written(&mut self, backend: &str, server: &str, admin: AdminState) -> bool {
-        let mut written = self.written.iter();
-        let found = written.position(|item| item.backend == backend && item.name == server);
-        let Some(found) = found else {
+        let mut servers = self.written.iter();
+        let index = servers.position(|candidate| candidate.backend == backend && candidate.name == server);
+        let Some(index) = index else {
             return false;
         };
-        let found = &mut Arc::make_mut(&mut self.written)[found];
-        found.asked = Some(admin);
-        raw_servers::put(Arc::make_mut(&mut self.body), found);
+        let target = &mut Arc::make_mut(&mut self.written)[index];
+        target.asked = Some(admin);
+        raw_servers::put(Arc::make_mut(&mut self.body), target);
         self.digest = digest(&self.body, &self.maps, &self.given);
         true
     }
 
-    /// Has `map` belong to it, which its lines name.
+    /// Adds a map that the body references.
     pub(super) fn look_up(&mut self, map: RenderedMap) {
         self.maps.push(map);
         self.digest = digest(&self.body, &self.maps, &self.given);
     }
 
-    /// That issuers of certificates look for a proof where it does not listen, if they do.
+    /// Returns a warning if the spec uses HTTP-01 challenges but no frontend listens on port 80 without TLS.
     pub fn unheard_issuers(&self) -> Option<Finding> {
-        /// Where they ask (RFC 8555, section 8.3).
+        /// The port on which ACME CAs validate (RFC 8555, section 8.3).
         const PORT: u16 = 80;
-        let is_asked = self.maps.iter().any(|map| map.name == acme::MAP);
-        let is_heard = |listener: &Listener| listener.port == PORT && !listener.tls;
+        let uses_http_challenge = self.maps.iter().any(|map| map.name == acme::MAP);
+        let can_serve_challenge = |listener: &Listener| listener.port == PORT && !listener.tls;
         let message = format!(
             "ACME HTTP-01 challenges arrive on port {PORT} without TLS, but no frontend listens \
              there: add a bind, unless a proxy in front of this fleet forwards them"
         );
-        (is_asked && !self.listeners.iter().any(is_heard))
+        (uses_http_challenge && !self.listeners.iter().any(can_serve_challenge))
             .then(|| Finding::new("certificates", message))
     }
 
-    /// Has `given` belong to it, files that came with the spec.
-    pub(super) fn take(&mut self, given: Vec<GivenFile>) {
-        let read_once = given.iter().filter(|file| file.usage().is_none());
+    /// Attaches the spec's files. Those that cannot be updated at runtime become part of the reload signature.
+    pub(super) fn take(&mut self, spec_files: Vec<GivenFile>) {
+        let startup_files = spec_files.iter().filter(|file| file.usage().is_none());
         self.reload_signature
-            .add(read_once.map(|file| (file.name(), file.digest())));
-        self.digest = digest(&self.body, &self.maps, &given);
-        self.given = given;
+            .add(startup_files.map(|file| (file.name(), file.digest())));
+        self.digest = digest(&self.body, &self.maps, &spec_files);
+        self.given = spec_files;
     }
 
-    /// Leaves out what has HAProxy look after its own processes, for an agent that does so itself.
+    /// Comments out the master-worker keywords, for an agent that manages the HAProxy process itself.
     pub fn without_master(&mut self) {
-        let is_it = |words: &[&str]| words.first().is_some_and(|word| MASTER.contains(word));
-        self.leave_out(&MASTER, is_it, LEFT_TO_AGENT);
+        let is_match = |words: &[&str]| words.first().is_some_and(|word| MASTER.contains(word));
+        self.leave_out(&MASTER, is_match, LEFT_TO_AGENT);
     }
 
-    /// Leaves out the option that this HAProxy is too old for: clients on kept-alive connections can lose a request at a reload.
+    /// Comments out `option idle-close-on-response` for an HAProxy that does not support it. Clients on keep-alive
+    /// connections may then lose a request during a reload.
     pub fn without_idle_close(&mut self) {
-        let is_it = |words: &[&str]| words.join(" ").trim_start_matches("no ") == IDLE_CLOSE;
-        self.leave_out(&[IDLE_CLOSE], is_it, "    # not known to this HAProxy:");
+        let is_match = |words: &[&str]| words.join(" ").trim_start_matches("no ") == IDLE_CLOSE;
+        self.leave_out(&[IDLE_CLOSE], is_match, "    # not known to this HAProxy:");
     }
 
-    /// Makes comments of lines, with `why` before each, so that all lines keep their numbers. Each has one of `words` in it.
-    fn leave_out(&mut self, words: &[&str], is_it: impl Fn(&[&str]) -> bool, why: &str) {
-        let may_be_there = |text: &&str| text.split(' ').all(|word| self.frame.contains(word));
-        if !words.iter().any(may_be_there) {
+    /// Comments out the lines that satisfy `is_match` by prepending `prefix`, which preserves line numbers. Every such
+    /// line must contain one of `keywords`.
+    ///
+    /// The released prefixes must not be reworded, because they are part of the digest. After an upgrade, an unchanged
+    /// digest is what prevents a reload if the previous release computed the [`ReloadSignature`] differently, as 0.2.0
+    /// did for templates and `haproxy_cfg`.
+    fn leave_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
+        let may_occur = |text: &&str| text.split(' ').all(|word| self.frame.contains(word));
+        if !keywords.iter().any(may_occur) {
             return;
         }
         let lines = self
             .body
             .lines()
-            .map(|line| match is_it(&plain_words(line)) {
-                true => format!("{why} {}\n", line.trim()),
+            .map(|line| match is_match(&plain_words(line)) {
+                true => format!("{prefix} {}\n", line.trim()),
                 false => format!("{line}\n"),
             });
         self.body = Arc::new(lines.collect());
         self.digest = digest(&self.body, &self.maps, &self.given);
     }
 
-    /// What [`Self::without_master`] left out, as warnings.
+    /// Returns a warning for each line that [`Self::disable_master_worker`] commented out.
     pub fn left_to_agent(&self) -> Vec<Finding> {
         let lines = self.body.lines().enumerate();
-        let left = lines.filter_map(|(index, line)| {
-            let words = line.strip_prefix(LEFT_TO_AGENT)?.trim();
+        let warnings = lines.filter_map(|(index, line)| {
+            let directive = line.strip_prefix(LEFT_TO_AGENT)?.trim();
             let message = format!(
-                "{words} is ignored: it applies when HAProxy runs as a service, but here the agent \
+                "{directive} is ignored: it applies when HAProxy runs as a service, but here the agent \
                  starts and supervises HAProxy"
             );
             Some(Finding::new(self.origin(index + 1)?, message))
         });
-        left.collect()
+        warnings.collect()
     }
 
-    /// The fleet's certificates that it names.
+    /// Returns the fleet certificates that the configuration references.
     pub fn certificates(&self) -> &[HeldCertificate] {
         &self.certificates
     }
 
-    /// The binds whose certificates can come and go while HAProxy runs.
+    /// Returns the crt-lists whose certificates can be added and removed at runtime.
     pub fn certificate_lists(&self) -> &[CertificateList] {
         &self.certificate_lists
     }
 
-    /// The same with the certificates that are `held` now, in the same files as those before them.
-    pub fn with_certificates(&self, held: &Held) -> Self {
-        let newest = |before: &HeldCertificate| held.get(before.name()).unwrap_or(before).clone();
+    /// Returns a copy that uses the current version of each certificate in `installed`. The paths do not change.
+    pub fn with_certificates(&self, installed: &Held) -> Self {
+        let newest = |previous: &HeldCertificate| installed.get(previous.name()).unwrap_or(previous).clone();
         Self {
             certificates: self.certificates.iter().map(newest).collect(),
             ..self.clone()
         }
     }
 
-    /// How long connections to a server may go on that was removed from `backend`: the backend's `drain_timeout`, or the spec's
-    /// `hard_stop_after`.
+    /// Returns how long connections to a server that was removed from `backend` may stay open: the backend's
+    /// `drain_timeout`, or else the spec's `hard_stop_after`.
     pub fn patience(&self, backend: &str) -> Duration {
         let mut backends = self.backends.iter();
-        let backend = backends.find(|known| known.name == backend);
-        let own = backend.and_then(|backend| backend.patience);
-        own.unwrap_or(self.patience)
+        let backend = backends.find(|candidate| candidate.name == backend);
+        let timeout = backend.and_then(|backend| backend.patience);
+        timeout.unwrap_or(self.patience)
     }
 
-    /// What of the configuration only a reload can change.
     pub fn reload_signature(&self) -> &ReloadSignature {
         &self.reload_signature
     }
 
-    /// The whole file: hafleet's own `global` section, then the body. HAProxy merges the `global` sections.
+    /// Returns the complete file: the prelude followed by the body. HAProxy merges the two `global` sections.
     pub fn file(&self, prelude: &Prelude) -> String {
         format!("{prelude}{}", self.body)
     }
 
-    /// The same for people who read it: with the contents of the maps as comments behind it.
+    /// Returns the complete file for display, with the maps appended as comments.
     pub fn preview(&self, prelude: &Prelude) -> String {
         let maps = self.maps().iter().map(|map| {
             let lines: Vec<_> = map
@@ -344,24 +352,24 @@ impl Rendered {
         format!("{}{}", self.file(prelude), maps.collect::<String>())
     }
 
-    /// The configuration `text`, which stands at `origin` in the spec.
+    /// Wraps a complete configuration `text` whose spec path is `origin`.
     pub fn from_text(text: &str, origin: &str) -> Self {
         let mut body = text.to_owned();
         if !body.ends_with('\n') {
             body.push('\n');
         }
-        let (changeable_backends, lines) = changeable_servers::find(&body);
+        let (changeable_backends, server_lines) = changeable_servers::find(&body);
         let others = body.lines().enumerate();
-        let others = others.filter(|(index, _)| !lines.contains(index));
-        // Blanks mean nothing, so that another number of them is no reason to reload.
+        let others = others.filter(|(index, _)| !server_lines.contains(index));
+        // Normalise whitespace, so that reformatting does not cause a reload.
         let others = others.map(|(_, line)| without_blanks(line));
         let others = others.filter(|line| !line.is_empty());
-        let shape: String = others.map(|line| line + "\n").collect();
+        let signature_text: String = others.map(|line| line + "\n").collect();
         let built = Built {
             origins: vec![Origin::Path(origin.to_owned()); body.lines().count()],
             frame: body.clone(),
             text: body,
-            shape,
+            shape: signature_text,
             names: Names::default(),
         };
         Self {
@@ -370,13 +378,13 @@ impl Rendered {
         }
     }
 
-    pub(super) fn from_built(built: Built, backends: Vec<RenderedBackend>, beside: Beside) -> Self {
+    pub(super) fn from_built(built: Built, backends: Vec<RenderedBackend>, aux_files: Beside) -> Self {
         let Beside {
             maps,
             files,
             certificate_lists,
             counting,
-        } = beside;
+        } = aux_files;
         Self {
             changeable_backends: ChangeableBackends::new(),
             written: Arc::new(match raw_servers::may_be_in(&built.frame) {
