@@ -87,7 +87,7 @@ impl Template {
         let mut output = Bounded(Vec::new());
         template.render_captured_to(Value::from(Serde(self.variables)), &mut output)?;
         String::from_utf8(output.0)
-            .map_err(|_| TemplateError::plain("its output is not UTF-8".to_owned()))
+            .map_err(|_| TemplateError::plain("template output is not UTF-8".to_owned()))
     }
 }
 
@@ -121,7 +121,7 @@ fn block_lines_vanish() -> Result<SyntaxConfig, Error> {
 fn quoted(value: &Value) -> Result<String, Error> {
     quote_word(&value.to_string()).ok_or_else(|| {
         let message = format!(
-            "{value:?} has a control character, which no configuration of HAProxy can hold"
+            "{value:?} contains a control character, which is not allowed in an HAProxy configuration"
         );
         Error::new(ErrorKind::InvalidOperation, message)
     })
@@ -131,10 +131,10 @@ impl From<Error> for TemplateError {
     fn from(error: Error) -> Self {
         let message = match error.kind() {
             ErrorKind::OutOfFuel => {
-                format!("it takes more than {MAX_STEPS} steps, which is the limit, and was ended")
+                format!("template exceeded the limit of {MAX_STEPS} steps")
             }
             ErrorKind::WriteFailure => {
-                format!("it writes more than {MAX_OUTPUT} bytes, which is the limit, and was ended")
+                format!("template output exceeded the limit of {MAX_OUTPUT} bytes")
             }
             kind => match error.detail() {
                 Some(detail) => format!("{kind}: {detail}"),

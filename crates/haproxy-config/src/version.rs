@@ -46,7 +46,7 @@ impl FromStr for Version {
 
     /// Reads what `haproxy -v` and `show info` give, such as `2.6.12-1+deb12u4`.
     fn from_str(text: &str) -> Result<Self, TextError> {
-        let refused = || TextError::new(text, "is not a version of HAProxy");
+        let refused = || TextError::new(text, "is not an HAProxy version");
         let plain = text.split(['-', '+', '~']).next().unwrap_or_default();
         let mut numbers = plain.split('.').map(str::parse::<u16>);
         let mut next = || numbers.next().transpose().map_err(|_| refused());

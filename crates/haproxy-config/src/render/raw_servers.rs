@@ -40,7 +40,7 @@ impl RawServer {
             return None;
         }
         let mut rest = self.text.as_str();
-        for _ in ["server", "its name", "its address"] {
+        for _ in ["server", "name", "address"] {
             rest = rest.trim_start();
             let word = rest.find(char::is_whitespace).unwrap_or(rest.len());
             let (word, behind) = rest.split_at(word);

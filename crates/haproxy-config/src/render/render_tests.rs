@@ -143,7 +143,7 @@ pub(super) fn structure(rendered: &Rendered) -> Vec<(usize, String)> {
 fn everything_a_spec_can_say_is_written() {
     let found = rendered(FULL);
     assert_eq!(found.body(), FULL_TEXT);
-    assert_eq!(found, rendered(FULL), "the same again");
+    assert_eq!(found, rendered(FULL), "rendering is deterministic");
     let maps = found.maps().iter();
     let maps: Vec<_> = maps.map(|map| (map.file_name(), map.text())).collect();
     let expected = [
@@ -386,13 +386,13 @@ fn servers_that_can_come_and_go_take_no_reload() {
     ];
     for more in fixed {
         let of = |servers: &str| rendered(&text(servers, more)).reload_signature().clone();
-        assert_ne!(of(&one(1)), of(""), "{more}: servers stay");
+        assert_ne!(of(&one(1)), of(""), "{more}: removing a server needs a reload");
     }
     let http = "health_check: {type: http}";
     for (more, is_apart) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let of = |more: &str| rendered(&text(&one(1), more)).reload_signature().clone();
         let (off, on) = (of(more), of(&format!("{more}, {http}")));
-        assert_eq!(off == on, is_apart, "{more}: checks come and go");
+        assert_eq!(off == on, is_apart, "{more}: toggling health checks");
     }
     let weighed = |weight| {
         rendered(&text(&one(weight), "balance: source"))
@@ -402,7 +402,7 @@ fn servers_that_can_come_and_go_take_no_reload() {
     assert_ne!(
         weighed(1),
         weighed(2),
-        "a static algorithm takes no weights at run time"
+        "a static algorithm cannot change weights at runtime"
     );
 }
 
@@ -446,7 +446,7 @@ fn a_broken_template_is_told_with_its_line() {
         (
             "{% for a in range(10000) %}{% for b in range(10000) %}{{ b }}{% endfor %}{% endfor %}",
             "",
-            "ended",
+            "exceeded the limit",
         ),
         (
             "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}",
@@ -502,12 +502,12 @@ fn maintenance_stands_in_the_configuration() {
     assert_eq!(
         found.reload_signature(),
         plain.reload_signature(),
-        "it takes no reload"
+        "maintenance needs no reload"
     );
     assert!(found.set_admin("app", "a", AdminState::Ready));
     assert_eq!(found, plain);
     assert!(found.set_admin("app", "a", AdminState::Drain));
-    assert_eq!(found.body(), plain.body(), "there is no word for it");
+    assert_eq!(found.body(), plain.body(), "drain has no keyword");
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn a_general_route_that_stands_first_keeps_its_precedence() {
     let found = looked_up(&tables, "a.com", "/.well-known/x");
     assert_eq!(found.as_deref(), Some("acme"));
     assert_eq!(tables.paths.len(), 3);
-    assert!(compile(&routes, 2).is_none(), "too many stay rules");
+    assert!(compile(&routes, 2).is_none(), "the entry limit is enforced");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn what_is_found_says_how_much_of_the_path_to_take_off() {
     let tables = compile(&routes, 100).unwrap();
     let found = |path| looked_up(&tables, "a.com", path);
     assert_eq!(found("/api/x").as_deref(), Some("api/4"));
-    assert_eq!(found("/x").as_deref(), Some("api"), "nothing to take off");
+    assert_eq!(found("/x").as_deref(), Some("api"), "nothing to strip");
 }
 
 fn any_route() -> impl Strategy<Value = Route> {

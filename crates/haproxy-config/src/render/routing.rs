@@ -32,7 +32,7 @@ pub(super) fn routes(
         let (host, prefix) = (item.host.as_deref(), item.path_prefix.as_deref());
         Condition::new(lines, &origin, host, prefix);
         if strip::length(item).is_some() && !place.backends.contains(item.backend.as_str()) {
-            let message = "only a backend of the spec can have a prefix taken off: define it under `backends`";
+            let message = "a prefix can only be stripped for a structured backend: define the backend under `backends`";
             lines.fault(&format!("{origin}.strip_prefix"), message);
         }
     }
