@@ -1,4 +1,4 @@
-//! Which certificates a node holds, as values.
+//! The fleet certificates that are installed on a node, and their paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,18 +9,18 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 
 use crate::render::quote_word;
 
-/// A certificate of the fleet, as it was taken apart already.
+/// A parsed fleet certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetCertificate {
-    /// What binds call it.
+    /// The name by which binds refer to the certificate.
     pub name: CertificateName,
-    /// The certificate, its chain and its key, in HAProxy's order.
+    /// The certificate, its chain and its key, in the order that HAProxy expects.
     pub pem: Confidential,
-    /// The SHA-1 of the certificate in hexadecimal, which is how HAProxy says what it serves.
+    /// The SHA-1 fingerprint in hexadecimal, by which HAProxy reports the certificate that it serves.
     pub sha1: String,
 }
 
-/// A certificate of the fleet in its file on this node. Cheap to clone.
+/// A fleet certificate with its path on this node. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldCertificate(Arc<InFile>);
 
@@ -40,33 +40,33 @@ impl HeldCertificate {
         }))
     }
 
-    /// What binds call it.
+    /// Returns the name by which binds refer to the certificate.
     pub fn name(&self) -> &CertificateName {
         &self.0.certificate.name
     }
 
-    /// Its file, as HAProxy's configuration and its runtime socket call it.
+    /// Returns the path that the configuration and the Runtime API use.
     pub fn path(&self) -> &str {
         &self.0.path
     }
 
-    /// The certificate, its chain and its key.
+    /// Returns the certificate, its chain and its key.
     pub fn pem(&self) -> &Confidential {
         &self.0.certificate.pem
     }
 
-    /// The digest of [`Self::pem`], by which a changed chain or key shows when the certificate is the same.
+    /// Returns the digest of [`Self::pem`]. Unlike the fingerprint, it also changes with the chain or key.
     pub fn digest(&self) -> Digest {
         self.0.digest
     }
 
-    /// Whether a process that names the SHA-1 `running` serves this certificate.
-    pub fn is_served_as(&self, running: &str) -> bool {
-        self.0.certificate.sha1.eq_ignore_ascii_case(running)
+    /// Returns whether `sha1`, as HAProxy reports it, is this certificate's fingerprint.
+    pub fn is_served_as(&self, sha1: &str) -> bool {
+        self.0.certificate.sha1.eq_ignore_ascii_case(sha1)
     }
 }
 
-/// All that a node holds.
+/// All fleet certificates on a node, and the thumbprint of the ACME account key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Held {
     dir: String,
@@ -75,7 +75,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// Nothing, in files below `dir`.
+    /// Creates an empty set whose files will be in `dir`.
     pub fn nothing_in(dir: &Path) -> Self {
         Self {
             dir: dir.display().to_string(),
@@ -84,7 +84,7 @@ impl Held {
         }
     }
 
-    /// The same with the thumbprint of the fleet's key for issuers of certificates (RFC 8555, section 8.1).
+    /// Sets the thumbprint of the fleet's ACME account key (RFC 8555, section 8.1).
     #[must_use]
     pub fn proving_by(self, thumbprint: Option<&str>) -> Self {
         Self {
@@ -93,96 +93,98 @@ impl Held {
         }
     }
 
-    /// That thumbprint; none before the fleet has such a key.
+    /// Returns the ACME thumbprint, or `None` until the fleet has an account key.
     pub fn thumbprint(&self) -> Option<&str> {
         self.thumbprint.as_deref()
     }
 
-    /// `certificates` in the place of these. Those that are as they were are not digested again.
+    /// Returns a copy that holds exactly `certificates`. Unchanged certificates are not hashed again.
     pub fn with(&self, certificates: Vec<FleetCertificate>) -> Self {
-        let held = |certificate: FleetCertificate| {
+        let install = |certificate: FleetCertificate| {
             let name = certificate.name.to_string();
-            let before = self.by_name.get(&name);
-            let same = before.filter(|before| before.0.certificate == certificate);
-            let held = same.cloned();
-            let held = held.unwrap_or_else(|| HeldCertificate::new(&self.dir, certificate));
-            (name, held)
+            let previous = self.by_name.get(&name);
+            let unchanged = previous.filter(|previous| previous.0.certificate == certificate);
+            let installed = unchanged.cloned();
+            let installed = installed.unwrap_or_else(|| HeldCertificate::new(&self.dir, certificate));
+            (name, installed)
         };
         Self {
-            by_name: certificates.into_iter().map(held).collect(),
+            by_name: certificates.into_iter().map(install).collect(),
             dir: self.dir.clone(),
             thumbprint: self.thumbprint.clone(),
         }
     }
 
-    /// These and `more`, which are none of them.
-    pub fn and(&self, more: impl IntoIterator<Item = FleetCertificate>) -> Self {
-        let mut all = self.clone();
-        for certificate in more {
+    /// Returns a copy that also holds the `additional` certificates.
+    pub fn and(&self, additional: impl IntoIterator<Item = FleetCertificate>) -> Self {
+        let mut extended = self.clone();
+        for certificate in additional {
             let name = certificate.name.to_string();
-            let held = HeldCertificate::new(&self.dir, certificate);
-            all.by_name.insert(name, held);
+            let installed = HeldCertificate::new(&self.dir, certificate);
+            extended.by_name.insert(name, installed);
         }
-        all
+        extended
     }
 
-    /// All of them, by their names.
+    /// Iterates over the certificates in name order.
     pub fn iter(&self) -> impl Iterator<Item = &HeldCertificate> {
         self.by_name.values()
     }
 
-    /// Whether `certificate` is one of them, as it is.
+    /// Returns whether the set has exactly this version of `certificate`.
     pub fn has(&self, certificate: &HeldCertificate) -> bool {
         self.by_name.get(certificate.name().as_str()) == Some(certificate)
     }
 
-    /// The one of that name.
     pub fn get(&self, name: &CertificateName) -> Option<&HeldCertificate> {
         self.by_name.get(name.as_str())
     }
 
-    /// Whether a configuration is the same with these as with `others`: they are in the same files, whatever they are.
-    pub fn is_rendered_as(&self, others: &Self) -> bool {
-        self.dir == others.dir
-            && self.thumbprint == others.thumbprint
-            && self.by_name.keys().eq(others.by_name.keys())
+    /// Returns whether both sets render the same configuration. That depends on the paths and the thumbprint, but not
+    /// on the certificates' content.
+    pub fn is_rendered_as(&self, other: &Self) -> bool {
+        self.dir == other.dir
+            && self.thumbprint == other.thumbprint
+            && self.by_name.keys().eq(other.by_name.keys())
     }
 
-    /// Whether one of them is in the file `path`.
+    /// Returns whether `path` is the file of one of the certificates.
     pub fn has_file(&self, path: &str) -> bool {
         let name = path.rsplit('/').next().unwrap_or_default();
         self.by_name
             .get(name)
-            .is_some_and(|held| held.path() == path)
+            .is_some_and(|installed| installed.path() == path)
     }
 
-    /// The file that a bind means by `name`: the fleet's certificate of that name, or else one of `node_dir`.
+    /// Returns the path for `name` in a bind: the fleet certificate of that name, or else a file in `node_dir`.
     pub fn resolve(&self, name: &str, node_dir: &str) -> String {
         match self.by_name.get(name) {
-            Some(held) => held.path().to_owned(),
+            Some(installed) => installed.path().to_owned(),
             None => format!("{node_dir}/{name}"),
         }
     }
 
-    /// Those whose files a configuration and its lists name, whether a bind, a template or raw text put them there.
+    /// Returns the certificates whose paths occur in `texts`, which are a configuration and its crt-lists. This
+    /// includes references in templates and raw lines.
     pub fn used_in(&self, texts: &[&str]) -> Vec<HeldCertificate> {
         let mut names = BTreeSet::new();
-        let beginnings = self.beginnings();
+        let prefixes = self.beginnings();
         let pairs = texts
             .iter()
-            .flat_map(|text| beginnings.iter().map(move |beginning| (*text, beginning)));
-        for (text, beginning) in pairs {
-            for (at, _) in text.match_indices(beginning.as_str()) {
-                let rest = &text[at + beginning.len()..];
+            .flat_map(|text| prefixes.iter().map(move |prefix| (*text, prefix)));
+        for (text, prefix) in pairs {
+            for (offset, _) in text.match_indices(prefix.as_str()) {
+                let rest = &text[offset + prefix.len()..];
                 let end = rest.find(|c| !is_of_name(c)).unwrap_or(rest.len());
                 names.insert(&rest[..end]);
             }
         }
-        let held = names.into_iter().filter_map(|name| self.by_name.get(name));
-        held.cloned().collect()
+        let installed = names.into_iter().filter_map(|name| self.by_name.get(name));
+        installed.cloned().collect()
     }
 
-    /// What paths of ours begin with: plain, and as they are quoted where a directory has odd characters.
+    /// Returns the directory prefix of the certificate paths, plus its quoted form if the directory has special
+    /// characters.
     fn beginnings(&self) -> Vec<String> {
         if self.by_name.is_empty() {
             return Vec::new();
@@ -194,7 +196,6 @@ impl Held {
     }
 }
 
-/// Whether `c` may be a part of a certificate's name.
 fn is_of_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-_.@+".contains(c)
 }

@@ -1,4 +1,4 @@
-//! What unit tests of several modules begin with.
+//! Fixtures shared by the unit tests.
 
 use crate::template::{Template, TemplateEngine, TemplateError};
 

@@ -1,9 +1,16 @@
-//! HAProxy's configuration: pure, values in and values out.
+//! Converts between hafleet specs and HAProxy configurations.
 //!
-//! [`mod@render`] makes that of a node out of a spec, and [`mod@import`] a spec out of one. [`template`] is the engine of those who
-//! write all of it themselves, [`partial`] leaves out what a machine cannot have, [`dry_run`] all but what decides on requests. All read it through [`text`].
+//! The crate does no I/O. Files and processes are handled by `hafleet-haproxy`.
 //!
-//! It leaves to others: files and processes (`hafleet-haproxy`).
+//! - [`mod@render`] turns a spec into the configuration of one node, a [`render::RenderedConfig`]. Its
+//!   [`render::ReloadSignature`] determines whether a change needs a reload.
+//! - [`mod@import`] turns an existing `haproxy.cfg` into a spec.
+//! - [`template`] expands Jinja templates, for users who write the whole configuration themselves.
+//! - [`patterns`] computes runtime updates for maps and ACL lists.
+//! - [`partial`] removes the binds that a machine cannot currently open.
+//! - [`dry_run`] reduces a configuration to its routing rules, for routing tests.
+//!
+//! All of them parse HAProxy's syntax with [`text`].
 
 pub mod certificates;
 pub mod dry_run;

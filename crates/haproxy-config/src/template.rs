@@ -1,8 +1,8 @@
-//! Templates in Jinja. How much an engine computes is up to who writes the template, so that programs expand them in a child
-//! ([`TemplateEngine`]).
+//! Jinja templates. A template's author controls how much work it does, so callers expand it in a child process through
+//! a [`TemplateEngine`].
 //!
-//! The filter `quote` makes any value one word of the configuration. A variable that does not exist is an error, files
-//! cannot be included, and a template that runs too long or writes too much is ended.
+//! The `quote` filter turns any value into a single configuration word. Undefined variables are errors, files cannot be
+//! included, and expansion is aborted if it takes too many steps or produces too much output.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,44 +14,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::render::quote_word;
 
-/// Steps after which a template is ended: below a second's work, and 20 times what 10,000 servers need.
+/// The step limit: under a second of work, and 20 times what 10,000 servers need.
 const MAX_STEPS: u64 = 10_000_000;
 
-/// Bytes after which a template's output is ended.
+/// The output limit in bytes.
 pub const MAX_OUTPUT: usize = 64 * 1024 * 1024;
 
-/// A template with all that it sees.
+/// A template together with its inputs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Template {
-    /// Its text.
     pub source: String,
-    /// Its variables, by their names.
+    /// A JSON object with one entry per variable.
     pub variables: serde_json::Value,
-    /// What `certificate(name)` finds, if there is that function.
+    /// The data for `certificate(name)`. If `None`, that function is not defined.
     pub certificates: Option<CertificateFiles>,
 }
 
-/// Where certificates are.
+/// The certificate paths that a template can look up.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CertificateFiles {
-    /// The files of those that the fleet has, by their names.
+    /// The paths of fleet certificates, by name.
     pub fleet: BTreeMap<String, String>,
-    /// The directory of all others.
+    /// The node's directory for all other certificates.
     pub dir: String,
 }
 
-/// What is wrong with a template.
+/// A template failed to expand, or exceeded a limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub struct TemplateError {
-    /// In which of its lines, from 1, if it is in one.
+    /// The 1-based line in the template, if known.
     pub line: Option<usize>,
-    /// What it is, or which limit was reached.
     pub message: String,
 }
 
 impl TemplateError {
-    /// `message`, of no line.
     pub fn plain(message: String) -> Self {
         Self {
             line: None,
@@ -61,18 +58,18 @@ impl TemplateError {
 }
 
 impl Template {
-    /// What it amounts to, as `engine` finds out.
+    /// Expands the template with `engine`.
     ///
     /// # Errors
-    /// The fault, or the limit that it reached.
+    /// Fails if the template is invalid or exceeds a limit.
     pub fn expand(self, engine: &dyn TemplateEngine) -> Result<String, TemplateError> {
         engine.expand(self)
     }
 
-    /// The same in this process.
+    /// Expands the template in the current process.
     ///
     /// # Errors
-    /// As [`Self::expand`].
+    /// See [`Self::expand`].
     pub fn expand_here(self) -> Result<String, TemplateError> {
         let mut environment = Environment::new();
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
@@ -91,12 +88,12 @@ impl Template {
     }
 }
 
-/// Where templates are expanded.
+/// An environment that expands templates, such as a sandboxed child process.
 pub trait TemplateEngine {
-    /// What `template` amounts to.
+    /// Returns the output of `template`.
     ///
     /// # Errors
-    /// The fault, or the limit that it reached.
+    /// Fails if the template is invalid or exceeds a limit.
     fn expand(&self, template: Template) -> Result<String, TemplateError>;
 }
 
@@ -109,7 +106,7 @@ impl CertificateFiles {
     }
 }
 
-/// A line that has only a block tag leaves nothing behind, as people expect of configuration templates.
+/// Returns a syntax in which a line with only a block tag produces no output, as is usual for configuration templates.
 fn block_lines_vanish() -> Result<SyntaxConfig, Error> {
     SyntaxConfig::builder()
         .trim_blocks(true)
@@ -148,7 +145,7 @@ impl From<Error> for TemplateError {
     }
 }
 
-/// Output that refuses to grow without end.
+/// A buffer that fails writes beyond [`MAX_OUTPUT`].
 struct Bounded(Vec<u8>);
 
 impl io::Write for Bounded {

@@ -1,4 +1,4 @@
-//! Versions of HAProxy, and what not all of them know.
+//! HAProxy version numbers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,22 +7,20 @@ use hafleet_model::TextError;
 
 hafleet_model::serde_as_text!(Version);
 
-/// An option that came to 2.4 and 2.5 with a later release of each.
+/// An option that was backported to 2.4 and 2.5, so their early releases lack it.
 pub const IDLE_CLOSE: &str = "option idle-close-on-response";
 
-/// A version of HAProxy.
+/// An HAProxy version, without any distribution suffix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// The first number.
     pub major: u16,
-    /// The second number; even ones are supported for long.
+    /// Even numbers are LTS releases.
     pub minor: u16,
-    /// The third number; 0 for development versions such as `3.1-dev5`.
+    /// 0 for development versions such as `3.1-dev5`.
     pub patch: u16,
 }
 
 impl Version {
-    /// `MAJOR.MINOR.PATCH`.
     pub const fn new(major: u16, minor: u16, patch: u16) -> Self {
         Self {
             major,
@@ -31,7 +29,7 @@ impl Version {
         }
     }
 
-    /// The oldest version that hafleet drives.
+    /// The oldest version that hafleet supports.
     pub const OLDEST: Self = Self::new(2, 4, 0);
 }
 
@@ -44,16 +42,16 @@ impl fmt::Display for Version {
 impl FromStr for Version {
     type Err = TextError;
 
-    /// Reads what `haproxy -v` and `show info` give, such as `2.6.12-1+deb12u4`.
+    /// Parses a version as `haproxy -v` and `show info` print it, such as `2.6.12-1+deb12u4`.
     fn from_str(text: &str) -> Result<Self, TextError> {
-        let refused = || TextError::new(text, "is not an HAProxy version");
-        let plain = text.split(['-', '+', '~']).next().unwrap_or_default();
-        let mut numbers = plain.split('.').map(str::parse::<u16>);
-        let mut next = || numbers.next().transpose().map_err(|_| refused());
+        let invalid = || TextError::new(text, "is not an HAProxy version");
+        let upstream = text.split(['-', '+', '~']).next().unwrap_or_default();
+        let mut numbers = upstream.split('.').map(str::parse::<u16>);
+        let mut next = || numbers.next().transpose().map_err(|_| invalid());
         let (major, minor, patch) = (next()?, next()?, next()?);
         Ok(Self {
-            major: major.ok_or_else(refused)?,
-            minor: minor.ok_or_else(refused)?,
+            major: major.ok_or_else(invalid)?,
+            minor: minor.ok_or_else(invalid)?,
             patch: patch.unwrap_or(0),
         })
     }

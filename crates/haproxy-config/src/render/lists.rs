@@ -1,4 +1,4 @@
-//! Networks and numbers of a frontend, as maps: they change while HAProxy runs.
+//! Stores a frontend's CIDR lists and numeric settings in maps, so that they can be changed at runtime.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -8,8 +8,9 @@ use hafleet_model::spec::Network;
 use super::lines::Line;
 use super::routes::RenderedMap;
 
-/// The maps of one frontend beside those of its routes. What a map is for is a word without a dot, so that no two frontends have
-/// maps of one name.
+/// The maps of one frontend, other than its route maps.
+///
+/// A map is named `FRONTEND.PURPOSE`. The purpose contains no dot, so names are unique across frontends.
 #[derive(Debug)]
 pub(super) struct Lists<'a> {
     frontend: &'a str,
@@ -17,7 +18,7 @@ pub(super) struct Lists<'a> {
     numbers: Vec<(String, String)>,
 }
 
-/// Whether clients are to be in a list or not.
+/// Whether a condition matches the clients inside or outside a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     In,
@@ -33,7 +34,7 @@ impl<'a> Lists<'a> {
         }
     }
 
-    /// Keeps `networks` for what `purpose` says.
+    /// Stores `networks` in a new map named after `purpose`.
     pub(super) fn keep(&mut self, purpose: &str, networks: &[Network]) -> NetworkList {
         let networks: BTreeSet<_> = networks.iter().collect();
         let map = RenderedMap {
@@ -49,7 +50,7 @@ impl<'a> Lists<'a> {
         list
     }
 
-    /// Keeps `number` under `key`, and adds to `line` what looks it up; `after` goes on with it.
+    /// Stores `number` under `key`, and appends its lookup to `line`, followed by the converters in `after`.
     pub(super) fn number<'l>(
         &mut self,
         line: Line<'l>,
@@ -73,14 +74,14 @@ impl<'a> Lists<'a> {
     }
 }
 
-/// Networks in the file of a map.
+/// The file name of a map of CIDRs.
 #[derive(Debug)]
 pub(super) struct NetworkList(String);
 
 impl NetworkList {
-    /// Adds to `line`, which has its `if` already, that the client is on `side` of it.
-    pub(super) fn ask<'l>(&self, line: Line<'l>, side: Side) -> Line<'l> {
-        let line = line.fixed(match side {
+    /// Appends a condition on the client's membership to `line`, which must already have its `if`.
+    pub(super) fn ask<'l>(&self, line: Line<'l>, membership: Side) -> Line<'l> {
+        let line = line.fixed(match membership {
             Side::In => "{",
             Side::Out => "!{",
         });

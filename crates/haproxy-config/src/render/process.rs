@@ -1,15 +1,16 @@
-//! The `global` and `defaults` sections: the spec's settings, and hafleet's defaults for what it leaves open.
+//! Renders the `global` and `defaults` sections from the spec's settings and hafleet's defaults.
 
 use hafleet_model::spec::{Defaults, Global, TimeSpan, Timeouts};
 
 use super::lines::{Lines, Mark};
 use crate::text::plain_words;
 
-/// How long an old process may finish its connections unless the spec says otherwise: 10 minutes.
+/// The default time that an old process has to finish its connections.
 pub(super) const HARD_STOP_AFTER: TimeSpan = TimeSpan::from_secs(600);
 
-/// Writes the `global` section (Configuration Manual, section 3). HAProxy keeps the right to ports below 1024 if it `binds_low` later on.
-pub(super) fn global(lines: &mut Lines, global: &Global, binds_low: bool) {
+/// Writes the `global` section (Configuration Manual, section 3). With `needs_bind_capability`, HAProxy can still bind
+/// ports below 1024 after dropping root.
+pub(super) fn global(lines: &mut Lines, global: &Global, needs_bind_capability: bool) {
     lines.section("global", "global").end();
     if let Some(maxconn) = global.maxconn {
         lines.line("global.maxconn", "maxconn").word(maxconn).end();
@@ -24,7 +25,7 @@ pub(super) fn global(lines: &mut Lines, global: &Global, binds_low: bool) {
         lines.line("global.group", "group").word(group).end();
     }
     let limit = global.hard_stop_after.unwrap_or(HARD_STOP_AFTER);
-    // Without the line there is no limit.
+    // Zero means no limit, which is HAProxy's default.
     if !limit.duration().is_zero() {
         lines
             .line("global.hard_stop_after", "hard-stop-after")
@@ -37,19 +38,19 @@ pub(super) fn global(lines: &mut Lines, global: &Global, binds_low: bool) {
             .word(span)
             .end();
     }
-    if binds_low {
+    if needs_bind_capability {
         lines.line("global", "setcap cap_net_bind_service").end();
     }
     raw(lines, "global", &global.raw);
 }
 
-/// Writes the `defaults` section (Configuration Manual, section 4). `raw` comes last, so that it can take back what
-/// hafleet chose. Returns where its first line stands.
+/// Writes the `defaults` section (Configuration Manual, section 4), and returns the position after its header. `raw`
+/// comes last, so that it can override hafleet's settings.
 pub(super) fn defaults(lines: &mut Lines, global: &Global, defaults: &Defaults) -> Mark {
     lines.section("defaults", "defaults").end();
-    let begun = lines.mark();
+    let section_start = lines.mark();
     lines.line("defaults", "mode http").end();
-    // Without it, clients on kept-alive connections lose a request at each reload.
+    // Without this option, clients on keep-alive connections lose a request at each reload.
     lines
         .line("defaults", "option idle-close-on-response")
         .end();
@@ -68,31 +69,32 @@ pub(super) fn defaults(lines: &mut Lines, global: &Global, defaults: &Defaults) 
             .word(maxconn)
             .end();
     }
-    let given = &defaults.timeouts;
-    let chosen = Timeouts {
-        connect: given.connect.or(Some(TimeSpan::from_secs(5))),
-        client: given.client.or(Some(TimeSpan::from_secs(30))),
-        server: given.server.or(Some(TimeSpan::from_secs(30))),
-        ..given.clone()
+    let configured = &defaults.timeouts;
+    let effective = Timeouts {
+        connect: configured.connect.or(Some(TimeSpan::from_secs(5))),
+        client: configured.client.or(Some(TimeSpan::from_secs(30))),
+        server: configured.server.or(Some(TimeSpan::from_secs(30))),
+        ..configured.clone()
     };
-    timeouts(lines, "defaults", &chosen);
+    timeouts(lines, "defaults", &effective);
     raw(lines, "defaults", &defaults.raw);
-    begun
+    section_start
 }
 
-/// Whether requests go to the log that `global` names: where nobody says so in `defaults`, they would go nowhere.
+/// Returns whether `global` sets a log target and `defaults` has no `log` line. Requests would then not be logged, so
+/// hafleet enables logging.
 pub(super) fn is_logged(global: &Global, defaults: &Defaults) -> bool {
-    let says = |raw: &[String], is_meant: fn(&[&str]) -> bool| {
+    let has_line = |raw: &[String], is_match: fn(&[&str]) -> bool| {
         let mut lines = raw.iter().flat_map(|text| text.lines());
-        lines.any(|line| is_meant(&plain_words(line)))
+        lines.any(|line| is_match(&plain_words(line)))
     };
-    says(&global.raw, |words| words.first() == Some(&"log"))
-        && !says(&defaults.raw, |words| {
+    has_line(&global.raw, |words| words.first() == Some(&"log"))
+        && !has_line(&defaults.raw, |words| {
             matches!(words, ["log", ..] | ["no", "log", ..])
         })
 }
 
-/// Writes the timeouts that are given.
+/// Writes the timeouts that are set.
 pub(super) fn timeouts(lines: &mut Lines, path: &str, timeouts: &Timeouts) {
     for (keyword, span) in timeouts.given() {
         let origin = format!("{path}.timeouts.{}", keyword.replace('-', "_"));
@@ -104,7 +106,7 @@ pub(super) fn timeouts(lines: &mut Lines, path: &str, timeouts: &Timeouts) {
     }
 }
 
-/// Writes a section's `raw` lines as they are.
+/// Writes a section's `raw` lines verbatim.
 pub(super) fn raw(lines: &mut Lines, path: &str, raw: &[String]) {
     for (index, text) in raw.iter().enumerate() {
         lines.verbatim(&format!("{path}.raw[{index}]"), "    ", text);

@@ -1,62 +1,63 @@
-//! Servers whose lines people wrote themselves: in raw text, in a whole configuration, or by a template.
+//! Servers that are defined in `raw` fields, `haproxy_cfg` or a template.
 //!
-//! Of these the text says everything, and hafleet changes nothing, but what an operator asks: to drain, or to be in
-//! maintenance.
+//! The text fully defines these servers. hafleet only applies an operator's drain or maintenance override to them.
 
 use super::lines::Origin;
 use crate::render::AdminState;
 use crate::text::{sections, split};
 
-/// The keyword (Configuration Manual, section 5.2, `disabled`).
+/// See Configuration Manual, section 5.2.
 const DISABLED: &str = "disabled";
-/// The keyword of a line that makes several servers (Configuration Manual, section 4.2).
+/// The keyword that defines several servers in one line (Configuration Manual, section 4.2).
 const TEMPLATE: &str = "server-template";
-/// The most servers of such a line that can be asked to rest.
+/// The most servers per `server-template` line whose admin state can be overridden.
 const MOST_OF_TEMPLATE: usize = 10_000;
 
-/// A server that stands in text.
+/// A server that is defined by a verbatim `server` or `server-template` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawServer {
-    /// The name of the backend, or of the `listen` section.
+    /// The name of the `backend` or `listen` section.
     pub backend: String,
-    /// The server's name.
     pub name: String,
-    /// What an operator asks of it, if anything.
+    /// The operator's override, if any.
     pub asked: Option<AdminState>,
-    /// What its text makes of it.
+    /// The state that the line itself sets.
     pub own: AdminState,
-    /// Its line in the body, counted from 0, as it was written.
+    /// The 0-based line number in the body. `text` is the original line.
     line: usize,
     text: String,
 }
 
 impl RawServer {
-    /// The line as it is to be: with `disabled` behind the address while maintenance is asked for, so that HAProxy comes up
-    /// with it. None where that would take more than reading words, as behind quotes; HAProxy is then told when it runs.
+    /// Returns the line with `disabled` after the address if the override is maintenance, so that HAProxy starts in
+    /// that state.
+    ///
+    /// Returns `None` if the line needs no change, or cannot be edited safely because it is a template or has quotes.
+    /// In the latter case the state is set through the Runtime API.
     fn line(&self) -> Option<String> {
-        let is_one_of_many = self.text.trim_start().starts_with(TEMPLATE);
-        if self.asked != Some(AdminState::Maint) || self.own == AdminState::Maint || is_one_of_many
+        let is_template = self.text.trim_start().starts_with(TEMPLATE);
+        if self.asked != Some(AdminState::Maint) || self.own == AdminState::Maint || is_template
         {
             return None;
         }
         let mut rest = self.text.as_str();
         for _ in ["server", "name", "address"] {
             rest = rest.trim_start();
-            let word = rest.find(char::is_whitespace).unwrap_or(rest.len());
-            let (word, behind) = rest.split_at(word);
+            let word_end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+            let (word, remainder) = rest.split_at(word_end);
             if word.is_empty() || word.contains(['\\', '"', '\'', '#']) {
                 return None;
             }
-            rest = behind;
+            rest = remainder;
         }
         let (head, tail) = self.text.split_at(self.text.len() - rest.len());
         Some(format!("{head} {DISABLED}{tail}"))
     }
 }
 
-/// The servers of `body` that stand in text, in its order. `origins` tells which lines are the spec's own.
+/// Returns the raw servers of `body` in order. `origins` identifies the lines of structured servers, which are skipped.
 pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
-    let mut found = Vec::new();
+    let mut servers = Vec::new();
     for section in sections(body) {
         let Some(backend) = section.name().filter(|_| has_servers(section.kind())) else {
             continue;
@@ -75,7 +76,7 @@ pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
                 _ => continue,
             };
             let is_disabled = options.iter().any(|word| word == DISABLED);
-            found.extend(names.into_iter().map(|name| RawServer {
+            servers.extend(names.into_iter().map(|name| RawServer {
                 backend: backend.to_owned(),
                 name,
                 asked: None,
@@ -88,10 +89,10 @@ pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
             }));
         }
     }
-    found
+    servers
 }
 
-/// The names that a template makes of `prefix` and a number of servers, or a range of numbers.
+/// Returns the server names that `server-template` generates from `prefix` and a count or range.
 fn numbered(prefix: &str, numbers: Option<&String>) -> Vec<String> {
     let numbers = numbers.map(String::as_str).unwrap_or_default();
     let (first, last) = numbers.split_once('-').unwrap_or(("1", numbers));
@@ -102,28 +103,28 @@ fn numbered(prefix: &str, numbers: Option<&String>) -> Vec<String> {
     numbers.map(|number| format!("{prefix}{number}")).collect()
 }
 
-/// Whether a line of `text` may be a server's.
+/// Returns whether `text` may define a server. This is a fast check with false positives.
 pub(super) fn may_be_in(text: &str) -> bool {
-    let mut first = text
+    let mut keywords = text
         .lines()
         .filter_map(|line| line.split_whitespace().next());
-    first.any(|word| ["server", TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
+    keywords.any(|word| ["server", TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
 }
 
 fn has_servers(kind: &str) -> bool {
     ["backend", "listen"].contains(&kind)
 }
 
-/// Writes the line of `server` into `body` as it is to be now.
+/// Updates the line of `server` in `body` to reflect its override.
 pub(super) fn put(body: &mut String, server: &RawServer) {
     let line = server.line();
     let line = line.as_deref().unwrap_or(&server.text);
-    let mut changed = String::with_capacity(body.len() + DISABLED.len() + 1);
+    let mut updated = String::with_capacity(body.len() + DISABLED.len() + 1);
     for (index, text) in body.lines().enumerate() {
-        changed.push_str(if index == server.line { line } else { text });
-        changed.push('\n');
+        updated.push_str(if index == server.line { line } else { text });
+        updated.push('\n');
     }
-    *body = changed;
+    *body = updated;
 }
 
 #[cfg(test)]

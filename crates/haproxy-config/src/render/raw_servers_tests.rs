@@ -25,7 +25,7 @@ fn found() -> Vec<RawServer> {
 }
 
 #[test]
-fn servers_of_backends_are_found_and_what_looks_like_them_is_not() {
+fn finds_servers_only_in_backend_and_listen_sections() {
     let names: Vec<_> = found()
         .iter()
         .map(|server| format!("{}/{} {}", server.backend, server.name, server.own.as_str()))
@@ -46,20 +46,20 @@ fn servers_of_backends_are_found_and_what_looks_like_them_is_not() {
 }
 
 #[test]
-fn the_specs_own_servers_are_not_among_them() {
+fn structured_servers_are_skipped() {
     let body = "backend app\n    server s1 192.0.2.1:80\n    server s2 192.0.2.2:80\n";
     let origins = [
         Origin::Path("backends[0]".to_owned()),
         Origin::Server("backends[0]".into(), 0),
         Origin::Path("backends[0].raw[0]".to_owned()),
     ];
-    let found = in_text(body, &origins);
-    let names: Vec<_> = found.iter().map(|server| server.name.as_str()).collect();
+    let servers = in_text(body, &origins);
+    let names: Vec<_> = servers.iter().map(|server| server.name.as_str()).collect();
     assert_eq!(names, ["s2"]);
 }
 
 #[test]
-fn maintenance_stands_behind_the_address_and_goes_without_a_trace() {
+fn disabled_is_inserted_after_the_address_and_removed_again() {
     let cases = [
         (
             0,
@@ -68,7 +68,7 @@ fn maintenance_stands_behind_the_address_and_goes_without_a_trace() {
         (1, "\tserver\ts2\t192.0.2.12:80 disabled"),
         (2, "    server s3 192.0.2.13:80 disabled"),
         (3, "    server s4 'unix@/run/a b'"),
-        // One of several that a line makes is told when HAProxy runs.
+        // A `server-template` slot is disabled through the Runtime API instead.
         (5, "    server-template t 3 app.example.com:80"),
         (7, "    server s1 192.0.2.21:80 disabled"),
     ];

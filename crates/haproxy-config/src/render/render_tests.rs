@@ -127,7 +127,7 @@ listen stats
   bind 127.0.0.1:9999
 ";
 
-/// The words of each line, as HAProxy splits them.
+/// Returns the word count and keyword of each line, as HAProxy would split it.
 pub(super) fn structure(rendered: &Rendered) -> Vec<(usize, String)> {
     let lines = rendered.body().lines().map(crate::text::split);
     lines
@@ -140,11 +140,11 @@ pub(super) fn structure(rendered: &Rendered) -> Vec<(usize, String)> {
 }
 
 #[test]
-fn everything_a_spec_can_say_is_written() {
-    let found = rendered(FULL);
-    assert_eq!(found.body(), FULL_TEXT);
-    assert_eq!(found, rendered(FULL), "rendering is deterministic");
-    let maps = found.maps().iter();
+fn renders_a_full_spec() {
+    let config = rendered(FULL);
+    assert_eq!(config.body(), FULL_TEXT);
+    assert_eq!(config, rendered(FULL), "rendering is deterministic");
+    let maps = config.maps().iter();
     let maps: Vec<_> = maps.map(|map| (map.file_name(), map.text())).collect();
     let expected = [
         (
@@ -159,14 +159,14 @@ fn everything_a_spec_can_say_is_written() {
 }
 
 #[test]
-fn each_line_knows_where_it_came_from() {
-    let found = rendered(FULL);
-    let origin_of = |beginning: &str| {
-        let line = found
+fn lines_map_to_spec_paths() {
+    let config = rendered(FULL);
+    let origin_of = |prefix: &str| {
+        let line = config
             .body()
             .lines()
-            .position(|line| line.trim().starts_with(beginning));
-        found.origin(line.unwrap() + 1).unwrap()
+            .position(|line| line.trim().starts_with(prefix));
+        config.origin(line.unwrap() + 1).unwrap()
     };
     assert_eq!(origin_of("log "), "global.raw[0]");
     assert_eq!(origin_of("bind [2001"), "frontends[0].binds[2]");
@@ -181,14 +181,14 @@ fn each_line_knows_where_it_came_from() {
         "frontends[0].timeouts.client"
     );
     assert_eq!(origin_of("listen stats"), "raw");
-    assert_eq!(found.origin(0), None);
-    assert_eq!(found.origin(found.body().lines().count() + 1), None);
+    assert_eq!(config.origin(0), None);
+    assert_eq!(config.origin(config.body().lines().count() + 1), None);
 }
 
 #[test]
-fn listeners_and_servers_are_told() {
-    let found = rendered(FULL);
-    let ports: Vec<_> = found.listeners().iter().map(|l| (l.port, l.tls)).collect();
+fn exposes_listeners_and_servers() {
+    let config = rendered(FULL);
+    let ports: Vec<_> = config.listeners().iter().map(|l| (l.port, l.tls)).collect();
     assert_eq!(
         ports,
         [
@@ -199,37 +199,37 @@ fn listeners_and_servers_are_told() {
             (81, false)
         ]
     );
-    let names: Vec<_> = found.servers().map(|s| &*s.name).collect();
+    let names: Vec<_> = config.servers().map(|s| &*s.name).collect();
     assert_eq!(names, ["a", "b", "c", "d"]);
-    assert_eq!(found.servers().nth(2).unwrap().address, None, "a host name");
+    assert_eq!(config.servers().nth(2).unwrap().address, None, "a host name");
 }
 
 #[test]
-fn without_ipv6_a_wildcard_is_ipv4() {
-    let machine = Machine::new(Families::Ipv4, None);
+fn wildcard_bind_is_ipv4_only_without_ipv6() {
+    let platform = Machine::new(Families::Ipv4, None);
     let loaded = load(FULL).unwrap();
-    let found = render_on(&loaded.spec, &node(), machine, &InProcess).unwrap();
-    assert!(found.body().contains("bind 0.0.0.0:80\n"));
+    let config = render_on(&loaded.spec, &node(), platform, &InProcess).unwrap();
+    assert!(config.body().contains("bind 0.0.0.0:80\n"));
 }
 
 #[test]
-fn kinds_of_backends_stand_behind_all_else() {
+fn backend_templates_come_last() {
     let text = "version: 1\nbackends:\n- {name: a}\n- {name: b, servers: [{name: s, address: 192.0.2.1, port: 80}]}\n\
                 - {name: c, cookie: {name: S}}\n- {name: d, raw: [retries 2]}\n- {name: e, balance: source}\nraw: '# last'\n";
     let body = |text: &str, version: &str| {
-        let machine = Machine::new(Families::Both, Some(version.parse().unwrap()));
+        let platform = Machine::new(Families::Both, Some(version.parse().unwrap()));
         let spec = load(text).unwrap().spec;
-        let found = render_on(&spec, &node(), machine, &InProcess).unwrap();
-        found.body().to_owned()
+        let config = render_on(&spec, &node(), platform, &InProcess).unwrap();
+        config.body().to_owned()
     };
-    let (before, now) = (body(text, "3.4.3"), body(text, "3.4.4"));
-    let kinds = now.strip_prefix(&before).unwrap();
-    assert_eq!(kinds.matches("\ndefaults hafleet-").count(), 2, "{kinds}");
-    let odd = format!("{text}defaults: {{raw: [compression algo gzip]}}\n");
-    assert!(!body(&odd, "3.4.4").contains("hafleet-"));
+    let (without_templates, with_templates) = (body(text, "3.4.3"), body(text, "3.4.4"));
+    let templates = with_templates.strip_prefix(&without_templates).unwrap();
+    assert_eq!(templates.matches("\ndefaults hafleet-").count(), 2, "{templates}");
+    let unsafe_defaults = format!("{text}defaults: {{raw: [compression algo gzip]}}\n");
+    assert!(!body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
 }
 
-/// The names of the servers of `body`, as it has them.
+/// Returns the server names in `body`, in order.
 fn server_names(body: &str) -> Vec<&str> {
     let lines = body.lines().map(str::trim_start);
     let servers = lines.filter_map(|line| line.strip_prefix("server "));
@@ -237,31 +237,31 @@ fn server_names(body: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_first_backup_that_people_name_is_the_first_to_serve() {
+fn backups_keep_their_spec_order() {
     let text = |backups: [&str; 2]| {
-        let [one, two] = backups
+        let [first, second] = backups
             .map(|name| format!("{{name: {name}, address: 192.0.2.9, port: 80, backup: true}}"));
         format!(
-            "version: 1\nbackends: [{{name: app, balance: source, servers: [{one}, {{name: web, address: 192.0.2.1, port: 80}}, {two}]}}]\n"
+            "version: 1\nbackends: [{{name: app, balance: source, servers: [{first}, {{name: web, address: 192.0.2.1, port: 80}}, {second}]}}]\n"
         )
     };
-    let as_given = rendered(&text(["standby", "sorry"]));
-    assert_eq!(server_names(as_given.body()), ["standby", "sorry", "web"]);
+    let unsorted = rendered(&text(["standby", "sorry"]));
+    assert_eq!(server_names(unsorted.body()), ["standby", "sorry", "web"]);
     let sorted = rendered(&text(["sorry", "standby"]));
     assert_eq!(server_names(sorted.body()), ["sorry", "standby", "web"]);
-    assert_eq!(as_given.reload_signature(), sorted.reload_signature());
+    assert_eq!(unsorted.reload_signature(), sorted.reload_signature());
 }
 
 #[test]
-fn a_tls_server_is_asked_for_no_name_unless_the_spec_has_one() {
+fn sni_is_sent_only_if_configured() {
     let server = |tls: &str| format!("{{name: a, address: 192.0.2.1, port: 443, tls: {{{tls}}}}}");
     let body = |tls: &str, version: &str| {
         let text = format!(
             "version: 1\nbackends: [{{name: app, servers: [{}]}}]\n",
             server(tls)
         );
-        let machine = Machine::new(Families::Both, Some(version.parse().unwrap()));
-        let rendered = render_on(&load(&text).unwrap().spec, &node(), machine, &InProcess);
+        let platform = Machine::new(Families::Both, Some(version.parse().unwrap()));
+        let rendered = render_on(&load(&text).unwrap().spec, &node(), platform, &InProcess);
         let rendered = rendered.unwrap();
         let added = rendered
             .servers()
@@ -282,7 +282,7 @@ fn a_tls_server_is_asked_for_no_name_unless_the_spec_has_one() {
 }
 
 #[test]
-fn many_hosts_are_one_condition_and_more_words_than_haproxy_reads_are_refused() {
+fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
     let text = |count: usize| {
         let hosts: Vec<_> = (0..count)
             .map(|number| format!("h{number}.example"))
@@ -298,20 +298,20 @@ fn many_hosts_are_one_condition_and_more_words_than_haproxy_reads_are_refused() 
             .body()
             .contains("h38.example h39.example }")
     );
-    // The model allows no more hosts; paths are one word each, too.
+    // The model limits the number of hosts, so add paths, which also take one word each.
     let paths: Vec<_> = (0..40).map(|number| format!("/p{number}")).collect();
     let both = text(20).replace(
         "scheme: https",
         &format!("scheme: https, except_paths: [{}]", paths.join(", ")),
     );
-    let found = faults(&load(&both).unwrap().spec);
-    assert!(found[0].message.contains("more than 64 words"), "{found:?}");
-    assert_eq!(found[0].path, "frontends[0].redirects[0]");
+    let errors = faults(&load(&both).unwrap().spec);
+    assert!(errors[0].message.contains("more than 64 words"), "{errors:?}");
+    assert_eq!(errors[0].path, "frontends[0].redirects[0]");
 }
 
 #[test]
-fn https_is_where_its_port_is() {
-    let location = |binds: &str| {
+fn https_redirect_uses_the_tls_port() {
+    let host_rewrite = |binds: &str| {
         let body = rendered(&format!(
             "version: 1\nfrontends: [{{name: web, binds: [{binds}], redirects: [{{scheme: https}}], default_backend: app}}]\nbackends: [{{name: app}}]\n"
         ));
@@ -323,60 +323,60 @@ fn https_is_where_its_port_is() {
             .to_owned()
     };
     let tls = |port: u16| format!("{{port: {port}, tls: {{certificates: [a.pem]}}}}");
-    let begin = "http-request replace-header host ";
+    let action = "http-request replace-header host ";
     assert_eq!(
-        location(&format!("{{port: 80}}, {}", tls(443))),
-        format!(r"{begin}(.*):80$ \\1 if !{{ ssl_fc }}")
+        host_rewrite(&format!("{{port: 80}}, {}", tls(443))),
+        format!(r"{action}(.*):80$ \\1 if !{{ ssl_fc }}")
     );
     assert_eq!(
-        location(&format!("{{port: 8080}}, {}", tls(443))),
-        format!(r"{begin}(.*):[0-9]+$ \\1 if !{{ ssl_fc }}")
+        host_rewrite(&format!("{{port: 8080}}, {}", tls(443))),
+        format!(r"{action}(.*):[0-9]+$ \\1 if !{{ ssl_fc }}")
     );
     assert_eq!(
-        location(&format!("{{port: 8080}}, {}", tls(8443))),
-        format!(r"{begin}'(.*):[0-9]+$' '\1:8443' if !{{ ssl_fc }}")
+        host_rewrite(&format!("{{port: 8080}}, {}", tls(8443))),
+        format!(r"{action}'(.*):[0-9]+$' '\1:8443' if !{{ ssl_fc }}")
     );
 }
 
 #[test]
-fn servers_that_can_come_and_go_take_no_reload() {
-    let text = |servers: &str, more: &str| {
-        format!("version: 1\nbackends:\n- {{name: app, {more}, servers: [{servers}]}}\n")
+fn dynamic_server_changes_need_no_reload() {
+    let text = |servers: &str, settings: &str| {
+        format!("version: 1\nbackends:\n- {{name: app, {settings}, servers: [{servers}]}}\n")
     };
-    let one = |weight: u16| format!("{{name: a, address: 192.0.2.1, port: 80, weight: {weight}}}");
-    let base = rendered(&text(&one(1), "balance: roundrobin"));
-    let alike = [
-        one(2),
+    let server = |weight: u16| format!("{{name: a, address: 192.0.2.1, port: 80, weight: {weight}}}");
+    let base = rendered(&text(&server(1), "balance: roundrobin"));
+    let runtime_changes = [
+        server(2),
         "{name: a, address: '2001:db8::9', port: 81, weight: 1}".to_owned(),
         "{name: b, address: 192.0.2.1, port: 80, weight: 1}".to_owned(),
         format!(
             "{}, {{name: c, address: 192.0.2.1, port: 80, backup: true}}",
-            one(1)
+            server(1)
         ),
         String::new(),
     ];
-    for servers in &alike {
-        let found = rendered(&text(servers, "balance: roundrobin"));
+    for servers in &runtime_changes {
+        let config = rendered(&text(servers, "balance: roundrobin"));
         assert_eq!(
-            found.reload_signature(),
+            config.reload_signature(),
             base.reload_signature(),
             "{servers}"
         );
-        assert_ne!(found.digest(), base.digest());
+        assert_ne!(config.digest(), base.digest());
     }
-    let unlike = [
-        text(&one(1), "balance: leastconn"),
-        text(&one(1), "balance: roundrobin, cookie: {name: S}"),
+    let reload_changes = [
+        text(&server(1), "balance: leastconn"),
+        text(&server(1), "balance: roundrobin, cookie: {name: S}"),
         text("{name: a, address: /run/a.sock}", "balance: roundrobin"),
     ];
-    for spec in &unlike {
+    for spec in &reload_changes {
         assert_ne!(
             rendered(spec).reload_signature(),
             base.reload_signature(),
             "{spec}"
         );
     }
-    let fixed = [
+    let static_backends = [
         "balance: source",
         "balance: first",
         "balance: roundrobin, cookie: {name: S}",
@@ -384,34 +384,34 @@ fn servers_that_can_come_and_go_take_no_reload() {
         "balance: roundrobin, raw: ['server x 192.0.2.9:80']",
         "balance: roundrobin, raw: ['default-server agent-check agent-port 1']",
     ];
-    for more in fixed {
-        let of = |servers: &str| rendered(&text(servers, more)).reload_signature().clone();
-        assert_ne!(of(&one(1)), of(""), "{more}: removing a server needs a reload");
+    for settings in static_backends {
+        let signature = |servers: &str| rendered(&text(servers, settings)).reload_signature().clone();
+        assert_ne!(signature(&server(1)), signature(""), "{settings}: removing a server needs a reload");
     }
     let http = "health_check: {type: http}";
-    for (more, is_apart) in [("raw: []", true), ("raw: ['default-server check']", false)] {
-        let of = |more: &str| rendered(&text(&one(1), more)).reload_signature().clone();
-        let (off, on) = (of(more), of(&format!("{more}, {http}")));
-        assert_eq!(off == on, is_apart, "{more}: toggling health checks");
+    for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
+        let signature = |settings: &str| rendered(&text(&server(1), settings)).reload_signature().clone();
+        let (off, on) = (signature(settings), signature(&format!("{settings}, {http}")));
+        assert_eq!(off == on, can_toggle, "{settings}: toggling health checks");
     }
-    let weighed = |weight| {
-        rendered(&text(&one(weight), "balance: source"))
+    let signature_with_weight = |weight| {
+        rendered(&text(&server(weight), "balance: source"))
             .reload_signature()
             .clone()
     };
     assert_ne!(
-        weighed(1),
-        weighed(2),
+        signature_with_weight(1),
+        signature_with_weight(2),
         "a static algorithm cannot change weights at runtime"
     );
 }
 
 #[test]
-fn the_whole_configuration_may_be_given() {
-    let found = rendered("version: 1\nhaproxy_cfg: |\n  frontend f\n    bind :80\n");
-    assert_eq!(found.body(), "frontend f\n  bind :80\n");
-    assert_eq!(found.origin(2).as_deref(), Some("haproxy_cfg"));
-    assert_eq!(found.listeners().len(), 1);
+fn haproxy_cfg_is_used_verbatim() {
+    let config = rendered("version: 1\nhaproxy_cfg: |\n  frontend f\n    bind :80\n");
+    assert_eq!(config.body(), "frontend f\n  bind :80\n");
+    assert_eq!(config.origin(2).as_deref(), Some("haproxy_cfg"));
+    assert_eq!(config.listeners().len(), 1);
 }
 
 fn template(text: &str) -> Spec {
@@ -422,23 +422,23 @@ fn template(text: &str) -> Spec {
 }
 
 #[test]
-fn a_template_has_the_node_and_the_spec() {
+fn template_can_access_node_and_spec() {
     let text = "# {{ fleet }} {{ node.id }} {{ node.address }} {{ node.zone }} {{ node.certificate_dir }}\n\
                 {% for b in backends %}\nbackend {{ b.name }}\n  {% for s in b.servers | sort(attribute='name') %}\n  \
                 server {{ s.name }} {{ s.address }}:{{ s.port }}\n  {% endfor %}\n{% endfor %}\n\
                 # {{ vars.name | quote }} {{ global.maxconn }} {{ defaults.timeouts.connect }} {{ frontends | length }}\n";
-    let found = render(&template(text), &node(), &InProcess).unwrap();
+    let config = render(&template(text), &node(), &InProcess).unwrap();
     assert_eq!(
-        found.body(),
+        config.body(),
         "# shop lb1 192.0.2.10 a /etc/hafleet/certs\nbackend app\n  server a 192.0.2.1:8080\n  server b 2001:db8::2:8080\n  \
          server c app.example.com:443\n  server d 192.0.2.2:443\nbackend tcp\n# 'it'\\''s $HOME' 1000 1s 1\n"
     );
-    assert_eq!(found.origin(3).as_deref(), Some("template"));
-    assert_eq!(found.servers().count(), 0);
+    assert_eq!(config.origin(3).as_deref(), Some("template"));
+    assert_eq!(config.servers().count(), 0);
 }
 
 #[test]
-fn a_broken_template_is_told_with_its_line() {
+fn template_error_reports_its_line() {
     let cases = [
         ("x\n{{ nothing }}", "line 2", "undefined"),
         ("x\n\n{% for %}", "line 3", "syntax"),
@@ -456,62 +456,62 @@ fn a_broken_template_is_told_with_its_line() {
         ("{% include '/etc/passwd' %}", "line 1", "template"),
         ("{{ ('a' ~ '\\n') | quote }}", "line 1", "control character"),
     ];
-    for (text, line, word) in cases {
-        let found = faults(&template(text));
-        assert_eq!(found.len(), 1, "{text}");
-        assert_eq!(found[0].path, "template");
-        let message = &found[0].message;
+    for (text, line, fragment) in cases {
+        let errors = faults(&template(text));
+        assert_eq!(errors.len(), 1, "{text}");
+        assert_eq!(errors[0].path, "template");
+        let message = &errors[0].message;
         assert!(
-            message.contains(line) && message.contains(word),
+            message.contains(line) && message.contains(fragment),
             "{text}: {message}"
         );
     }
 }
 
 #[test]
-fn binds_that_are_one_on_a_node_are_refused_there() {
+fn duplicate_bind_is_rejected_only_on_the_affected_node() {
     let text = "version: 1\nfrontends:\n\
         - {name: a, binds: [{address: node, port: 80}], default_backend: x}\n\
         - {name: b, binds: [{address: 192.0.2.10, port: 80}], default_backend: x}\n\
         backends: [{name: x}]\n";
     let spec = hafleet_model::spec::load(text).unwrap().spec;
-    let findings = render(&spec, &node(), &InProcess).unwrap_err().0;
-    assert_eq!(findings.0[0].path, "frontends[1].binds[0]");
+    let diagnostics = render(&spec, &node(), &InProcess).unwrap_err().0;
+    assert_eq!(diagnostics.0[0].path, "frontends[1].binds[0]");
     assert!(
-        findings.0[0].message.contains("192.0.2.10 port 80"),
-        "{findings}"
+        diagnostics.0[0].message.contains("192.0.2.10 port 80"),
+        "{diagnostics}"
     );
-    let elsewhere = NodeContext {
+    let other_node = NodeContext {
         address: "192.0.2.11".parse().unwrap(),
         ..node()
     };
-    assert!(render(&spec, &elsewhere, &InProcess).is_ok());
+    assert!(render(&spec, &other_node, &InProcess).is_ok());
 }
 
 #[test]
-fn maintenance_stands_in_the_configuration() {
+fn maintenance_is_written_as_disabled() {
     use crate::render::AdminState;
     let plain = rendered(FULL);
-    let mut found = plain.clone();
-    assert!(!found.set_admin("app", "x", AdminState::Maint));
-    assert!(found.set_admin("app", "a", AdminState::Maint));
+    let mut config = plain.clone();
+    assert!(!config.set_admin("app", "x", AdminState::Maint));
+    assert!(config.set_admin("app", "a", AdminState::Maint));
     let line = "port 9000 disabled\n    server b ";
-    assert!(found.body().contains(line), "{}", found.body());
-    assert_eq!(found.body().matches(" disabled").count(), 1);
-    assert_ne!(found.digest(), plain.digest());
+    assert!(config.body().contains(line), "{}", config.body());
+    assert_eq!(config.body().matches(" disabled").count(), 1);
+    assert_ne!(config.digest(), plain.digest());
     assert_eq!(
-        found.reload_signature(),
+        config.reload_signature(),
         plain.reload_signature(),
         "maintenance needs no reload"
     );
-    assert!(found.set_admin("app", "a", AdminState::Ready));
-    assert_eq!(found, plain);
-    assert!(found.set_admin("app", "a", AdminState::Drain));
-    assert_eq!(found.body(), plain.body(), "drain has no keyword");
+    assert!(config.set_admin("app", "a", AdminState::Ready));
+    assert_eq!(config, plain);
+    assert!(config.set_admin("app", "a", AdminState::Drain));
+    assert_eq!(config.body(), plain.body(), "drain has no keyword");
 }
 
 #[test]
-fn an_option_that_is_not_known_becomes_a_comment() {
+fn unsupported_option_is_commented_out() {
     let text = FULL
         .replace(
             "- name: web\n",

@@ -1,21 +1,21 @@
-//! Where a frontend logs each request, and what a line of the log has.
+//! Renders a frontend's access log target and format.
 
 use hafleet_model::spec::{LogFormat, Mode, RequestLog};
 
 use super::lines::Lines;
 
-/// A line of JSON for each request. What clients choose is escaped.
+/// The JSON log format for mode http. Client-controlled values are escaped.
 const REQUEST: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]"}'"#;
 
-/// The same for each connection in mode tcp.
+/// The JSON log format for mode tcp.
 const CONNECTION: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","bytes":%B,"ms":%Tt,"frontend":"%f","backend":"%b","server":"%s","state":"%ts"}'"#;
 
-/// Writes where the log goes, and its format. Other logs of the defaults are left.
+/// Writes the log target and format. They replace any logging that is inherited from `defaults`.
 pub(super) fn log(lines: &mut Lines, path: &str, mode: Mode, log: &RequestLog) {
     let path = format!("{path}.log");
     lines.line(&path, "no log").end();
     match &log.target {
-        // As long as a line of JSON can be; HAProxy's own limit is 1024 bytes.
+        // A JSON line can exceed HAProxy's default limit of 1024 bytes.
         Some(target) => lines
             .line(&path, "log")
             .word(target)
@@ -35,7 +35,7 @@ pub(super) fn log(lines: &mut Lines, path: &str, mode: Mode, log: &RequestLog) {
     if (log.format, mode) != (LogFormat::Json, Mode::Http) {
         return;
     }
-    // When a line is written, the request is gone.
+    // The request is no longer available when the log line is written, so save its fields in variables.
     for line in [
         "http-request set-var(txn.hafleet_log_host) req.hdr(host),bytes(0,255)",
         "http-request set-var(txn.hafleet_log_path) pathq,bytes(0,2000)",

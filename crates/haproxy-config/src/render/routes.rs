@@ -1,20 +1,20 @@
-//! Routes as maps, so that a host or a path more or less is an entry and not a rule.
+//! Compiles routes into maps, so that adding or removing a host or path changes a map entry instead of a rule.
 //!
-//! A spec says: the first route that matches decides. Maps know no order; they find a key, or the longest beginning of
-//! one. So the routes are compiled into a form in which the most specific match is the first one.
+//! In a spec, the first matching route wins. Maps are unordered: they find an exact key or the longest prefix. The
+//! routes are therefore compiled into a form in which the most specific match is also the first.
 //!
-//! - Each host name, each wildcard and "any host" is a *group* with its own table of path prefixes, in which the longest
-//!   one that matches decides. Keys are the group's name and the prefix: `shop.example.com/api/`.
-//! - Within a group, a prefix that comes after a shorter one which covers it can never decide, and is left out. What is left
-//!   has each longer prefix before its shorter ones, so that longest and first are the same.
-//! - A request asks the table of its host name; if that has nothing for the path, that of the longest wildcard; then that of
-//!   any host. Where a less specific route stands *before* a more specific one and overlaps it, it is entered in the more
-//!   specific one's table as well, and so keeps its precedence.
+//! - Each host name, each wildcard and "any host" is a *group* with its own table of path prefixes, in which the
+//!   longest match wins. A key is the group's name followed by the prefix: `shop.example.com/api/`.
+//! - Within a group, a prefix that follows a shorter prefix covering it can never win, and is dropped. Each remaining
+//!   prefix precedes its shorter ones, so the longest match is the first match.
+//! - A request is looked up in the table of its host name, then in that of the longest matching wildcard, then in that
+//!   of any host. If a less specific route *precedes* a more specific one and overlaps it, it is also added to the more
+//!   specific table, which preserves its precedence.
 //!
-//! That last case can multiply entries. Beyond [`MAX_ENTRIES`] the routes stay rules, one a line.
+//! The last case can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
 //!
-//! A route that takes its prefix off the path has the prefix's length after its backend's name, as `api/4`
-//! ([`super::strip`]): what a look-up finds says both.
+//! If a route strips its prefix, the map value is the backend's name followed by the prefix length, such as `api/4`
+//! (see [`super::strip`]).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,27 +24,26 @@ use hafleet_model::spec::Route;
 use super::condition::{HostPattern, normal_host, normal_prefix};
 use super::strip;
 
-/// The most entries that routes of one frontend may become.
+/// The most map entries that a frontend's routes may compile to.
 const MAX_ENTRIES: usize = 100_000;
 
-/// A map file of a frontend.
+/// A generated map file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedMap {
-    /// Its name, such as `web.paths`; the file's is that with `.map`.
+    /// The file name without `.map`, such as `web.paths`.
     pub name: String,
-    /// Keys and values, in the order of the file.
+    /// Keys and values, in file order.
     pub entries: Vec<(String, String)>,
-    /// Whether the order means something: the first key that is the end of a host decides.
+    /// Whether order matters, as in a suffix map, where the first matching key wins.
     pub is_ordered: bool,
 }
 
 impl RenderedMap {
-    /// The name of its file.
     pub fn file_name(&self) -> String {
         format!("{}.map", self.name)
     }
 
-    /// The content of its file (Configuration Manual, section 7.3.1, `map`).
+    /// Returns the file's content (Configuration Manual, section 7.3.1, `map`).
     pub fn text(&self) -> String {
         let lines = self.entries.iter();
         lines
@@ -53,7 +52,8 @@ impl RenderedMap {
     }
 }
 
-/// Which of `routes` leads a request for `path` at `host` to `backend`, of those that ask for nothing but a host and a path.
+/// Returns the index of the first route that sends a request for `host` and `path` to `backend`. Only routes that match
+/// on nothing but host and path are considered.
 pub fn deciding_route(routes: &[Route], host: &str, path: &str, backend: &str) -> Option<usize> {
     let HostPattern::Exact(host) = normal_host(host) else {
         return None;
@@ -63,31 +63,31 @@ pub fn deciding_route(routes: &[Route], host: &str, path: &str, backend: &str) -
     })
 }
 
-/// Whether a request for `path` at `host`, as [`normal_host`] has it, is one that `route` asks for by these.
+/// Returns whether `route` matches `path` and the normalised `host`.
 fn matches(route: &Route, host: &str, path: &str) -> bool {
-    let is_host = match route.host.as_deref().map(normal_host) {
+    let matches_host = match route.host.as_deref().map(normal_host) {
         None => true,
         Some(HostPattern::Exact(name)) => name == host,
         Some(HostPattern::Below(suffix)) => host.ends_with(&suffix),
     };
     let prefix = route.path_prefix.as_deref().map(normal_prefix);
-    is_host && prefix.is_none_or(|prefix| format!("{path}/").starts_with(&prefix))
+    matches_host && prefix.is_none_or(|prefix| format!("{path}/").starts_with(&prefix))
 }
 
-/// One route as the maps see it.
+/// A route with a normalised host and prefix.
 #[derive(Debug)]
 struct Rule<'a> {
     host: Option<HostPattern>,
     prefix: String,
-    /// Where it leads: a backend, and what becomes of the path.
+    /// The map value; see [`strip::target`].
     target: Cow<'a, str>,
 }
 
-/// The maps of `routes` of the frontend `name`, which are its run `run` of such routes, from 0: of host names, of wildcards, and
-/// of paths. None when they would be too large.
+/// Compiles `routes` into the path, wildcard and host maps of frontend `name`. `run` is the 0-based index of this run
+/// of consecutive map routes. Returns `None` if the maps would be too large.
 pub(super) fn maps(name: &str, run: usize, routes: &[Route]) -> Option<[RenderedMap; 3]> {
     let tables = compile(routes, MAX_ENTRIES)?;
-    let of = |kind: &str, entries, is_ordered| RenderedMap {
+    let build_map = |kind: &str, entries, is_ordered| RenderedMap {
         name: match run {
             0 => format!("{name}.{kind}"),
             _ => format!("{name}.{kind}:{run}"),
@@ -96,13 +96,13 @@ pub(super) fn maps(name: &str, run: usize, routes: &[Route]) -> Option<[Rendered
         is_ordered,
     };
     Some([
-        of("paths", tables.paths, false),
-        of("wildcards", tables.wildcards, true),
-        of("hosts", tables.hosts, false),
+        build_map("paths", tables.paths, false),
+        build_map("wildcards", tables.wildcards, true),
+        build_map("hosts", tables.hosts, false),
     ])
 }
 
-/// The contents of the three maps.
+/// The entries of the three maps.
 #[derive(Debug, Default)]
 struct Tables {
     hosts: Vec<(String, String)>,
@@ -122,11 +122,11 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
             target: strip::target(route),
         })
         .collect();
-    let mut of_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    let mut rules_by_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     let (mut suffixes, mut general) = (BTreeSet::new(), Vec::new());
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
-            Some(HostPattern::Exact(host)) => of_host.entry(host).or_default().push(index),
+            Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
             Some(HostPattern::Below(suffix)) => {
                 suffixes.insert(suffix.as_str());
                 general.push(index);
@@ -135,17 +135,17 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         }
     }
     let mut tables = Tables::default();
-    for (host, own) in &of_host {
+    for (host, host_rules) in &rules_by_host {
         let matching = general.iter().filter(|index| match &rules[**index].host {
             Some(HostPattern::Below(suffix)) => host.ends_with(suffix),
             _ => true,
         });
-        let mut all: Vec<_> = matching.chain(own).copied().collect();
-        all.sort_unstable();
+        let mut candidates: Vec<_> = matching.chain(host_rules).copied().collect();
+        candidates.sort_unstable();
         let is_own = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
-        let before = tables.paths.len();
-        table(&rules, &all, is_own, host, &mut tables.paths);
-        if tables.paths.len() > before {
+        let previous_len = tables.paths.len();
+        table(&rules, &candidates, is_own, host, &mut tables.paths);
+        if tables.paths.len() > previous_len {
             tables.hosts.push(((*host).to_owned(), (*host).to_owned()));
         }
         if tables.paths.len() > max_entries {
@@ -157,11 +157,11 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
             Some(HostPattern::Below(other)) => suffix.ends_with(other.as_str()),
             _ => true,
         });
-        let all: Vec<_> = matching.copied().collect();
+        let candidates: Vec<_> = matching.copied().collect();
         let group = format!("*{suffix}");
         table(
             &rules,
-            &all,
+            &candidates,
             |rule| rule.host.is_some(),
             &group,
             &mut tables.paths,
@@ -174,38 +174,38 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     general.retain(|index| rules[*index].host.is_none());
     table(&rules, &general, |_| true, "", &mut tables.paths);
     tables.paths.sort_unstable();
-    // The longest end of a host is to be found first.
+    // The longest suffix must match first.
     let by_length = |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
     tables.wildcards.sort_by_key(by_length);
     (tables.paths.len() <= max_entries).then_some(tables)
 }
 
-/// Enters the table of one group: of `all` rules that match it, in the spec's order, those that are its own, and those
-/// that stand before one that is entered and overlap it.
+/// Appends the table of one group to `entries`. `candidates` are the rules that match the group, in spec order. The
+/// table gets the group's own rules, and each rule that precedes and overlaps an included one.
 fn table(
     rules: &[Rule<'_>],
-    all: &[usize],
+    candidates: &[usize],
     is_own: impl Fn(&Rule<'_>) -> bool,
     group: &str,
     entries: &mut Vec<(String, String)>,
 ) {
-    let mut kept: Vec<&Rule<'_>> = Vec::new();
-    for rule in all.iter().rev().map(|index| &rules[*index]) {
+    let mut included: Vec<&Rule<'_>> = Vec::new();
+    for rule in candidates.iter().rev().map(|index| &rules[*index]) {
         let overlaps = |other: &&Rule<'_>| {
             rule.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&rule.prefix)
         };
-        if is_own(rule) || kept.iter().any(overlaps) {
-            kept.push(rule);
+        if is_own(rule) || included.iter().any(overlaps) {
+            included.push(rule);
         }
     }
-    let mut taken = BTreeSet::new();
-    for rule in kept.into_iter().rev() {
+    let mut prefixes = BTreeSet::new();
+    for rule in included.into_iter().rev() {
         let is_covered = rule
             .prefix
             .match_indices('/')
-            .any(|(at, _)| taken.contains(&rule.prefix[..=at]));
+            .any(|(slash, _)| prefixes.contains(&rule.prefix[..=slash]));
         if !is_covered {
-            taken.insert(rule.prefix.as_str());
+            prefixes.insert(rule.prefix.as_str());
             entries.push((format!("{group}{}", rule.prefix), rule.target.to_string()));
         }
     }

@@ -11,13 +11,13 @@ fn route(host: Option<&str>, prefix: Option<&str>, backend: &str) -> Route {
     }
 }
 
-/// Who serves a request, as the spec says it: the first route that matches.
+/// Returns the target of the first matching route, which is the behaviour that the spec defines.
 fn first(routes: &[Route], host: &str, path: &str) -> Option<String> {
-    let found = routes.iter().find(|route| matches(route, host, path));
-    found.map(|route| strip::target(route).into_owned())
+    let matching = routes.iter().find(|route| matches(route, host, path));
+    matching.map(|route| strip::target(route).into_owned())
 }
 
-/// Who serves it as HAProxy finds it in the maps.
+/// Returns the target that HAProxy would find in the maps.
 fn looked_up(tables: &Tables, host: &str, path: &str) -> Option<String> {
     let longest = |group: &str| {
         let key = format!("{group}{path}/");
@@ -30,18 +30,18 @@ fn looked_up(tables: &Tables, host: &str, path: &str) -> Option<String> {
             .map(|(_, backend)| backend.clone())
     };
     let exact = tables.hosts.iter().find(|(name, _)| name == host);
-    let below = tables
+    let wildcard = tables
         .wildcards
         .iter()
         .find(|(suffix, _)| host.ends_with(suffix));
     exact
         .and_then(|(_, group)| longest(group))
-        .or_else(|| below.and_then(|(_, group)| longest(group)))
+        .or_else(|| wildcard.and_then(|(_, group)| longest(group)))
         .or_else(|| longest(""))
 }
 
 #[test]
-fn usual_routes_become_one_entry_each() {
+fn simple_routes_compile_to_one_entry_each() {
     let routes = [
         route(Some("a.com"), Some("/api"), "api"),
         route(Some("a.com"), None, "a"),
@@ -49,44 +49,44 @@ fn usual_routes_become_one_entry_each() {
         route(None, Some("/x/"), "x"),
     ];
     let tables = compile(&routes, 100).unwrap();
-    let of = |entries: &[(String, String)]| -> Vec<String> {
+    let lines = |entries: &[(String, String)]| -> Vec<String> {
         entries
             .iter()
             .map(|(key, value)| format!("{key} {value}"))
             .collect()
     };
     assert_eq!(
-        of(&tables.paths),
+        lines(&tables.paths),
         ["*.b.org/ wild", "/x/ x", "a.com/ a", "a.com/api/ api"]
     );
-    assert_eq!(of(&tables.hosts), ["a.com a.com"]);
-    assert_eq!(of(&tables.wildcards), [".b.org *.b.org"]);
+    assert_eq!(lines(&tables.hosts), ["a.com a.com"]);
+    assert_eq!(lines(&tables.wildcards), [".b.org *.b.org"]);
 }
 
 #[test]
-fn a_general_route_that_stands_first_keeps_its_precedence() {
+fn earlier_general_route_keeps_precedence() {
     let routes = [
         route(None, Some("/.well-known"), "acme"),
         route(Some("a.com"), None, "a"),
     ];
     let tables = compile(&routes, 100).unwrap();
-    let found = looked_up(&tables, "a.com", "/.well-known/x");
-    assert_eq!(found.as_deref(), Some("acme"));
+    let target = looked_up(&tables, "a.com", "/.well-known/x");
+    assert_eq!(target.as_deref(), Some("acme"));
     assert_eq!(tables.paths.len(), 3);
     assert!(compile(&routes, 2).is_none(), "the entry limit is enforced");
 }
 
 #[test]
-fn what_is_found_says_how_much_of_the_path_to_take_off() {
+fn map_value_includes_the_strip_length() {
     let stripped = |prefix: &str| Route {
         strip_prefix: true,
         ..route(None, Some(prefix), "api")
     };
     let routes = [stripped("/api/"), stripped("/")];
     let tables = compile(&routes, 100).unwrap();
-    let found = |path| looked_up(&tables, "a.com", path);
-    assert_eq!(found("/api/x").as_deref(), Some("api/4"));
-    assert_eq!(found("/x").as_deref(), Some("api"), "nothing to strip");
+    let target = |path| looked_up(&tables, "a.com", path);
+    assert_eq!(target("/api/x").as_deref(), Some("api/4"));
+    assert_eq!(target("/x").as_deref(), Some("api"), "nothing to strip");
 }
 
 fn any_route() -> impl Strategy<Value = Route> {
@@ -105,7 +105,7 @@ fn any_route() -> impl Strategy<Value = Route> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn maps_mean_what_the_first_match_means(routes in prop::collection::vec(any_route(), 0..9)) {
+    fn map_lookup_equals_first_match(routes in prop::collection::vec(any_route(), 0..9)) {
         let tables = compile(&routes, 1000).unwrap();
         for host in ["a.b.c", "b.c", "x.b.c", "y.x.b.c", "a.c", "q.c", "other", ""] {
             for path in ["/", "/p", "/p/", "/p/q", "/p/q/r/s", "/pq", "/z/p", "/n"] {

@@ -1,4 +1,4 @@
-//! A server's line, and the same as the Runtime API takes it.
+//! Renders a `server` line, and the equivalent arguments for the Runtime API's `add server`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,94 +17,92 @@ use super::{AutomaticSni, expect_name};
 use crate::render::AdminState;
 use crate::text::{is_host_name, is_name, split};
 
-/// Has HAProxy check a server in clear text that is served by TLS.
+/// Checks a TLS server in plaintext.
 const IN_CLEAR_TEXT: &str = "no-check-ssl";
-/// Has HAProxy look up a host name at its start. One that does not resolve leaves its server down, instead of HAProxy without a start.
+/// Resolves a host name at startup. If that fails, the server stays down but HAProxy still starts.
 const LOOKED_UP: &str = "init-addr last,libc,none";
-/// Has HAProxy ask a server for no name.
+/// Disables automatic SNI for traffic and health checks.
 const WITHOUT_NAME: &str = "no-sni-auto no-check-sni-auto";
 
-/// One server as it is written, for those who compare it with what runs.
+/// A structured server as it was rendered, for comparison with the running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedServer {
-    /// The backend's name.
     pub backend: Arc<str>,
-    /// The server's name, unique in the backend.
+    /// Unique within the backend.
     pub name: Arc<str>,
-    /// Its address; none for a host name, which HAProxy resolves.
+    /// `None` for a UNIX socket, or a host name that HAProxy resolves.
     pub address: Option<IpAddr>,
-    /// TCP port.
     pub port: u16,
     /// 0 to 256.
     pub weight: u16,
-    /// Whether the Runtime API can change the weight. Not so with static algorithms (Configuration Manual, section
-    /// 4.2, `balance`), nor where an agent check may have set it.
+    /// Whether hafleet can set the weight through the Runtime API. It cannot with static algorithms (Configuration
+    /// Manual, section 4.2, `balance`), or if an agent check may have set it.
     pub is_weight_ours: bool,
-    /// What an operator asks of it. `ready` unless told otherwise.
+    /// The operator's override; `ready` by default.
     pub admin: AdminState,
-    /// All that is not IP address, port, weight, limit or admin state, as words of HAProxy's: two servers of one form differ at
-    /// most in those.
+    /// The options that cannot change at runtime, in HAProxy syntax. This is everything except the IP address, port,
+    /// weight, `maxconn`, admin state and `check_options`.
     pub form: Arc<str>,
-    /// Whether it has a health check.
+    /// Whether the server has a health check.
     pub is_checked: bool,
-    /// The words of its health check, where the Runtime API can turn it on and off; elsewhere they are part of the form.
+    /// The health check options, if the Runtime API can enable and disable the check. Otherwise they are part of
+    /// `fixed_options`.
     pub check: Arc<str>,
-    /// The port checked, if it is not the server's.
+    /// The health check port, if it differs from `port`.
     pub check_port: Option<u16>,
-    /// Most connections to it at once.
     pub maxconn: Option<u32>,
-    /// For how long its share grows when it has come up again.
+    /// How long the server's weight ramps up after it recovers.
     pub slow_start: Option<Duration>,
-    /// Whether the Runtime API can add it and remove it, in versions that can at all.
+    /// Whether the Runtime API can add and remove the server, in HAProxy versions with dynamic servers.
     pub is_dynamic: bool,
-    /// Whether [`WITHOUT_NAME`] is for the file alone.
+    /// Whether `add server` rejects [`NO_AUTO_SNI`].
     is_named_in_file_only: bool,
-    /// What the spec says of it.
+    /// The server's definition in the spec.
     pub(super) source: Arc<Server>,
     pub(super) line: ServerLine,
 }
 
 impl RenderedServer {
-    /// Whether clients' requests get to it by TLS.
+    /// Returns whether HAProxy connects to the server over TLS.
     pub fn is_served_by_tls(&self) -> bool {
         self.source.tls.is_some()
     }
 
-    /// The host name that it has in place of an address.
+    /// Returns the host name, if the server has one instead of an IP address or socket.
     pub fn host_name(&self) -> Option<&str> {
         let is_named = self.address.is_none() && self.source.socket().is_none();
         is_named.then_some(&*self.source.address)
     }
 
-    /// The words of `add server` after the server's name (Management Guide, section 9.3). HAProxy does not look up a host name there,
-    /// nor does it know the variable of a path ([`super::MAPS`]).
+    /// Returns the arguments of `add server` that follow the server's name (Management Guide, section 9.3), or `None`
+    /// if the server is not dynamic. That command neither resolves host names nor expands [`super::MAPS_DIR_VAR`].
     pub fn words(&self) -> Option<Vec<String>> {
         if !self.is_dynamic {
             return None;
         }
-        let mut form = split(&self.form);
-        let place = match self.address {
+        let mut options = split(&self.form);
+        let endpoint = match self.address {
             Some(address) => SocketAddr::new(address, self.port).to_string(),
             None => {
-                form.drain(..=LOOKED_UP.split(' ').count());
+                options.drain(..=LOOKED_UP.split(' ').count());
                 format!("{}:{}", self.source.address, self.port)
             }
         };
-        let mut words = vec![place, "weight".to_owned(), self.weight.to_string()];
-        words.extend(form.into_iter().filter(|word| {
-            !(self.is_named_in_file_only && WITHOUT_NAME.split(' ').any(|known| known == word))
+        let mut words = vec![endpoint, "weight".to_owned(), self.weight.to_string()];
+        words.extend(options.into_iter().filter(|word| {
+            !(self.is_named_in_file_only && WITHOUT_NAME.split(' ').any(|keyword| keyword == word))
         }));
         if let Some(maxconn) = self.maxconn {
             words.extend(["maxconn".to_owned(), maxconn.to_string()]);
         }
         words.extend(split(&self.check));
-        // It speaks TLS in checks only if told so, where it comes at run time, and does not know the word.
+        // A server that is added at runtime checks in plaintext by default, and `add server` rejects this keyword.
         words.retain(|word| word != IN_CLEAR_TEXT);
         Some(words)
     }
 }
 
-/// What a backend decides for its servers.
+/// The backend settings that affect how its servers are rendered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Traits {
     pub(super) backend: Arc<str>,
@@ -113,23 +111,23 @@ pub(super) struct Traits {
     pub(super) automatic_sni: AutomaticSni,
     pub(super) health_check: Option<HealthCheck>,
     pub(super) has_cookie: bool,
-    /// How its servers are known, where hashing is consistent.
+    /// Set if the backend uses consistent hashing.
     pub(super) known_by: Option<KnownBy>,
     pub(super) is_weight_ours: bool,
     pub(super) is_dynamic: bool,
-    /// Whether health checks can be turned on and off while HAProxy runs.
+    /// Whether health checks can be enabled and disabled at runtime.
     pub(super) is_check_apart: bool,
-    /// The files of the spec's that servers name as their authorities.
+    /// The spec files that servers use as CA files.
     pub(super) authorities: Arc<BTreeSet<String>>,
 }
 
-/// What `server`, which stands at `path` in the spec, becomes, with an id if it needs one. It shares with `neighbour` what is the
-/// same.
+/// Renders `server`, whose spec path is `path`, with an explicit `id` if one is given. Strings that equal those of
+/// `neighbour` are shared with it.
 pub(super) fn server(
     lines: &mut Lines,
     path: &str,
     (server, id): (&Arc<Server>, Option<u32>),
-    traits: &Traits,
+    settings: &Traits,
     node: &NodeContext,
     neighbour: Option<&RenderedServer>,
 ) -> RenderedServer {
@@ -148,7 +146,7 @@ pub(super) fn server(
         expect_name(lines, &format!("{path}.tls.server_name"), name);
     }
     let line = lines.line(path, "server").word(&server.name);
-    let named = line.text().len();
+    let name_end = line.text().len();
     let line = match (address, socket) {
         (Some(address), _) => line.changeable(SocketAddr::new(address, port)).id(),
         (None, Some(socket)) => line.word(format!("unix@{socket}")),
@@ -156,104 +154,107 @@ pub(super) fn server(
             .word(format!("{}:{port}", server.address))
             .fixed(LOOKED_UP),
     };
-    let placed = line.text().len();
+    let address_end = line.text().len();
     let line = line.fixed("weight");
-    let line = if traits.is_weight_ours {
+    let line = if settings.is_weight_ours {
         line.changeable(server.weight)
     } else {
         line.word(server.weight)
     };
-    let before = line.text().len();
+    let weight_end = line.text().len();
     let line = line
         .option("id", id)
         .flag(
             "hash-key addr-port",
-            traits.known_by == Some(KnownBy::Address),
+            settings.known_by == Some(KnownBy::Address),
         )
         .flag("backup", server.backup);
     let maxconn = server.maxconn.map(ServerLimit::share);
-    let limit = line.text().len();
+    let maxconn_start = line.text().len();
     let line = line.apart(true).option("maxconn", maxconn).apart(false);
-    let unlimited = line.text().len();
+    let maxconn_end = line.text().len();
     let line = line
         .flag("send-proxy", server.send_proxy)
         .flag("send-proxy-v2", server.send_proxy_v2);
-    // Not among the words of the check: a server that is not checked any more would go on starting slowly.
-    let check = traits.health_check.as_ref().filter(|_| server.check);
+    // `slowstart` is not one of the check options, because it would stay in effect after the check is disabled at
+    // runtime.
+    let check = settings.health_check.as_ref().filter(|_| server.check);
     let slow_start = check.and_then(|check| check.slow_start);
     let line = line.option("slowstart", slow_start);
-    let line = line.option("cookie", traits.has_cookie.then_some(&server.name));
+    let line = line.option("cookie", settings.has_cookie.then_some(&server.name));
     let line = match &server.tls {
-        Some(tls) => server_tls(line, tls, traits, node),
+        Some(tls) => server_tls(line, tls, settings, node),
         None => line,
     };
-    let line = match (traits.proto, &server.tls) {
+    let line = match (settings.proto, &server.tls) {
         (Some(Proto::H2), Some(_)) => line.fixed("alpn h2"),
         (Some(Proto::H2), None) => line.fixed("proto h2"),
         (None, _) => line,
     };
-    let formed = line.text().len();
+    let check_start = line.text().len();
     let line = match check {
         Some(check) => {
-            let line = line.apart(traits.is_check_apart);
-            checked(line, check, server, traits.proto)
+            let line = line.apart(settings.is_check_apart);
+            checked(line, check, server, settings.proto)
         }
         None => line,
     };
     let text = line.text();
-    let place = match address {
+    let address_range = match address {
         Some(_) => 0..0,
-        None => named..placed,
+        None => name_end..address_end,
     };
-    let parts = [place, before..limit, unlimited..text.len()];
-    let whole = parts.map(|part| text.get(part).unwrap_or_default());
-    let whole = whole.concat();
-    let words = text.get(formed..).filter(|_| traits.is_check_apart);
-    let words = words.unwrap_or_default();
-    let form = whole.strip_suffix(words).unwrap_or(&whole);
-    let is_dynamic = traits.is_dynamic && socket.is_none();
+    let parts = [address_range, weight_end..maxconn_start, maxconn_end..text.len()];
+    let options = parts.map(|part| text.get(part).unwrap_or_default());
+    let options = options.concat();
+    let check_options = text.get(check_start..).filter(|_| settings.is_check_apart);
+    let check_options = check_options.unwrap_or_default();
+    let fixed_options = options.strip_suffix(check_options).unwrap_or(&options);
+    let is_dynamic = settings.is_dynamic && socket.is_none();
     RenderedServer {
-        backend: Arc::clone(&traits.backend),
+        backend: Arc::clone(&settings.backend),
         name: server.name.as_str().into(),
         address,
         port,
         weight: server.weight,
-        is_weight_ours: traits.is_weight_ours,
+        is_weight_ours: settings.is_weight_ours,
         admin: AdminState::Ready,
-        form: shared(form.trim_start(), neighbour.map(|server| &server.form)),
+        form: shared(fixed_options.trim_start(), neighbour.map(|server| &server.form)),
         is_checked: check.is_some(),
-        check: shared(words.trim_start(), neighbour.map(|server| &server.check)),
+        check: shared(check_options.trim_start(), neighbour.map(|server| &server.check)),
         check_port: check.and_then(|check| check.port),
         maxconn,
         slow_start: slow_start.map(TimeSpan::duration),
         is_dynamic,
-        is_named_in_file_only: traits.automatic_sni == AutomaticSni::InFile,
+        is_named_in_file_only: settings.automatic_sni == AutomaticSni::InFile,
         source: Arc::clone(server),
         line: line.of_server(is_dynamic),
     }
 }
 
-/// `text`, which is `known` if that says the same.
-fn shared(text: &str, known: Option<&Arc<str>>) -> Arc<str> {
-    match known.filter(|known| &***known == text) {
-        Some(known) => Arc::clone(known),
+/// Returns `existing` if it equals `text`, and a new allocation otherwise.
+fn shared(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
+    match existing.filter(|existing| &***existing == text) {
+        Some(existing) => Arc::clone(existing),
         None => text.into(),
     }
 }
 
-/// Spelled out at each server and not as `default-server`, which servers that are added at run time do not inherit. Neither do
-/// they check by TLS because they are served by it, so that is said too (Configuration Manual, section 5.2, `check`). A port of
-/// its own is checked in clear text, as HAProxy does it, unless the check says otherwise.
+/// Appends the health check options.
+///
+/// They are repeated on each server, because servers that are added at runtime do not inherit `default-server`. Nor do
+/// such servers infer `check-ssl` from `ssl`, so it is explicit too (Configuration Manual, section 5.2, `check`). As in
+/// HAProxy, a separate check port is checked in plaintext unless the check enables TLS.
 fn checked<'l>(
     line: Line<'l>,
     check: &HealthCheck,
     server: &Server,
     proto: Option<Proto>,
 ) -> Line<'l> {
-    let is_served_so = server.tls.is_some() && check.port.is_none();
-    let speaks_tls = check.tls.unwrap_or(is_served_so);
-    let tls = server.tls.as_ref().filter(|_| speaks_tls);
-    let is_proxied = server.send_proxy || server.send_proxy_v2;
+    let is_tls_by_default = server.tls.is_some() && check.port.is_none();
+    let checks_over_tls = check.tls.unwrap_or(is_tls_by_default);
+    let tls = server.tls.as_ref().filter(|_| checks_over_tls);
+    let sends_proxy = server.send_proxy || server.send_proxy_v2;
     let line = line
         .fixed("check inter")
         .word(check.interval)
@@ -262,29 +263,29 @@ fn checked<'l>(
         .fixed("fall")
         .word(check.fall)
         .option("port", check.port)
-        .flag("check-ssl", speaks_tls)
-        // Nothing says by what to verify the certificate of a server that clients reach in clear text.
-        .flag("verify none", speaks_tls && tls.is_none())
-        .flag(IN_CLEAR_TEXT, is_served_so && !speaks_tls)
+        .flag("check-ssl", checks_over_tls)
+        // A plaintext server has no CA setting with which to verify its certificate.
+        .flag("verify none", checks_over_tls && tls.is_none())
+        .flag(IN_CLEAR_TEXT, is_tls_by_default && !checks_over_tls)
         .option("check-sni", tls.and_then(asked_name))
-        // The PROXY protocol is not concluded either, for a server that comes at run time.
-        .flag("check-send-proxy", is_proxied && check.port.is_none());
+        // A server that is added at runtime does not infer `check-send-proxy` either.
+        .flag("check-send-proxy", sends_proxy && check.port.is_none());
     let is_http = check.check_type == HealthCheckType::Http;
     match (proto.filter(|_| is_http), &server.tls, check.port) {
         (None, _, _) | (Some(_), Some(_), Some(_)) => line,
-        (Some(Proto::H2), Some(_), None) if !speaks_tls => line,
+        (Some(Proto::H2), Some(_), None) if !checks_over_tls => line,
         (Some(Proto::H2), Some(_), None) => line.fixed("check-alpn h2"),
         (Some(Proto::H2), None, None) => line.fixed("check-proto h2"),
-        // A port for checks alone speaks what most do.
+        // Assume that a dedicated check port speaks HTTP/1.
         (Some(Proto::H2), None, Some(_)) => line.fixed("check-proto h1"),
     }
 }
 
-/// A server whose certificate may have any name is asked for none, in all versions of HAProxy alike.
+/// Appends the TLS options. Without a `server_name`, no SNI is sent, in every HAProxy version.
 fn server_tls<'l>(
     line: Line<'l>,
     tls: &ServerTls,
-    traits: &Traits,
+    settings: &Traits,
     node: &NodeContext,
 ) -> Line<'l> {
     let line = line.fixed("ssl");
@@ -293,12 +294,12 @@ fn server_tls<'l>(
         (true, None) => line.fixed("verify required ca-file @system-ca"),
         (true, Some(file)) => {
             let line = line.fixed("verify required ca-file");
-            let own = format!("{}/{file}", node.certificate_dir);
-            line.file(file, Purpose::Once, own)
+            let local_path = format!("{}/{file}", node.certificate_dir);
+            line.file(file, Purpose::Once, local_path)
         }
     };
     let Some(name) = asked_name(tls) else {
-        return match traits.automatic_sni {
+        return match settings.automatic_sni {
             AutomaticSni::Never => line,
             AutomaticSni::InFile | AutomaticSni::Always => line.fixed(WITHOUT_NAME),
         };
@@ -308,7 +309,7 @@ fn server_tls<'l>(
         .option("verifyhost", tls.verify.then_some(name))
 }
 
-/// The name that a server is asked for, where it is one.
+/// Returns the SNI to send, if it is a valid name.
 fn asked_name(tls: &ServerTls) -> Option<&str> {
     tls.server_name.as_deref().filter(|name| is_name(name))
 }

@@ -1,5 +1,5 @@
-//! What consistent hashing knows servers by: their addresses, so that all load balancers send a client to the same server, in
-//! whatever order servers came to each.
+//! Server keys for consistent hashing. They derive from the server's address, so that all nodes send a client to the
+//! same server regardless of the order in which servers were added.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -11,13 +11,13 @@ use hafleet_model::spec::Server;
 
 use crate::version::Version;
 
-/// How a version of HAProxy can be told by what it is to know a server.
+/// The property by which HAProxy places a server on the hash ring.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KnownBy {
-    /// By its id alone, up to 2.9.
+    /// The server's ID, which is the only choice up to HAProxy 2.9.
     #[default]
     Id,
-    /// By its address and port (`hash-key`).
+    /// The server's address and port (`hash-key`).
     Address,
 }
 
@@ -30,30 +30,30 @@ impl KnownBy {
     }
 }
 
-/// The places of servers on the ring follow from the last 20 bits of their ids (`src/lb_chash.c` in 2.6).
+/// Only the low 20 bits of an ID determine the position on the ring (`src/lb_chash.c` in 2.6).
 const MAX_ID: u32 = 0xf_ffff;
 
-/// An id for each of `servers`, made of its address and port. Where two would have the same, the second gets the next.
+/// Derives an ID for each server from its address and port. On a collision, the later server gets the next free ID.
 pub(super) fn ids(servers: &[Arc<Server>]) -> Vec<u32> {
-    let wanted = |server: &Server| {
+    let preferred_id = |server: &Server| {
         let address = server.address.parse::<IpAddr>();
         let address = address.map_or_else(|_| server.address.clone(), |ip| ip.to_string());
         let digest = Digest::of(format!("{address} {}", server.port).as_bytes());
         digest.number() % MAX_ID + 1
     };
-    let mut wanted: Vec<_> = servers
+    let mut candidates: Vec<_> = servers
         .iter()
         .enumerate()
-        .map(|(index, server)| (wanted(server), &server.address, &server.name, index))
+        .map(|(index, server)| (preferred_id(server), &server.address, &server.name, index))
         .collect();
-    wanted.sort_unstable();
-    let (mut taken, mut ids) = (BTreeSet::new(), vec![0; servers.len()]);
-    for (mut id, _, _, index) in wanted {
-        while !taken.insert(id) {
+    candidates.sort_unstable();
+    let (mut used, mut ids) = (BTreeSet::new(), vec![0; servers.len()]);
+    for (mut id, _, _, index) in candidates {
+        while !used.insert(id) {
             id = id % MAX_ID + 1;
         }
-        if let Some(place) = ids.get_mut(index) {
-            *place = id;
+        if let Some(slot) = ids.get_mut(index) {
+            *slot = id;
         }
     }
     ids

@@ -1,9 +1,9 @@
-//! Prefixes that routes take off a request's path.
+//! Strips a route's prefix from the request path.
 //!
-//! Which route a request takes is known when its backend is chosen, after all rules of the frontend. So what a look-up
-//! finds says both, such as `api/4`: the backend, and how many bytes of the path to take off. It stays in the
-//! transaction, and the backend's own rules do it. One rule serves all prefixes of the same length, so that routes can
-//! come and go while HAProxy runs.
+//! The route is known only when the backend is selected, after all frontend rules have run. The lookup therefore yields
+//! both the backend and the number of bytes to strip, such as `api/4`. That value is kept in a transaction variable,
+//! and rules in the backend do the stripping. One rule serves all prefixes of the same length, so that routes can be
+//! added and removed at runtime.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,13 @@ use hafleet_model::spec::{Frontend, Route};
 
 use super::lines::{Line, Lines};
 
-/// How many bytes `route` takes off; none if it leaves paths as they are.
+/// Returns the number of bytes that `route` strips, or `None` if it leaves the path unchanged.
 pub(super) fn length(route: &Route) -> Option<usize> {
     let prefix = route.path_prefix.as_ref().filter(|_| route.strip_prefix)?;
     Some(prefix.trim_end_matches('/').len()).filter(|length| *length > 0)
 }
 
-/// Where `route` leads, as a look-up finds it. No name of a backend has a slash.
+/// Returns the map value for `route`: `BACKEND` or `BACKEND/LENGTH`. Backend names contain no slash.
 pub(super) fn target(route: &Route) -> Cow<'_, str> {
     match length(route) {
         Some(length) => format!("{}/{length}", route.backend).into(),
@@ -26,7 +26,7 @@ pub(super) fn target(route: &Route) -> Cow<'_, str> {
     }
 }
 
-/// The lengths that routes to each backend take off.
+/// Returns the prefix lengths that routes strip, by backend.
 pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>> {
     let mut lengths: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for route in frontends.iter().flat_map(|frontend| &frontend.routes) {
@@ -40,7 +40,7 @@ pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>>
     lengths
 }
 
-/// Has a rule that is no look-up keep what one would have found, at the end of its conditions.
+/// Appends a final condition that sets the variable for a route that is rendered as a rule, as a map lookup would.
 pub(super) fn note<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     if length(route).is_none() {
         return line;
@@ -49,9 +49,9 @@ pub(super) fn note<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     line.fixed("{").word(expression).fixed("-m found }")
 }
 
-/// Writes the backend's rules for one length: `/api` becomes `/`, and `/api/x` becomes `/x`.
+/// Writes the backend rules for one prefix length: `/api` becomes `/`, and `/api/x` becomes `/x`.
 pub(super) fn take_off(lines: &mut Lines, path: &str, length: usize) {
-    let is_meant = |line: Line<'_>, lengths: String| {
+    let end_with_condition = |line: Line<'_>, lengths: String| {
         line.fixed("if { var(txn.hafleet_backend),word(2,/) -m str")
             .word(length)
             .fixed("} { path -m len")
@@ -59,12 +59,12 @@ pub(super) fn take_off(lines: &mut Lines, path: &str, length: usize) {
             .fixed("}")
             .end();
     };
-    let whole = lines.line(path, "http-request set-path /");
-    is_meant(whole, length.to_string());
-    let beginning = lines
+    let exact_rule = lines.line(path, "http-request set-path /");
+    end_with_condition(exact_rule, length.to_string());
+    let prefix_rule = lines
         .line(path, "http-request set-path")
         .word(format!("%[path,regsub(^.{{{length}}},)]"));
-    is_meant(beginning, format!("{}:", length + 1));
+    end_with_condition(prefix_rule, format!("{}:", length + 1));
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ fn route(prefix: Option<&str>, strip_prefix: bool) -> Route {
 }
 
 #[test]
-fn only_what_is_there_is_taken_off() {
+fn strip_length_ignores_trailing_slashes() {
     for (prefix, is_stripping, expected) in [
         (Some("/api"), true, Some(4)),
         (Some("/api//"), true, Some(4)),
@@ -28,7 +28,7 @@ fn only_what_is_there_is_taken_off() {
 }
 
 #[test]
-fn a_rule_that_is_no_look_up_keeps_what_one_would_have_found() {
+fn rule_sets_the_same_variable_as_a_map_lookup() {
     let mut lines = Lines::default();
     let line = lines.line("", "use_backend api if TRUE");
     note(line, &route(Some("/api"), true)).end();
@@ -38,7 +38,7 @@ fn a_rule_that_is_no_look_up_keeps_what_one_would_have_found() {
 }
 
 #[test]
-fn backends_of_raw_sections_have_no_rules_to_do_it() {
+fn strip_prefix_is_rejected_for_raw_backends() {
     let text = "version: 1\nraw: |\n  backend own\nfrontends:\n- name: web\n  binds: [{port: 80}]\n  \
                 routes: [{path_prefix: /api, backend: own, strip_prefix: true}]\n";
     let error = render(&load(text).unwrap().spec, &node(), &InProcess).unwrap_err();

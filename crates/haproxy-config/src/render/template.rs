@@ -1,16 +1,16 @@
-//! The template of a spec: a whole configuration written in Jinja, with the node and the rest of the spec as variables.
+//! Expands the spec's `template`: a complete configuration in Jinja, with these variables.
 //!
-//! | variable | what it is |
+//! | Variable | Value |
 //! |---|---|
-//! | `node.id`, `node.address`, `node.zone`, `node.certificate_dir` | the node that this is rendered for; `zone` may be none |
+//! | `node.id`, `node.address`, `node.zone`, `node.certificate_dir` | the node being rendered; `zone` may be none |
 //! | `fleet` | the fleet's name |
-//! | `global`, `defaults`, `frontends`, `backends` | the spec's parts as they were written |
-//! | `vars` | values of the author's own |
-//! | `certificate(name)` | the file of a certificate: the fleet's of that name, or else one of the node's |
-//! | `acme` | the rules by which a frontend answers issuers of certificates |
-//! | `blocks` | the rule by which a frontend of mode http refuses blocked clients |
+//! | `global`, `defaults`, `frontends`, `backends` | the corresponding parts of the spec, as written |
+//! | `vars` | user-defined values |
+//! | `certificate(name)` | the path of the fleet certificate `name`, or else of a file in the node's certificate directory |
+//! | `acme` | the frontend rules that respond to ACME challenges |
+//! | `blocks` | the rule that rejects blocked clients in mode http |
 //!
-//! What the author left out of the spec is not defined: ask with `is defined`, or give a `default`.
+//! Fields that the spec omits are undefined. Test them with `is defined`, or use the `default` filter.
 
 use hafleet_model::Spec;
 use hafleet_model::report::NodeContext;
@@ -23,19 +23,19 @@ use crate::certificates::Held;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Template, TemplateError};
 
-/// The text that the template `source` of `spec` amounts to on `node`.
+/// Expands the template `source` of `spec` for `node`.
 ///
 /// # Errors
-/// The fault, with its line in the template, at path `template`.
+/// Returns a diagnostic at path `template` that includes the line number.
 pub(super) fn expand(
     source: &str,
     spec: &Spec,
     node: &NodeContext,
-    held: &Held,
+    certificates: &Held,
     engine: &dyn TemplateEngine,
 ) -> Result<String, Findings> {
-    let fleet = held.iter();
-    let fleet = fleet.map(|held| (held.name().to_string(), held.path().to_owned()));
+    let fleet_paths = certificates.iter();
+    let fleet_paths = fleet_paths.map(|certificate| (certificate.name().to_string(), certificate.path().to_owned()));
     let template = Template {
         source: source.to_owned(),
         variables: json!({
@@ -55,7 +55,7 @@ pub(super) fn expand(
             "blocks": REFUSAL_OF_BLOCKED[0],
         }),
         certificates: Some(CertificateFiles {
-            fleet: fleet.collect(),
+            fleet: fleet_paths.collect(),
             dir: node.certificate_dir.clone(),
         }),
     };

@@ -1,4 +1,4 @@
-//! Values of what a frontend asks, tells and logs: none changes more than its own word.
+//! Property test: a value in a frontend's access, header, routing or log settings affects only its own word.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -35,10 +35,10 @@ backends:
 - {name: raw, mode: tcp, health_check: {type: mysql, user: u}}
 ";
 
-/// Puts `value` into one of the places.
-fn put(spec: &mut Spec, place: usize, value: &str) {
+/// Sets the text field number `field` to `value`.
+fn put(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
-    let one = |name: String, value: String| BTreeMap::from([(name, value)]);
+    let single_entry = |name: String, value: String| BTreeMap::from([(name, value)]);
     let [web, tls]: &mut [Frontend; 2] = spec.frontends.as_mut_slice().try_into().unwrap();
     let [app, raw] = spec.backends.as_mut_slice() else {
         return;
@@ -46,7 +46,7 @@ fn put(spec: &mut Spec, place: usize, value: &str) {
     let access = &mut web.access[0];
     let (redirect, route) = (&mut web.redirects[0], &mut web.routes[0]);
     let cors = web.cors.as_mut().unwrap();
-    match place {
+    match field {
         0 => web.log.as_mut().unwrap().target = Some(value()),
         1 => web.log.as_mut().unwrap().facility = value(),
         2 => access.deny_file = Some(value()),
@@ -58,18 +58,18 @@ fn put(spec: &mut Spec, place: usize, value: &str) {
         5 => web.access[1].allow_file = Some(value()),
         6 => web.rate_limits[0].header = Some(value()),
         7 => web.rate_limits[0].except_paths = vec![value()],
-        8 => web.request_headers.set = one(value(), "b".into()),
-        9 => web.request_headers.set = one("a".into(), value()),
-        10 => web.response_headers.add = one("c".into(), value()),
+        8 => web.request_headers.set = single_entry(value(), "b".into()),
+        9 => web.request_headers.set = single_entry("a".into(), value()),
+        10 => web.response_headers.add = single_entry("c".into(), value()),
         11 => web.response_headers.remove = vec![value()],
-        // One star alone means all.
+        // A lone `*` would allow all origins.
         12 => cors.origins = vec![format!("a{}", value())],
         13 => cors.methods = vec![value()],
         14 => cors.headers = Some(vec![value()]),
         15 => cors.expose = vec![value()],
         16 => web.compression.as_mut().unwrap().types = vec![value()],
-        17 => web.error_pages.0 = one("503".into(), value()),
-        18 => web.error_pages.0 = one(value(), "x".into()),
+        17 => web.error_pages.0 = single_entry("503".into(), value()),
+        18 => web.error_pages.0 = single_entry(value(), "x".into()),
         19 => redirect.replace_prefix = Some(value()),
         20 => redirect.except_paths = vec![value()],
         21 => redirect.except_hosts = vec![value()],
@@ -86,7 +86,7 @@ fn put(spec: &mut Spec, place: usize, value: &str) {
     }
 }
 
-/// How many words of each rule are outside of its conditions. A brace ends one, in quotes too.
+/// Counts the words of each rule that are outside anonymous ACLs. A brace closes an ACL even if it is quoted.
 fn outside(rendered: &Rendered) -> Vec<usize> {
     let rules = rendered.body().lines().filter(|line| line.contains(" if "));
     let count = |line: &str| {
@@ -116,7 +116,7 @@ proptest! {
         if let Ok(found) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&found), structure(&expected), "{}", found.body());
-            // What stands before a condition may be a brace.
+            // Values that precede the condition may legitimately be a brace.
             let is_before = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&place);
             prop_assert!(is_before || outside(&found) == outside(&expected), "{}", found.body());
         }
