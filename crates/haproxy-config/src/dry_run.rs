@@ -187,12 +187,12 @@ impl DryRun {
         frontends.dedup();
         match (frontends.as_slice(), to) {
             ([], _) => Err(format!(
-                "no frontend listens at port {port}; another port can stand in the URL behind the host"
+                "no frontend listens on port {port}; to use another port, add it after the host in the URL"
             )),
-            (_, Some(to)) => Err(format!("no frontend listens at {to} port {port}")),
+            (_, Some(to)) => Err(format!("no frontend listens on {to} port {port}")),
             ([_], None) => Ok(all.first().map(|(index, _)| *index).unwrap_or_default()),
             (several, None) => Err(format!(
-                "{} listen at port {port}, each at an address of its own: say with `to` which one is meant",
+                "{} listen on port {port} on different addresses: select one with `to`",
                 several.join(" and ")
             )),
         }

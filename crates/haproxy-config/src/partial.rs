@@ -48,7 +48,7 @@ impl Obstacles {
                 .filter(|pair| FILES.contains(&pair[0].as_str()));
             let mut paths = named.map(|pair| Path::new(&pair[1]));
             if let Some(path) = paths.find_map(&missing) {
-                let why = format!("{} is not there", path.display());
+                let why = format!("{} does not exist", path.display());
                 for address in all {
                     self.note(index, address, &why);
                 }
@@ -97,7 +97,7 @@ impl Obstacles {
                     let all = addresses(line).into_iter();
                     let kept: Vec<_> = all.filter(|one| !missing.contains_key(*one)).collect();
                     match kept.is_empty() {
-                        true => left.push_str("    # not to be had at the moment"),
+                        true => left.push_str("    # bind omitted: currently unavailable"),
                         false => left.push_str(&with_addresses(line, &kept)),
                     }
                 }
@@ -238,7 +238,7 @@ mod tests {
             obstacles.words(),
             [
                 "bind :80: port 80 is taken by nginx (process 812)",
-                "bind :443: /run/y.pem is not there"
+                "bind :443: /run/y.pem does not exist"
             ]
         );
     }

@@ -106,9 +106,9 @@ fn clients_arrive_where_they_would() {
     assert_eq!(at(443, "192.0.2.2"), Ok(2));
     assert_eq!(at(1, ""), Ok(4));
     for (port, to, words) in [
-        (443, "", "a and b listen at port 443"),
-        (443, "192.0.2.9", "no frontend listens at 192.0.2.9"),
-        (22, "", "no frontend listens at port 22"),
+        (443, "", "a and b listen on port 443"),
+        (443, "192.0.2.9", "no frontend listens on 192.0.2.9"),
+        (22, "", "no frontend listens on port 22"),
     ] {
         let told = at(port, to).unwrap_err();
         assert!(told.contains(words), "{told}");

@@ -106,7 +106,7 @@ pub(super) fn to_spec(
     is_http: bool,
     tls: &Tls<'_>,
 ) -> Result<Vec<Value>, String> {
-    let (addresses, options) = words.split_first().ok_or("it has no address")?;
+    let (addresses, options) = words.split_first().ok_or("the bind has no address")?;
     let (options, _) = without_name(options);
     let options = plain(&options);
     let (is_v4v6, is_v6only) = (options.contains(&"v4v6"), options.contains(&"v6only"));
@@ -124,7 +124,7 @@ pub(super) fn to_spec(
     }
     let binds = addresses.split(',').map(|address| {
         let (place, port) = place(address, is_v4v6, is_v6only).ok_or_else(|| {
-            format!("a bind with fields has one port and an IP address or none, not `{address}`")
+            format!("a structured bind needs a single port and an optional IP address, not `{address}`")
         })?;
         let mut bind = Map::new();
         if let Place::One(address) = place {
@@ -146,7 +146,7 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
     while let Some(word) = rest.next() {
         let mut value = || {
             rest.next()
-                .ok_or_else(|| format!("nothing stands behind `{word}`"))
+                .ok_or_else(|| format!("`{word}` has no value"))
         };
         match word {
             "ssl" => is_on = true,
@@ -156,14 +156,15 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
             "ciphers" => ciphers = Some(value()?),
             "ca-file" => authorities = Some(tls.name_of(value()?)?),
             "verify" if value()? == "required" => is_verified = true,
-            _ => return Err(format!("`{word}` has no field")),
+            _ => return Err(format!("`{word}` has no spec field")),
         }
     }
     let oldest = oldest.filter(|oldest| oldest.starts_with("TLSv1."));
-    let oldest = oldest.ok_or("`no-tlsv…` and `force-…` have no field; `ssl-min-ver` has one")?;
+    let oldest = oldest.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
     if !is_on || certificates.is_empty() || is_verified != authorities.is_some() {
         return Err(
-            "TLS with fields needs `ssl` and `crt`, and has clients show a certificate always (`verify required`) or never"
+            "structured TLS needs `ssl` and `crt`, and client certificates must be either required \
+             (`verify required`) or not requested"
                 .to_owned(),
         );
     }

@@ -134,7 +134,8 @@ impl<'t> Draft<'t> {
                     }
                     Err(reason) => Some(reason),
                 },
-                "listen" => Some("a spec has no `listen`; with a `frontend` and a `backend` in its place, both get fields".to_owned()),
+                "listen" => Some("a spec has no `listen` sections; split it into a `frontend` and a `backend` to \
+                     convert it to fields".to_owned()),
                 _ => None,
             };
             kept.extend(reason.map(|why| told(format!("kept as raw text, because {why}"))));
@@ -192,10 +193,11 @@ impl<'t> Draft<'t> {
             return Err(reason.clone());
         }
         if self.inherits[index] != self.base {
-            return Err("it has another `defaults` section than most; write the lines of that into it, and it gets fields".to_owned());
+            return Err("it uses a different `defaults` section than most proxies; copy those defaults into \
+                 the section to convert it to fields".to_owned());
         }
         if section.has_conditions() {
-            return Err("it has lines under `.if`, which fields cannot have".to_owned());
+            return Err("it uses `.if`, which fields cannot express".to_owned());
         }
         if section.kind() == "backend" {
             return proxies::backend(section, inherited, &self.tls);
@@ -206,12 +208,12 @@ impl<'t> Draft<'t> {
             .filter(|other| other.kind() == "backend");
         if others.any(|other| other.name() == section.name()) {
             return Err(
-                "a backend has its name, too; rename one of them, and both get fields".to_owned(),
+                "a backend has the same name; rename one of them to convert both to fields".to_owned(),
             );
         }
         if self.reads_names && section.lines.iter().any(|(_, line)| has_name(line)) {
             return Err(
-                "`so_name` asks for the names of its binds, which a spec does not have; `dst_port` asks for their ports".to_owned(),
+                "`so_name` needs bind names, which a spec does not support; match on `dst_port` instead".to_owned(),
             );
         }
         proxies::frontend(section, inherited, &self.tls)

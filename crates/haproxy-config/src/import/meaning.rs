@@ -78,7 +78,7 @@ impl Meaning {
             let of = |meaning: &Self| meaning.0.get(name).unwrap_or(&none).clone();
             let what = of(self).difference(&of(other))?;
             let why = format!(
-                "clients would notice that {what} of it would mean something else as fields"
+                "converting {what} to fields would change the behaviour for clients"
             );
             Some((name.clone(), why))
         });

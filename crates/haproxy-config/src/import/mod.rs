@@ -61,7 +61,8 @@ impl Tls<'_> {
         name.ok_or_else(|| {
             let dir = self.dir;
             format!(
-                "{file} is not in {dir}, where nodes have certificates: `hafleet certificate put` gives it to them, or --certificate-dir names your directory"
+                "{file} is not in the nodes' certificate directory {dir}: upload it with `hafleet \
+                 certificate put`, or select your directory with --certificate-dir"
             )
         })
     }
@@ -87,7 +88,8 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
     if !draft.is_possible() {
         return whole(
             text,
-            "a `defaults` section inherits from another (`from`) or has `.if`; without that, proxies get fields",
+            "a `defaults` section inherits from another (`from`) or uses `.if`; remove that to \
+             convert the proxies to fields",
         );
     }
     let why = loop {
@@ -105,7 +107,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
             return Import { spec, kept };
         };
         if !draft.keep(&differing) {
-            break fault.unwrap_or_else(|| format!("of `{kind} {name}`, {why}"));
+            break fault.unwrap_or_else(|| format!("in `{kind} {name}`, {why}"));
         }
     };
     whole(text, &why)
@@ -148,7 +150,7 @@ fn whole(text: &str, why: &str) -> Import {
         spec: json!({"version": spec::Spec::VERSION, "haproxy_cfg": text}),
         kept: vec![Kept {
             line: 1,
-            message: format!("all of it is kept as raw text, because {why}"),
+            message: format!("the whole file is kept as raw text, because {why}"),
         }],
     }
 }

@@ -93,7 +93,7 @@ pub(super) fn frontend(
                     names.extend(bind::without_name(&all[2..]).1);
                 }
                 Err(why) => {
-                    kept.get_or_insert(format!("`bind {}` stays a line: {why}", all[1]));
+                    kept.get_or_insert(format!("`bind {}` is kept as a raw line: {why}", all[1]));
                     raw.keep(line);
                     continue;
                 }
@@ -112,17 +112,17 @@ pub(super) fn frontend(
     }
     if binds.is_empty() {
         return Err(
-            kept.unwrap_or_else(|| "it has no `bind`, so that no client reaches it".to_owned())
+            kept.unwrap_or_else(|| "it has no `bind`, so no client can reach it".to_owned())
         );
     }
     if raw.is_empty() && !fields.contains_key("default_backend") {
-        return Err("clients get no answer from it: give it a `default_backend`".to_owned());
+        return Err("it has no rules or backend to serve clients: add a `default_backend`".to_owned());
     }
     fields["binds"] = Value::Array(binds);
     if !names.is_empty() {
         let names = names.join(", ");
         let lost = format!(
-            "the names of its binds go ({names}), which `option socket-stats` shows; clients see no difference"
+            "bind names are dropped ({names}); this affects `option socket-stats`, but not clients"
         );
         kept = Some(kept.map_or(lost.clone(), |kept| format!("{kept}; {lost}")));
     }
@@ -164,7 +164,7 @@ pub(super) fn backend(
         .map(|words| words.join(" "));
     let balance = balance.unwrap_or_else(|| "roundrobin".to_owned());
     if !Backend::ALGORITHMS.contains(&algorithm(&balance)) {
-        return Err(format!("`balance {balance}` has no field"));
+        return Err(format!("`balance {balance}` has no spec field"));
     }
     let mut manner = Manner {
         has_weights: own.is_consistent,
@@ -174,7 +174,7 @@ pub(super) fn backend(
     };
     let cookie = own.cookie.as_ref().or(inherited.cookie.as_ref());
     let kept = manner.take(&servers, &balance, cookie, tls).err();
-    let kept = kept.map(|why| format!("its servers stay lines: {why}"));
+    let kept = kept.map(|why| format!("servers are kept as raw lines: {why}"));
     let is_structured = kept.is_none() && !servers.is_empty();
     let is_http = is_structured && manner.check.is_some() && !inherited.has_http_check;
     let request =
@@ -244,7 +244,8 @@ impl Manner {
         // The spec's servers are written in the order of their names.
         if chooses_by_order(balance) && !servers.is_sorted_by_key(|server| &server.name) {
             return Err(format!(
-                "`balance {balance}` chooses by their order, and with fields they stand by name: clients would get other servers"
+                "`balance {balance}` depends on server order, and structured servers are sorted by \
+                 name, so clients would move to other servers"
             ));
         }
         if first.is_checked() {
@@ -252,12 +253,12 @@ impl Manner {
         }
         for server in servers {
             if server.is_checked().then(|| server.check()) != self.check {
-                return Err("they have different health checks, or some have none; with fields all of a backend have the same".to_owned());
+                return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
             let value = server.known.get("cookie");
             if value != cookie.map(|_| &server.name) {
                 return Err(format!(
-                    "the `cookie` of server {} is not its name, and clients with that cookie would lose their server",
+                    "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",
                     server.name
                 ));
             }
@@ -317,7 +318,7 @@ fn mode(own: &Inherited, fields: &mut Map<String, Value>) -> Result<(), String> 
         "tcp" => {
             fields.insert("mode".into(), json!("tcp"));
         }
-        other => return Err(format!("`mode {other}` has no field")),
+        other => return Err(format!("`mode {other}` has no spec field")),
     }
     Ok(())
 }

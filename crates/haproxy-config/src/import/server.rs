@@ -153,7 +153,7 @@ impl ServerWords {
             "verifyhost",
             "weight",
         ];
-        let no_field = |word: &str| format!("`{word}` of server {} has no field", self.name);
+        let no_field = |word: &str| format!("`{word}` of server {} has no spec field", self.name);
         let mut known = self.known.keys().map(String::as_str);
         let strange = self.others.first().map(String::as_str);
         if let Some(word) = strange.or_else(|| known.find(|word| !FIELDS.contains(word))) {
@@ -167,7 +167,7 @@ impl ServerWords {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let (Some(port), false) = (port, host.is_empty() || host.contains(['@', '*', '/'])) else {
             return Err(format!(
-                "server {} has no port of its own, or no host (`{}`), which fields need",
+                "server {} needs an explicit host and port to be converted to fields (`{}`)",
                 self.name, self.address
             ));
         };

@@ -144,10 +144,10 @@ fn what_has_no_field_stays_as_it_is_and_is_named() {
     assert_eq!(
         kept,
         [
-            "frontend web: `bind :443` stays a line",
-            "backend hashed: its servers stay lines",
-            "backend agent: its servers stay lines",
-            "backend differ: its servers stay lines",
+            "frontend web: `bind :443` is kept as a raw line",
+            "backend hashed: servers are kept as raw lines",
+            "backend agent: servers are kept as raw lines",
+            "backend differ: servers are kept as raw lines",
             "frontend agent: kept as raw text",
             "frontend socket: kept as raw text",
             "listen all: kept as raw text",
@@ -259,7 +259,7 @@ fn what_cannot_be_taken_apart_stays_whole() {
     assert!(
         import.kept[0]
             .message
-            .starts_with("all of it is kept as raw text, because ")
+            .starts_with("the whole file is kept as raw text, because ")
     );
 }
 

@@ -27,12 +27,12 @@ pub enum Edit {
 impl fmt::Display for Edit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::Some { more, set, less } = self else {
-            return f.write_str("replaced whole");
+            return f.write_str("replaced entirely");
         };
         let counts = [
-            (more.len(), "more"),
+            (more.len(), "added"),
             (set.len(), "changed"),
-            (less.len(), "less"),
+            (less.len(), "removed"),
         ];
         let counts = counts.iter().filter(|(count, _)| *count > 0);
         let words: Vec<_> = counts

@@ -12,21 +12,21 @@ fn only_what_differs_is_changed() {
     let old = "# hosts\na 1\nb 2\nc 3\nd 4\n";
     let cases = [
         ("# names\n\na  1\nb 2\r\nc 3\nd 4", "nothing"),
-        ("# hosts\na 1\nb 2\nc 3\nd 4\ne 5\n", "1 entry more"),
-        ("a 1\nb 2\nb1 5\nc 3\nd 4\n", "1 entry more"),
+        ("# hosts\na 1\nb 2\nc 3\nd 4\ne 5\n", "1 entry added"),
+        ("a 1\nb 2\nb1 5\nc 3\nd 4\n", "1 entry added"),
         ("d 4\nc 3\na 1\nb 2\n", "nothing"),
         (
             "a 1\nb 0\nd 4\ne 5\nf 6\n",
-            "2 entries more, 1 entry changed, 1 entry less",
+            "2 entries added, 1 entry changed, 1 entry removed",
         ),
-        ("a 1\nb 2\nc 3\nd 4\na 5\n", "replaced whole"),
+        ("a 1\nb 2\nc 3\nd 4\na 5\n", "replaced entirely"),
     ];
     for (new, expected) in cases {
         assert_eq!(edit(old, new, "map("), expected, "{new}");
     }
     assert_eq!(
         edit("a 1\nb 2\na 3\n", "a 1\nb 2\n", "map("),
-        "replaced whole"
+        "replaced entirely"
     );
 }
 
@@ -34,10 +34,10 @@ fn only_what_differs_is_changed() {
 fn order_is_kept_where_the_first_decides() {
     let old = "a 1\nb 2\nc 3\n";
     let cases = [
-        ("a 1\nb 2\nc 3\nd 4\n", "1 entry more"),
-        ("b 0\nc 3\n", "1 entry changed, 1 entry less"),
-        ("a 1\nd 4\nb 2\nc 3\n", "replaced whole"),
-        ("b 2\na 1\nc 3\n", "replaced whole"),
+        ("a 1\nb 2\nc 3\nd 4\n", "1 entry added"),
+        ("b 0\nc 3\n", "1 entry changed, 1 entry removed"),
+        ("a 1\nd 4\nb 2\nc 3\n", "replaced entirely"),
+        ("b 2\na 1\nc 3\n", "replaced entirely"),
     ];
     for (new, expected) in cases {
         assert_eq!(edit(old, new, "map_sub("), expected, "{new}");
@@ -53,11 +53,11 @@ fn one_network_can_be_written_in_two_ways() {
             "192.0.2.1/32 c\n10.0.0.0/8 a\n192.0.2.1 b\n",
             "map_ip("
         ),
-        "replaced whole"
+        "replaced entirely"
     );
     assert_eq!(
         edit(old, "192.0.2.2 c\n10.0.0.0/8 a\n192.0.2.1 b\n", "map_ip("),
-        "1 entry more"
+        "1 entry added"
     );
 }
 
