@@ -1,8 +1,8 @@
-//! A configuration that says which way requests take, without a network.
+//! Rewrites a configuration so that HAProxy can report how it routes requests, without using the network.
 //!
-//! HAProxy itself decides, by all rules of the configuration. What is changed is what stands around them: it listens on sockets that
-//! it inherits, servers are out of reach, and what is counted is left out. Each rule notes its line before it is looked at, and a line
-//! of HAProxy's log tells the last one.
+//! HAProxy itself evaluates all the rules, and only their environment changes: it listens on inherited sockets, servers
+//! are unreachable, and counters are removed. Each rule records its line number before it is evaluated, and the log
+//! line reports the last number.
 
 mod lines;
 mod proxy;
@@ -15,10 +15,10 @@ use crate::text::sections;
 
 use lines::Lines;
 
-/// The beginning of the variables in which HAProxy finds the sockets that it inherits; a number follows.
+/// The prefix of the numbered environment variables that hold the inherited sockets.
 pub const SOCKET: &str = "HAFLEET_SOCKET_";
 
-/// Lines of `global` that are about the process, its rights, or what it tells others.
+/// The `global` keywords that configure the process, its privileges or its reporting. A dry run drops them.
 const OF_PROCESS: [&str; 39] = [
     "busy-polling",
     "chroot",
@@ -61,7 +61,7 @@ const OF_PROCESS: [&str; 39] = [
     "zero-warning",
 ];
 
-/// Sections that only speak with others, or hold certificates.
+/// The sections that only communicate with other systems or store certificates. A dry run drops them.
 const SPEAKING: [&str; 7] = [
     "acme",
     "crt-store",
@@ -72,49 +72,49 @@ const SPEAKING: [&str; 7] = [
     "traces",
 ];
 
-/// What decides in another way than in production.
+/// A way in which a dry run can decide differently from production.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
-    /// A share of requests, which is drawn: it is taken by none.
+    /// A route for a percentage of requests never matches.
     Share,
-    /// Requests or connections are counted: none is.
+    /// Requests and connections are not counted.
     Count,
-    /// A certificate of the client, which is not asked for.
+    /// No client certificate is requested.
     ClientCertificate,
-    /// Another program is asked, or a name is looked up: there is no answer.
+    /// An external agent or DNS lookup gets no response.
     Question,
 }
 
-/// A configuration to ask.
+/// A rewritten configuration, with the data that maps its results back to the original.
 #[derive(Debug)]
 pub struct DryRun {
-    /// What HAProxy is to read.
+    /// The configuration for HAProxy.
     pub text: String,
-    /// The line of the original behind each line of it, both counted from 1; 0 for those that are added.
+    /// For each line of `text`, the 1-based line in the original, or 0 if it was added.
     pub lines: Vec<usize>,
-    /// Where clients connect, by the number of the inherited socket.
+    /// The binds, indexed by the number of their inherited socket.
     pub entrances: Vec<Entrance>,
-    /// The lines that say which backend gets what no rule leads elsewhere, by frontend.
+    /// The line of each frontend's `default_backend`.
     defaults: BTreeMap<String, usize>,
-    /// What is different, by the proxy in whose section it stands, with its line.
+    /// The proxy name and line of each difference.
     differences: Vec<(String, usize, Difference)>,
 }
 
-/// Where clients connect.
+/// One `bind` line of the original configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entrance {
-    /// The frontend.
     pub frontend: String,
-    /// All its addresses with their ports: those of one line.
+    /// The addresses and ports on that line.
     pub listeners: Vec<Listener>,
 }
 
 impl DryRun {
-    /// The whole configuration `text`, whose TLS clients are shown the certificate in the file that `certificate` names as a word.
+    /// Rewrites the complete configuration `text`. `certificate` is the quoted path of the certificate that all TLS
+    /// binds serve.
     pub fn of(text: &str, certificate: &str) -> Self {
-        // A client comes to an address that moves wherever it is.
+        // Treat VIPs as ordinary listeners, whichever node holds them.
         let listeners = listeners_by_line(&text.replace(" transparent", ""));
-        let all: Vec<_> = text.lines().collect();
+        let source_lines: Vec<_> = text.lines().collect();
         let mut lines = Lines::default();
         lines.add("global");
         lines.add("    nbthread 1");
@@ -128,7 +128,7 @@ impl DryRun {
             differences: Vec::new(),
         };
         for section in sections(text) {
-            let header = all.get(section.line).copied().unwrap_or_default();
+            let header = source_lines.get(section.line).copied().unwrap_or_default();
             match section.kind() {
                 "defaults" | "frontend" | "listen" | "backend" => {
                     lines.take(section.line, header);
@@ -158,29 +158,29 @@ impl DryRun {
         run
     }
 
-    /// The number of the socket at which a client arrives that connects to `port`, and to the address `to` if it says one.
+    /// Returns the number of the socket that receives a connection to `port` and, if given, the address `to`.
     ///
     /// # Errors
-    /// When nobody listens there, or several frontends do.
+    /// Fails if no frontend listens there, or if several do.
     pub fn entrance(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
-        let at_port = |entrance: &&(usize, &Entrance)| {
+        let has_port = |entrance: &&(usize, &Entrance)| {
             let mut listeners = entrance.1.listeners.iter();
             listeners.any(|listener| listener.port == port)
         };
-        let all: Vec<_> = self.entrances.iter().enumerate().collect();
-        let all: Vec<_> = all.iter().filter(at_port).collect();
-        let with = |address: Option<IpAddr>| {
-            let is_it = |listener: &Listener| (listener.port, listener.address) == (port, address);
-            let found = all
+        let candidates: Vec<_> = self.entrances.iter().enumerate().collect();
+        let candidates: Vec<_> = candidates.iter().filter(has_port).collect();
+        let find_by_address = |address: Option<IpAddr>| {
+            let is_match = |listener: &Listener| (listener.port, listener.address) == (port, address);
+            let matching = candidates
                 .iter()
-                .find(|(_, entrance)| entrance.listeners.iter().any(is_it));
-            found.map(|(index, _)| *index)
+                .find(|(_, entrance)| entrance.listeners.iter().any(is_match));
+            matching.map(|(index, _)| *index)
         };
-        let named = to.and_then(|to| with(Some(to)));
-        if let Some(found) = named.or_else(|| with(None)) {
-            return Ok(found);
+        let exact = to.and_then(|to| find_by_address(Some(to)));
+        if let Some(index) = exact.or_else(|| find_by_address(None)) {
+            return Ok(index);
         }
-        let mut frontends: Vec<_> = all
+        let mut frontends: Vec<_> = candidates
             .iter()
             .map(|(_, entrance)| &*entrance.frontend)
             .collect();
@@ -190,7 +190,7 @@ impl DryRun {
                 "no frontend listens on port {port}; to use another port, add it after the host in the URL"
             )),
             (_, Some(to)) => Err(format!("no frontend listens on {to} port {port}")),
-            ([_], None) => Ok(all.first().map(|(index, _)| *index).unwrap_or_default()),
+            ([_], None) => Ok(candidates.first().map(|(index, _)| *index).unwrap_or_default()),
             (several, None) => Err(format!(
                 "{} listen on port {port} on different addresses: select one with `to`",
                 several.join(" and ")
@@ -198,23 +198,23 @@ impl DryRun {
         }
     }
 
-    /// The line that says to which backend `frontend` leads what no rule does, counted from 1.
+    /// Returns the 1-based line of the `default_backend` of `frontend`.
     pub fn default_of(&self, frontend: &str) -> Option<usize> {
         self.defaults.get(frontend).copied()
     }
 
-    /// What decides otherwise than in production in the sections of `proxies`, with its line, counted from 1.
+    /// Returns the differences from production in the sections of `proxies`, with their 1-based lines.
     pub fn differences<'a>(
         &'a self,
         proxies: [&'a str; 2],
     ) -> impl Iterator<Item = (usize, Difference)> + 'a {
         let all = self.differences.iter();
-        let there = all.filter(move |(proxy, ..)| proxies.contains(&&**proxy));
-        there.map(|(_, line, difference)| (*line, *difference))
+        let relevant = all.filter(move |(proxy, ..)| proxies.contains(&&**proxy));
+        relevant.map(|(_, line, difference)| (*line, *difference))
     }
 }
 
-/// `map` as a dry run has it: nobody is in a share.
+/// Returns a copy of `map` with all route percentages set to 0, for a dry run.
 pub fn without_shares(map: &RenderedMap) -> RenderedMap {
     let entries = map.entries.iter().map(|(key, value)| {
         let value = match key.starts_with("share:") {

@@ -1,8 +1,7 @@
-//! A configuration without the parts that this machine cannot have at the moment.
+//! Removes the binds that this machine cannot currently open from a configuration.
 //!
-//! HAProxy starts with all of its configuration or not at all. After a boot a port may be another program's, an address may
-//! not be there yet, a certificate may be gone; clients of everything else are to be served all the same. Pure: text in,
-//! text out.
+//! HAProxy refuses to start if any bind fails. After a boot, another program may hold a port, an address may not be
+//! assigned yet, or a certificate may be missing. Removing those binds lets HAProxy serve all the others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,162 +10,164 @@ use std::path::{Path, PathBuf};
 use crate::render::{Listener, listeners_by_line, listeners_in_line};
 use crate::text::{Bind, split};
 
-/// Settings of a bind that name a file or a directory (Configuration Manual, section 5.1).
+/// The bind options that name a file or directory (Configuration Manual, section 5.1).
 const FILES: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
 
-/// Binds of a configuration that HAProxy is started without, by their line, counted from 0, and why.
+/// The binds that HAProxy must start without: the reason for each, by 0-based line and address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Obstacles(BTreeMap<usize, BTreeMap<String, String>>);
 
 impl Obstacles {
-    /// Notes the binds of `text` that cannot be had for the reason that `why` gives.
-    pub fn add(&mut self, text: &str, why: impl Fn(&Listener) -> Option<String>) {
-        let listening = listeners_by_line(text);
+    /// Records the binds in `text` for which `check` returns a reason.
+    pub fn add(&mut self, text: &str, check: impl Fn(&Listener) -> Option<String>) {
+        let listeners_per_line = listeners_by_line(text);
         let lines = text.lines().enumerate();
-        for (index, line) in lines.filter(|(index, _)| listening.contains_key(index)) {
+        for (index, line) in lines.filter(|(index, _)| listeners_per_line.contains_key(index)) {
             for address in addresses(line) {
-                let one = with_addresses(line, &[address]);
-                let listeners = listeners_in_line(&one);
-                if let Some(why) = listeners.iter().find_map(&why) {
-                    self.note(index, address, &why);
+                let single_bind = with_addresses(line, &[address]);
+                let listeners = listeners_in_line(&single_bind);
+                if let Some(reason) = listeners.iter().find_map(&check) {
+                    self.note(index, address, &reason);
                 }
             }
         }
     }
 
-    /// Notes the binds of `text` that name a file for which `missing` tells one that is not there: itself, or one that it lists.
+    /// Records the binds in `text` that depend on a missing file. `missing` returns the missing path, which is its
+    /// argument or a file listed in it.
     pub fn add_without_files(&mut self, text: &str, missing: impl Fn(&Path) -> Option<PathBuf>) {
         for (index, line) in text.lines().enumerate() {
-            let all = addresses(line);
-            let words = if all.is_empty() {
+            let bind_addresses = addresses(line);
+            let words = if bind_addresses.is_empty() {
                 Vec::new()
             } else {
                 split(line)
             };
-            let named = words
+            let file_options = words
                 .windows(2)
                 .filter(|pair| FILES.contains(&pair[0].as_str()));
-            let mut paths = named.map(|pair| Path::new(&pair[1]));
+            let mut paths = file_options.map(|pair| Path::new(&pair[1]));
             if let Some(path) = paths.find_map(&missing) {
-                let why = format!("{} does not exist", path.display());
-                for address in all {
-                    self.note(index, address, &why);
+                let reason = format!("{} does not exist", path.display());
+                for address in bind_addresses {
+                    self.note(index, address, &reason);
                 }
             }
         }
     }
 
-    /// Notes the binds of `text` that HAProxy blames in `words`, which it wrote when it refused the file `config`; whether
-    /// there were any that are not noted yet.
-    pub fn add_blamed(&mut self, text: &str, config: &Path, words: &str) -> bool {
+    /// Records the binds in `text` that HAProxy reported in `output` when it rejected the file `config`. Returns
+    /// whether any of them is new.
+    pub fn add_blamed(&mut self, text: &str, config: &Path, output: &str) -> bool {
         let lines: Vec<_> = text.lines().collect();
-        let mut has_news = false;
-        for message in words.lines().filter(|line| line.starts_with("[ALERT]")) {
+        let mut has_new = false;
+        for message in output.lines().filter(|line| line.starts_with("[ALERT]")) {
             for (index, address) in blamed(message, config, &lines) {
-                has_news |= self.note(index, &address, reason(message));
+                has_new |= self.note(index, &address, reason(message));
             }
         }
-        has_news
+        has_new
     }
 
-    /// Notes that `address`, as line `line` has it, cannot be had, and why; whether that is news.
-    fn note(&mut self, line: usize, address: &str, why: &str) -> bool {
+    /// Records why `address` on `line` is unavailable. Returns whether the entry is new.
+    fn note(&mut self, line: usize, address: &str, reason: &str) -> bool {
         let addresses = self.0.entry(line).or_default();
         let is_known = addresses.contains_key(address);
         if !is_known {
-            addresses.insert(address.to_owned(), why.to_owned());
+            addresses.insert(address.to_owned(), reason.to_owned());
         }
         !is_known
     }
 
-    /// Whether nothing has to be left out.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// `text` without them. Lines keep their numbers.
+    /// Returns `text` without the unavailable binds, preserving line numbers.
     pub fn leave_out(&self, text: &str) -> String {
         if self.is_empty() {
             return text.to_owned();
         }
-        let mut left = String::with_capacity(text.len());
+        let mut result = String::with_capacity(text.len());
         for (index, line) in text.lines().enumerate() {
             match self.0.get(&index) {
-                None => left.push_str(line),
+                None => result.push_str(line),
                 Some(missing) => {
-                    let all = addresses(line).into_iter();
-                    let kept: Vec<_> = all.filter(|one| !missing.contains_key(*one)).collect();
+                    let bind_addresses = addresses(line).into_iter();
+                    let kept: Vec<_> = bind_addresses.filter(|address| !missing.contains_key(*address)).collect();
                     match kept.is_empty() {
-                        true => left.push_str("    # bind omitted: currently unavailable"),
-                        false => left.push_str(&with_addresses(line, &kept)),
+                        true => result.push_str("    # bind omitted: currently unavailable"),
+                        false => result.push_str(&with_addresses(line, &kept)),
                     }
                 }
             }
-            left.push('\n');
+            result.push('\n');
         }
-        left
+        result
     }
 
-    /// Each of them, for people: the address and why it cannot be had.
+    /// Returns a message for each bind, with its address and the reason.
     pub fn words(&self) -> Vec<String> {
-        let all = self.0.values().flatten();
-        all.map(|(address, why)| format!("bind {address}: {why}"))
+        let entries = self.0.values().flatten();
+        entries.map(|(address, reason)| format!("bind {address}: {reason}"))
             .collect()
     }
 }
 
-/// The addresses of a `bind` line, as they are written; none of another line.
+/// Returns the addresses of a `bind` line as written, or nothing for any other line.
 fn addresses(line: &str) -> Vec<&str> {
     Bind::read(line).map_or_else(Vec::new, |bind| bind.addresses)
 }
 
-/// The `bind` line with other addresses.
-fn with_addresses(line: &str, others: &[&str]) -> String {
-    line.replacen(&addresses(line).join(","), &others.join(","), 1)
+/// Returns the `bind` line with its addresses replaced.
+fn with_addresses(line: &str, replacements: &[&str]) -> String {
+    line.replacen(&addresses(line).join(","), &replacements.join(","), 1)
 }
 
-/// The addresses that a message is about, with their lines: of `[FILE:12]` those of that line, or the one of them that stands
-/// in brackets as well; without a line, as before 2.6, those at which HAProxy would listen on the address in brackets.
+/// Returns the line numbers and addresses that an alert refers to.
+///
+/// With `[FILE:12]`, these are all addresses on that line, or only the one that the alert also gives in brackets.
+/// Before 2.6, alerts have no line number, and every bind that overlaps the bracketed address matches.
 fn blamed(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
-    let named = format!("[{}:", config.display());
-    let number = message.split_once(&named).and_then(|(_, rest)| {
+    let file_prefix = format!("[{}:", config.display());
+    let number = message.split_once(&file_prefix).and_then(|(_, rest)| {
         let (number, _) = rest.split_once(']')?;
         number.parse::<usize>().ok()?.checked_sub(1)
     });
-    let place = message
+    let socket = message
         .rsplit_once('[')
         .and_then(|(_, rest)| rest.split_once(']')?.0.parse::<SocketAddr>().ok());
-    let is_there = |line: &str, address: &str| {
+    let overlaps = |line: &str, address: &str| {
         let listeners = listeners_in_line(&with_addresses(line, &[address]));
-        place.is_some_and(|place| listeners.iter().any(|listener| listener.overlaps(place)))
+        socket.is_some_and(|socket| listeners.iter().any(|listener| listener.overlaps(socket)))
     };
-    let all = lines.iter().enumerate();
-    let meant = all.filter(|(index, _)| number.is_none_or(|number| number == *index));
-    meant
+    let numbered = lines.iter().enumerate();
+    let candidates = numbered.filter(|(index, _)| number.is_none_or(|number| number == *index));
+    candidates
         .flat_map(|(index, line)| {
             let written = addresses(line);
             let exact: Vec<_> = written
                 .iter()
-                .filter(|address| is_there(line, address))
+                .filter(|address| overlaps(line, address))
                 .copied()
                 .collect();
             let chosen = match (exact.is_empty(), number) {
                 (true, Some(_)) => written,
                 _ => exact,
             };
-            chosen.into_iter().map(move |one| (index, one.to_owned()))
+            chosen.into_iter().map(move |address| (index, address.to_owned()))
         })
         .collect()
 }
 
-/// What HAProxy says is wrong, without where.
+/// Returns the error text of an alert, without its location.
 fn reason(message: &str) -> &str {
-    let words = message.split_once(") : ").map_or(message, |(_, rest)| rest);
-    let words = match words.split_once("cannot bind") {
-        Some(_) => words.find("cannot bind").map_or(words, |at| &words[at..]),
-        None => words.split_once("' : ").map_or(words, |(_, rest)| rest),
+    let text = message.split_once(") : ").map_or(message, |(_, rest)| rest);
+    let text = match text.split_once("cannot bind") {
+        Some(_) => text.find("cannot bind").map_or(text, |start| &text[start..]),
+        None => text.split_once("' : ").map_or(text, |(_, rest)| rest),
     };
-    words.trim().trim_end_matches('.')
+    text.trim().trim_end_matches('.')
 }
 
 #[cfg(test)]
@@ -175,67 +176,67 @@ mod tests {
 
     const TEXT: &str = "frontend f\n  bind :80\n  bind 192.0.2.7:81,127.0.0.1:82 ssl crt /x.pem # both\n  bind :443 ssl crt /run/y.pem\n";
 
-    fn blame(words: &str) -> Obstacles {
-        let mut obstacles = Obstacles::default();
-        assert!(obstacles.add_blamed(TEXT, Path::new("/etc/h.cfg"), words));
-        assert!(!obstacles.add_blamed(TEXT, Path::new("/etc/h.cfg"), words));
-        obstacles
+    fn blame(output: &str) -> Obstacles {
+        let mut binds = Obstacles::default();
+        assert!(binds.add_blamed(TEXT, Path::new("/etc/h.cfg"), output));
+        assert!(!binds.add_blamed(TEXT, Path::new("/etc/h.cfg"), output));
+        binds
     }
 
     #[test]
-    fn a_bind_that_fails_goes_and_those_beside_it_stay() {
-        let words = "[NOTICE]   (7) : haproxy version is 2.6.12\n\
+    fn only_the_failed_address_is_removed() {
+        let output = "[NOTICE]   (7) : haproxy version is 2.6.12\n\
             [ALERT]    (7) : Binding [/etc/h.cfg:3] for frontend f: cannot bind socket (Cannot assign requested address) for [192.0.2.7:81]\n\
             [ALERT]    (7) : [haproxy.main()] Some protocols failed to start their listeners! Exiting.";
-        let obstacles = blame(words);
-        let left = obstacles.leave_out(TEXT);
-        assert!(left.contains("  bind 127.0.0.1:82 ssl crt /x.pem # both\n"));
-        assert_eq!(left.lines().count(), TEXT.lines().count());
-        assert!(left.contains("bind :80\n") && left.contains("bind :443 "));
-        let words = obstacles.words().join("\n");
-        assert!(words.contains("bind 192.0.2.7:81: cannot bind socket (Cannot assign"));
+        let binds = blame(output);
+        let remaining = binds.leave_out(TEXT);
+        assert!(remaining.contains("  bind 127.0.0.1:82 ssl crt /x.pem # both\n"));
+        assert_eq!(remaining.lines().count(), TEXT.lines().count());
+        assert!(remaining.contains("bind :80\n") && remaining.contains("bind :443 "));
+        let messages = binds.words().join("\n");
+        assert!(messages.contains("bind 192.0.2.7:81: cannot bind socket (Cannot assign"));
     }
 
     #[test]
-    fn a_missing_certificate_takes_its_line_with_it() {
-        let obstacles = blame(
+    fn missing_certificate_removes_the_whole_line() {
+        let binds = blame(
             "[ALERT]    (7) : config : parsing [/etc/h.cfg:4] : 'bind :443' in section 'frontend' : unable to stat SSL certificate from file '/run/y.pem' : No such file or directory.\n\
              [ALERT]    (7) : config : Error(s) found in configuration file : /etc/h.cfg",
         );
-        assert!(!obstacles.leave_out(TEXT).contains("443"));
-        let words = obstacles.words().join("\n");
-        assert!(words.starts_with("bind :443: unable to stat"), "{words}");
+        assert!(!binds.leave_out(TEXT).contains("443"));
+        let messages = binds.words().join("\n");
+        assert!(messages.starts_with("bind :443: unable to stat"), "{messages}");
     }
 
     #[test]
-    fn earlier_versions_name_no_line() {
-        let obstacles = blame(
+    fn alert_without_line_number_matches_by_address() {
+        let binds = blame(
             "[ALERT] 350/101500 (7) : Starting frontend f: cannot bind socket (Address already in use) [0.0.0.0:80]",
         );
-        assert!(!obstacles.leave_out(TEXT).contains("bind :80"));
-        assert_eq!(obstacles.0.len(), 1);
+        assert!(!binds.leave_out(TEXT).contains("bind :80"));
+        assert_eq!(binds.0.len(), 1);
     }
 
     #[test]
-    fn what_is_no_bind_is_not_left_out() {
-        let mut obstacles = Obstacles::default();
-        let words = "[ALERT]    (7) : config : parsing [/etc/h.cfg:1] : unknown keyword";
-        assert!(!obstacles.add_blamed(TEXT, Path::new("/etc/h.cfg"), words));
-        assert!(obstacles.is_empty());
-        assert_eq!(obstacles.leave_out(TEXT), TEXT);
+    fn other_errors_remove_nothing() {
+        let mut binds = Obstacles::default();
+        let output = "[ALERT]    (7) : config : parsing [/etc/h.cfg:1] : unknown keyword";
+        assert!(!binds.add_blamed(TEXT, Path::new("/etc/h.cfg"), output));
+        assert!(binds.is_empty());
+        assert_eq!(binds.leave_out(TEXT), TEXT);
     }
 
     #[test]
-    fn what_cannot_be_had_is_named_with_its_reason() {
-        let mut obstacles = Obstacles::default();
-        obstacles.add(TEXT, |listener| {
+    fn messages_give_address_and_reason() {
+        let mut binds = Obstacles::default();
+        binds.add(TEXT, |listener| {
             (listener.port == 80).then(|| "port 80 is taken by nginx (process 812)".to_owned())
         });
-        obstacles.add_without_files(TEXT, |path| {
+        binds.add_without_files(TEXT, |path| {
             (path == Path::new("/run/y.pem")).then(|| path.to_owned())
         });
         assert_eq!(
-            obstacles.words(),
+            binds.words(),
             [
                 "bind :80: port 80 is taken by nginx (process 812)",
                 "bind :443: /run/y.pem does not exist"

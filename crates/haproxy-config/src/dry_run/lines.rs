@@ -1,4 +1,4 @@
-//! Lines under construction that know which ones they came from.
+//! A builder for the dry-run configuration that records the original number of each line.
 
 use crate::text::{Section, plain_words};
 
@@ -9,12 +9,12 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// Adds a line of hafleet's own.
+    /// Adds a line that has no counterpart in the original.
     pub(super) fn add(&mut self, line: &str) {
         self.push(0, line);
     }
 
-    /// Takes over the line with this number, counted from 0.
+    /// Adds `line` in place of the original's 0-based line `number`.
     pub(super) fn take(&mut self, number: usize, line: &str) {
         self.push(number + 1, line);
     }
@@ -25,18 +25,18 @@ impl Lines {
         self.origins.push(origin);
     }
 
-    /// Takes over the lines of `section` whose words are wanted, and all conditions.
-    pub(super) fn some(&mut self, section: &Section<'_>, is_wanted: impl Fn(&[&str]) -> bool) {
+    /// Copies the lines of `section` that satisfy `filter`, and all conditional directives such as `.if`.
+    pub(super) fn some(&mut self, section: &Section<'_>, filter: impl Fn(&[&str]) -> bool) {
         for (number, line) in &section.lines {
             let words = plain_words(line);
             let is_condition = words.first().is_some_and(|word| word.starts_with('.'));
-            if is_condition || is_wanted(&words) {
+            if is_condition || filter(&words) {
                 self.take(*number, line);
             }
         }
     }
 
-    /// Takes over the conditions in `section`: one may end behind it.
+    /// Copies only the conditional directives of `section`, because a block may extend beyond the section.
     pub(super) fn conditions(&mut self, section: &Section<'_>) {
         self.some(section, |_| false);
     }

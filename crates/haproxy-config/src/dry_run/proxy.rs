@@ -1,4 +1,4 @@
-//! The sections of proxies.
+//! Rewrites `defaults`, `frontend`, `backend` and `listen` sections for a dry run.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use super::{Difference, DryRun, Entrance, SOCKET};
 use crate::render::{Listener, is_about_blocks};
 use crate::text::{Section, plain_words};
 
-/// What is told of each request and connection: who asked, how it ended, the frontend, the backend, the server, and the lines of the last
-/// rules that were looked at, of those that choose a backend and of all others.
+/// The log format: client port, termination state, frontend, backend, server, and the lines of the last `use_backend`
+/// rule and the last other rule that were evaluated.
 const LOG: &str = r#"    log-format "%cp %ts %f %b %s %[var(txn.hafleet_chosen_by)] %[var(txn.hafleet_ruled_by)]""#;
 
-/// Lines that are about servers, clients' number, or what others are told.
+/// The keywords for server connections, connection limits and logging. A dry run drops them.
 const LEFT_OUT: [&str; 17] = [
     "bind-process",
     "default-server",
@@ -32,7 +32,7 @@ const LEFT_OUT: [&str; 17] = [
     "usesrc",
 ];
 
-/// Options of the same kind.
+/// The `option` names that are dropped for the same reasons.
 const LEFT_OUT_OPTIONS: [&str; 10] = [
     "dontlog-normal",
     "dontlognull",
@@ -46,23 +46,23 @@ const LEFT_OUT_OPTIONS: [&str; 10] = [
     "transparent",
 ];
 
-/// No server is there. HAProxy takes each for one that works, and finds out when it has chosen it.
+/// The address of every server. HAProxy considers the server healthy, and fails to connect only after selecting it.
 const NOWHERE: &str = "unix@/nowhere";
 
-/// What is known of a section while its lines are read.
+/// The state of a section while it is being rewritten.
 #[derive(Debug, Default)]
 struct State {
-    /// Where the last rule led that chooses a backend.
+    /// The backend of the last `use_backend` rule.
     target: Option<String>,
-    /// Whether there are rules about requests.
+    /// Whether the section has `http-request` rules.
     has_rules: bool,
-    /// How many conditions (`.if`) are open that began in it.
+    /// The number of open `.if` blocks that started in this section.
     depth: usize,
     is_closed: bool,
 }
 
 impl DryRun {
-    /// Writes the lines of `section`, whose binds have `listeners` by their lines.
+    /// Rewrites `section`. `listeners` holds the listeners of each `bind` line, by line number.
     pub(super) fn proxy(
         &mut self,
         lines: &mut Lines,
@@ -70,14 +70,14 @@ impl DryRun {
         listeners: &BTreeMap<usize, Vec<Listener>>,
         certificate: &str,
     ) {
-        let has_clients = ["frontend", "listen"].contains(&section.kind());
-        if has_clients {
-            // Who is refused before there is a stream leaves no line in the log.
+        let is_frontend = ["frontend", "listen"].contains(&section.kind());
+        if is_frontend {
+            // A connection that is rejected before it has a stream is not logged, so the rejection is deferred to here.
             lines.add("    tcp-request content set-var(txn.hafleet_ruled_by) var(sess.hafleet_refused_by)");
             lines
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
         }
-        let reads_proxies = has_clients
+        let accepts_proxy_protocol = is_frontend
             && section.lines.iter().any(|(_, line)| {
                 let words = plain_words(line);
                 words.first() == Some(&"bind") && words.contains(&"accept-proxy")
@@ -89,7 +89,7 @@ impl DryRun {
                 [word, ..] if word.starts_with('.') => {
                     match *word {
                         ".if" => state.depth += 1,
-                        // The section itself stands in a condition that ends here.
+                        // The section itself is inside a conditional block that ends here.
                         ".endif" | ".else" | ".elif" if state.depth == 0 => {
                             close(lines, section, &mut state);
                         }
@@ -103,7 +103,7 @@ impl DryRun {
                         self.bind(lines, (*number, &words), section, listeners, certificate);
                     }
                 }
-                ["tcp-request", "connection", ..] if reads_proxies => {}
+                ["tcp-request", "connection", ..] if accepts_proxy_protocol => {}
                 _ => self.line(lines, (*number, line), &words, section, &mut state),
             }
         }
@@ -148,11 +148,11 @@ impl DryRun {
         state: &mut State,
     ) {
         let name = section.name().unwrap_or_default();
-        let mut differs = |difference| {
+        let mut record_difference = |difference| {
             self.differences
                 .push((name.to_owned(), number + 1, difference));
         };
-        let is_counting = |action: &str| action.starts_with("track-sc");
+        let is_tracking = |action: &str| action.starts_with("track-sc");
         match words {
             [] => {}
             ["no", "log", ..] | ["http-request", "set-log-level", ..] => {}
@@ -160,11 +160,11 @@ impl DryRun {
             ["option", option, ..] | ["no", "option", option, ..]
                 if LEFT_OUT_OPTIONS.contains(option) => {}
             ["http-request", action, ..] | ["tcp-request", _, action, ..]
-                if is_counting(action) =>
+                if is_tracking(action) =>
             {
-                // Counts of blocked clients decide nothing.
+                // The blocklist's counters do not affect any decision.
                 if !is_about_blocks(line) {
-                    differs(Difference::Count);
+                    record_difference(Difference::Count);
                 }
             }
             ["tcp-request", "connection" | "session", action, rest @ ..] => {
@@ -174,11 +174,11 @@ impl DryRun {
                 let action = rest.iter().find(|word| **word != "content");
                 let action = action.copied().unwrap_or_default();
                 if action.starts_with("do-resolve") || action == "send-spoe-group" {
-                    differs(Difference::Question);
+                    record_difference(Difference::Question);
                 }
-                let is_of_http = words.first() == Some(&"http-request");
-                state.has_rules |= is_of_http;
-                match (is_of_http, rest.first()) {
+                let is_http_rule = words.first() == Some(&"http-request");
+                state.has_rules |= is_http_rule;
+                match (is_http_rule, rest.first()) {
                     (true, _) => lines.add(&format!(
                         "    http-request set-var(txn.hafleet_ruled_by) int({})",
                         number + 1
@@ -192,16 +192,16 @@ impl DryRun {
                 lines.take(number, line);
             }
             ["redirect", ..] => {
-                let note = noted("hafleet_ruled_by", number + 1);
-                lines.add(&format!("    redirect location / {note}"));
+                let marker = noted("hafleet_ruled_by", number + 1);
+                lines.add(&format!("    redirect location / {marker}"));
                 lines.take(number, line);
             }
             ["use_backend", target, ..] => {
                 if line.contains("rand(") || line.contains("hafleet_drawn") {
-                    differs(Difference::Share);
+                    record_difference(Difference::Share);
                 }
-                let note = noted("hafleet_chosen_by", number + 1);
-                lines.add(&format!("    use_backend {target} {note}"));
+                let marker = noted("hafleet_chosen_by", number + 1);
+                lines.add(&format!("    use_backend {target} {marker}"));
                 lines.take(number, line);
                 state.target = Some((*target).to_owned());
             }
@@ -221,14 +221,14 @@ impl DryRun {
                 }
             }
             ["stick-table", rest @ ..] => {
-                let at = rest.iter().position(|word| *word == "peers");
-                let (before, behind) = rest.split_at(at.unwrap_or(rest.len()));
-                let behind = behind.get(2..).unwrap_or_default();
-                let words = [before, behind].concat().join(" ");
+                let peers_index = rest.iter().position(|word| *word == "peers");
+                let (before, after) = rest.split_at(peers_index.unwrap_or(rest.len()));
+                let after = after.get(2..).unwrap_or_default();
+                let words = [before, after].concat().join(" ");
                 lines.take(number, &format!("    stick-table {words}"));
             }
             ["filter", "spoe", ..] => {
-                differs(Difference::Question);
+                record_difference(Difference::Question);
                 lines.take(number, line);
             }
             _ => lines.take(number, line),
@@ -236,15 +236,16 @@ impl DryRun {
     }
 }
 
-/// A condition that never holds, and notes that line `number` comes next.
+/// Returns a condition that never matches, but stores the line `number` in `variable`.
 fn noted(variable: &str, number: usize) -> String {
     format!("if {{ int({number}),set-var(txn.{variable}) -m found }} {{ always_false }}")
 }
 
-/// Writes a rule about connections that have said nothing yet. Who would be refused is refused when there is a stream, which is logged.
+/// Rewrites a `tcp-request connection` or `session` rule. A rejection is deferred until the stream exists, so that it
+/// is logged.
 fn before_requests(lines: &mut Lines, number: usize, action: &str, rest: &[&str]) {
-    let at = rest.iter().position(|word| ["if", "unless"].contains(word));
-    let condition = rest.get(at.unwrap_or(rest.len())..).unwrap_or_default();
+    let condition_start = rest.iter().position(|word| ["if", "unless"].contains(word));
+    let condition = rest.get(condition_start.unwrap_or(rest.len())..).unwrap_or_default();
     let condition = condition.join(" ");
     match action {
         "expect-proxy" | "expect-netscaler-cip" => {}
@@ -264,7 +265,7 @@ fn before_requests(lines: &mut Lines, number: usize, action: &str, rest: &[&str]
     }
 }
 
-/// Those options of a server that say which one is chosen.
+/// Returns the server options that affect server selection.
 fn kept(options: &[&str]) -> String {
     let mut kept = String::new();
     let mut options = options.iter();
@@ -282,14 +283,15 @@ fn kept(options: &[&str]) -> String {
     kept
 }
 
-/// The numbers of a `server-template`, such as `3` or `2-5`; one for what is no number, and at most a thousand.
+/// Parses the range of a `server-template`, such as `3` or `2-5`. An invalid number counts as 1, and the range is
+/// capped at 1,000 servers.
 fn numbers(range: &str) -> std::ops::RangeInclusive<u32> {
     let (first, last) = range.split_once('-').unwrap_or(("1", range));
     let (first, last) = (first.parse().unwrap_or(1), last.parse().unwrap_or(1));
     first..=last.min(first.saturating_add(999))
 }
 
-/// Ends the section, once.
+/// Appends the dry run's own settings to the section, unless that was already done.
 fn close(lines: &mut Lines, section: &Section<'_>, state: &mut State) {
     if std::mem::replace(&mut state.is_closed, true) || section.kind() == "defaults" {
         return;
@@ -298,8 +300,8 @@ fn close(lines: &mut Lines, section: &Section<'_>, state: &mut State) {
         lines.add("    log stdout format raw local0");
         lines.add(LOG);
         if let Some(target) = &state.target {
-            let none = noted("hafleet_chosen_by", 0);
-            lines.add(&format!("    use_backend {target} {none}"));
+            let reset_marker = noted("hafleet_chosen_by", 0);
+            lines.add(&format!("    use_backend {target} {reset_marker}"));
         }
     }
     if section.kind() != "frontend" {

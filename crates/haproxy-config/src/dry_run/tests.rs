@@ -5,7 +5,7 @@ fn run(text: &str) -> DryRun {
 }
 
 #[test]
-fn the_process_and_the_servers_are_left_out_and_the_rules_stay() {
+fn keeps_rules_and_drops_process_and_server_settings() {
     let text = "\
 global
     user haproxy
@@ -77,7 +77,7 @@ backend app
 }
 
 #[test]
-fn a_section_in_a_condition_ends_with_it() {
+fn conditional_section_is_closed_inside_its_block() {
     let text = ".if feature(X)\nfrontend a\n bind :1\n.else\nfrontend b\n .if A\n acl x path /\n .endif\n.endif\n";
     let text = run(text).text;
     let text = text.split_once("limits\n").unwrap().1;
@@ -92,25 +92,25 @@ fn a_section_in_a_condition_ends_with_it() {
 }
 
 #[test]
-fn clients_arrive_where_they_would() {
+fn selects_the_socket_by_port_and_address() {
     let text = "frontend a\n bind :80\n bind 192.0.2.1:443\nfrontend b\n bind 192.0.2.2:443\n bind 192.0.2.2:80\n\
                 frontend c\n bind 192.0.2.1:1\n bind 192.0.2.2:1\n";
     let run = run(text);
-    let at = |port, to: &str| {
+    let socket = |port, to: &str| {
         let to = (!to.is_empty()).then(|| to.parse().unwrap());
         run.entrance(port, to)
     };
-    assert_eq!(at(80, ""), Ok(0));
-    assert_eq!(at(80, "192.0.2.2"), Ok(3));
-    assert_eq!(at(80, "192.0.2.9"), Ok(0));
-    assert_eq!(at(443, "192.0.2.2"), Ok(2));
-    assert_eq!(at(1, ""), Ok(4));
-    for (port, to, words) in [
+    assert_eq!(socket(80, ""), Ok(0));
+    assert_eq!(socket(80, "192.0.2.2"), Ok(3));
+    assert_eq!(socket(80, "192.0.2.9"), Ok(0));
+    assert_eq!(socket(443, "192.0.2.2"), Ok(2));
+    assert_eq!(socket(1, ""), Ok(4));
+    for (port, to, expected) in [
         (443, "", "a and b listen on port 443"),
         (443, "192.0.2.9", "no frontend listens on 192.0.2.9"),
         (22, "", "no frontend listens on port 22"),
     ] {
-        let told = at(port, to).unwrap_err();
-        assert!(told.contains(words), "{told}");
+        let error = socket(port, to).unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! A `bind` line: where it listens, and how.
+//! Parses `bind` lines and converts them to spec fields.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,19 +8,19 @@ use serde_json::{Map, Value, json};
 use super::{Tls, plain};
 use crate::text;
 
-/// What HAProxy accepts at least, unless somebody says otherwise (Configuration Manual, section 5.1, `ssl-min-ver`).
+/// HAProxy's default minimum TLS version (Configuration Manual, section 5.1, `ssl-min-ver`).
 const OLDEST: &str = "TLSv1.2";
 
-/// One `bind` line.
+/// A parsed `bind` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BindWords {
-    /// Each address and port; both families where a socket takes both.
+    /// Each address with its port. A dual-stack socket has an entry for each family.
     pub(super) places: BTreeSet<String>,
-    /// Options and their values, as they stand there.
+    /// The options and their values, as written.
     pub(super) options: Vec<String>,
 }
 
-/// Which addresses one word of a `bind` stands for.
+/// The addresses that one entry of a `bind` line covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     Both,
@@ -28,27 +28,27 @@ enum Place {
 }
 
 impl BindWords {
-    /// Reads the words behind `bind`.
+    /// Parses the words after `bind`.
     pub(super) fn new(words: &[String]) -> Self {
         let (addresses, options) = words
             .split_first()
             .map_or(("", words), |(first, rest)| (first.as_str(), rest));
         let (options, _) = without_name(options);
-        let takes = |word: &str| options.iter().any(|option| option == word);
-        let found = addresses
+        let has_option = |word: &str| options.iter().any(|option| option == word);
+        let parsed = addresses
             .split(',')
-            .map(|address| place(address, takes("v4v6"), takes("v6only")));
-        let found: Option<Vec<_>> = found.collect();
-        let Some(found) = found else {
+            .map(|address| place(address, has_option("v4v6"), has_option("v6only")));
+        let parsed: Option<Vec<_>> = parsed.collect();
+        let Some(parsed) = parsed else {
             return Self {
                 places: BTreeSet::from([addresses.to_owned()]),
                 options,
             };
         };
-        let places = found.into_iter().flat_map(|(place, port)| {
-            let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-            let addresses = match place {
-                Place::Both => any.to_vec(),
+        let endpoints = parsed.into_iter().flat_map(|(listen_address, port)| {
+            let wildcards: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+            let addresses = match listen_address {
+                Place::Both => wildcards.to_vec(),
                 Place::One(address) => vec![address],
             };
             addresses
@@ -58,49 +58,49 @@ impl BindWords {
         let mut options = options;
         options.retain(|word| !["v4v6", "v6only"].contains(&word.as_str()));
         Self {
-            places: places.collect(),
+            places: endpoints.collect(),
             options,
         }
     }
 
-    /// The same with what is usual spelled out, for comparison.
+    /// Makes defaults explicit and sorts the options, for comparison.
     pub(super) fn concluded(mut self, tls: &Tls<'_>) -> Self {
         let has = |word: &str| self.options.iter().any(|option| option == word);
-        if let Some(oldest) = tls.oldest.filter(|_| has("ssl") && !has("ssl-min-ver")) {
-            let said = ["ssl-min-ver", oldest].map(str::to_owned);
-            self.options.extend(said);
+        if let Some(min_version) = tls.oldest.filter(|_| has("ssl") && !has("ssl-min-ver")) {
+            let explicit = ["ssl-min-ver", min_version].map(str::to_owned);
+            self.options.extend(explicit);
         }
         self.options.sort_unstable();
         self
     }
 }
 
-/// `options` without the bind's name, and that. It labels the bind in statistics, which the spec does not.
+/// Splits off the bind's `name`. It only labels the bind in statistics, and the spec has no field for it.
 pub(super) fn without_name(options: &[String]) -> (Vec<String>, Option<String>) {
-    let at = options.iter().position(|word| word == "name");
+    let index = options.iter().position(|word| word == "name");
     let mut options = options.to_vec();
-    let named = at.filter(|at| at + 1 < options.len());
-    let name = named.and_then(|at| options.drain(at..at + 2).next_back());
+    let name_index = index.filter(|index| index + 1 < options.len());
+    let name = name_index.and_then(|index| options.drain(index..index + 2).next_back());
     (options, name)
 }
 
-/// Both families are one socket each for hafleet, and the same to clients.
+/// Parses one address of a bind. hafleet renders a dual-stack socket as two sockets, which clients cannot distinguish.
 fn place(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(Place, u16)> {
-    // One that names a protocol stays as it is written.
+    // An address with a protocol prefix is kept as written.
     let (address, port) = text::place(text).filter(|_| !text.contains('@'))?;
-    let place = match address == Ipv6Addr::UNSPECIFIED {
+    let listen_address = match address == Ipv6Addr::UNSPECIFIED {
         true if is_v4v6 => Place::Both,
-        // Whether it takes IPv4 is the machine's to say.
+        // Whether this socket accepts IPv4 depends on the machine.
         true if !is_v6only => return None,
         _ => Place::One(address),
     };
-    Some((place, port))
+    Some((listen_address, port))
 }
 
-/// The binds of the spec that the words behind `bind` stand for.
+/// Converts the words after `bind` to spec binds, one per address.
 ///
 /// # Errors
-/// Why the spec has none for them.
+/// Returns the reason if the spec's fields cannot express the line.
 pub(super) fn to_spec(
     words: &[String],
     is_http: bool,
@@ -110,37 +110,37 @@ pub(super) fn to_spec(
     let (options, _) = without_name(options);
     let options = plain(&options);
     let (is_v4v6, is_v6only) = (options.contains(&"v4v6"), options.contains(&"v6only"));
-    let of_tls: Vec<_> = options
+    let tls_options: Vec<_> = options
         .iter()
         .copied()
         .filter(|word| !["v4v6", "v6only", "accept-proxy"].contains(word))
         .collect();
-    let mut own = Map::new();
+    let mut shared_fields = Map::new();
     if options.contains(&"accept-proxy") {
-        own.insert("accept_proxy".into(), json!(true));
+        shared_fields.insert("accept_proxy".into(), json!(true));
     }
-    if !of_tls.is_empty() {
-        own.insert("tls".into(), encryption(&of_tls, is_http, tls)?);
+    if !tls_options.is_empty() {
+        shared_fields.insert("tls".into(), encryption(&tls_options, is_http, tls)?);
     }
     let binds = addresses.split(',').map(|address| {
-        let (place, port) = place(address, is_v4v6, is_v6only).ok_or_else(|| {
+        let (listen_address, port) = place(address, is_v4v6, is_v6only).ok_or_else(|| {
             format!("a structured bind needs a single port and an optional IP address, not `{address}`")
         })?;
         let mut bind = Map::new();
-        if let Place::One(address) = place {
+        if let Place::One(address) = listen_address {
             bind.insert("address".into(), json!(address.to_string()));
         }
         bind.insert("port".into(), json!(port));
-        bind.extend(own.clone());
+        bind.extend(shared_fields.clone());
         Ok(Value::Object(bind))
     });
     binds.collect()
 }
 
-/// The field `tls` of a bind with `options`.
+/// Converts TLS `options` to a bind's `tls` field.
 fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, String> {
-    let (mut certificates, mut protocols, mut authorities) = (Vec::new(), Vec::new(), None);
-    let (mut is_on, mut is_verified, mut oldest) = (false, false, tls.oldest);
+    let (mut certificates, mut protocols, mut ca_file) = (Vec::new(), Vec::new(), None);
+    let (mut has_ssl, mut is_verified, mut min_version) = (false, false, tls.oldest);
     let mut ciphers = None;
     let mut rest = options.iter().copied();
     while let Some(word) = rest.next() {
@@ -149,19 +149,19 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
                 .ok_or_else(|| format!("`{word}` has no value"))
         };
         match word {
-            "ssl" => is_on = true,
+            "ssl" => has_ssl = true,
             "crt" => certificates.push(tls.name_of(value()?)?),
             "alpn" => protocols = value()?.split(',').collect(),
-            "ssl-min-ver" => oldest = Some(value()?),
+            "ssl-min-ver" => min_version = Some(value()?),
             "ciphers" => ciphers = Some(value()?),
-            "ca-file" => authorities = Some(tls.name_of(value()?)?),
+            "ca-file" => ca_file = Some(tls.name_of(value()?)?),
             "verify" if value()? == "required" => is_verified = true,
             _ => return Err(format!("`{word}` has no spec field")),
         }
     }
-    let oldest = oldest.filter(|oldest| oldest.starts_with("TLSv1."));
-    let oldest = oldest.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
-    if !is_on || certificates.is_empty() || is_verified != authorities.is_some() {
+    let min_version = min_version.filter(|min_version| min_version.starts_with("TLSv1."));
+    let min_version = min_version.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
+    if !has_ssl || certificates.is_empty() || is_verified != ca_file.is_some() {
         return Err(
             "structured TLS needs `ssl` and `crt`, and client certificates must be either required \
              (`verify required`) or not requested"
@@ -169,32 +169,32 @@ fn encryption(options: &[&str], is_http: bool, tls: &Tls<'_>) -> Result<Value, S
         );
     }
     let mut fields = Map::from_iter([("certificates".to_owned(), json!(certificates))]);
-    // What the spec chooses itself needs no word.
-    let usual: &[&str] = if is_http { &["h2", "http/1.1"] } else { &[] };
-    if protocols != usual {
+    // Omit values that equal the spec's defaults.
+    let default_alpn: &[&str] = if is_http { &["h2", "http/1.1"] } else { &[] };
+    if protocols != default_alpn {
         fields.insert("alpn".into(), json!(protocols));
     }
-    if oldest != OLDEST {
-        fields.insert("min_version".into(), json!(oldest));
+    if min_version != OLDEST {
+        fields.insert("min_version".into(), json!(min_version));
     }
     if let Some(ciphers) = ciphers {
         fields.insert("ciphers".into(), json!(ciphers));
     }
-    if let Some(file) = authorities {
+    if let Some(file) = ca_file {
         fields.insert("client_ca".into(), json!(file));
     }
     Ok(Value::Object(fields))
 }
 
-/// The oldest version that binds accept which do not say it, by the words of `ssl-default-bind-options`; none where it takes more
-/// than reading one word.
+/// Returns the default minimum TLS version from the `ssl-default-bind-options`, or `None` if they use `no-tlsv…`,
+/// `no-sslv…` or `force-…`.
 pub(super) fn oldest<'w>(options: &[&'w str]) -> Option<&'w str> {
-    let mut named = options.windows(2).filter(|pair| pair[0] == "ssl-min-ver");
-    let is_old_way = options.iter().any(|word| {
+    let mut settings = options.windows(2).filter(|pair| pair[0] == "ssl-min-ver");
+    let has_legacy_options = options.iter().any(|word| {
         word.starts_with("no-tlsv") || word.starts_with("no-sslv") || word.starts_with("force-")
     });
-    match named.next() {
-        _ if is_old_way => None,
+    match settings.next() {
+        _ if has_legacy_options => None,
         Some(pair) => Some(pair[1]),
         None => Some(OLDEST),
     }

@@ -1,4 +1,4 @@
-//! A conversion under way: which sections become parts of the spec, and which stay text.
+//! Tracks which sections of an import become structured fields and which are kept as raw text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,53 +10,52 @@ use super::proxies::{self, Inherited};
 use super::{Kept, SectionName, Tls};
 use crate::text::{Inheritance, Section, plain_words};
 
-/// The `defaults` section that each section inherits from, by its place in `sections`.
+/// Returns, for each section, the index of the `defaults` section that it inherits from.
 fn inherited(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     let mut inheritance = Inheritance::<Option<usize>>::default();
-    let each = sections.iter().enumerate().map(|(index, section)| {
+    let indices = sections.iter().enumerate().map(|(index, section)| {
         let from = inheritance.of(section);
         inheritance.note(section, &Some(index));
         from
     });
-    each.collect()
+    indices.collect()
 }
 
-/// The `defaults` section from which most frontends and backends inherit; where there are none, most `listen` sections; and in a file
-/// that has not been filled yet, the one from which the next proxy would.
+/// Returns the `defaults` section that most frontends and backends inherit from. Without such sections, `listen`
+/// sections decide. In a file without proxies, it is the last `defaults` section.
 fn of_most(sections: &[Section<'_>], inherits: &[Option<usize>]) -> Option<usize> {
-    let most_of = |kinds: &[&str]| {
+    let most_used_by = |kinds: &[&str]| {
         let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
         for (section, from) in sections.iter().zip(inherits) {
             if kinds.contains(&section.kind()) {
                 *counts.entry(*from).or_default() += 1;
             }
         }
-        let most = counts.into_iter().rev().max_by_key(|(_, count)| *count);
-        most.map(|(from, _)| from)
+        let most_used = counts.into_iter().rev().max_by_key(|(_, count)| *count);
+        most_used.map(|(from, _)| from)
     };
-    let newest = || {
+    let last_defaults = || {
         let mut kinds = sections.iter().map(Section::kind);
         kinds.rposition(|kind| kind == "defaults")
     };
-    let most = most_of(&["frontend", "backend"]).or_else(|| most_of(&["listen"]));
-    most.unwrap_or_else(newest)
+    let most_used = most_used_by(&["frontend", "backend"]).or_else(|| most_used_by(&["listen"]));
+    most_used.unwrap_or_else(last_defaults)
 }
 
-/// A conversion under way.
+/// An import in progress.
 pub(super) struct Draft<'t> {
     tls: Tls<'t>,
     sections: Vec<Section<'t>>,
     inherits: Vec<Option<usize>>,
-    /// The `defaults` section that becomes the spec's: the one of most proxies.
+    /// The index of the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
-    /// Sections that stay text, and why.
+    /// The reason for each section that is kept as raw text, by index.
     kept: BTreeMap<usize, String>,
-    /// Whether something depends on what binds are called.
+    /// Whether any line uses bind names through `so_name`.
     reads_names: bool,
 }
 
 impl<'t> Draft<'t> {
-    /// Nothing is known yet.
     pub(super) fn new(sections: Vec<Section<'t>>, tls: Tls<'t>) -> Self {
         let inherits = inherited(&sections);
         let mut lines = sections.iter().flat_map(|section| &section.lines);
@@ -70,7 +69,8 @@ impl<'t> Draft<'t> {
         }
     }
 
-    /// Whether there is one `defaults` section that can be the spec's, and conditions end where they begin.
+    /// Returns whether one `defaults` section can become the spec's, and every `.if` block ends in the section where it
+    /// starts.
     pub(super) fn is_possible(&self) -> bool {
         let base = self.base;
         let count = |section: &Section<'_>, word: &str| {
@@ -79,42 +79,42 @@ impl<'t> Draft<'t> {
                 .filter(|(_, line)| plain_words(line).first() == Some(&word))
                 .count()
         };
-        let is_closed = |section: &Section<'_>| count(section, ".if") == count(section, ".endif");
-        let has_heir = |(section, from): (&Section<'_>, &Option<usize>)| {
+        let is_balanced = |section: &Section<'_>| count(section, ".if") == count(section, ".endif");
+        let extends_base = |(section, from): (&Section<'_>, &Option<usize>)| {
             section.kind() == "defaults" && from.is_some() && *from == base
         };
         let is_plain =
             |base: usize| self.inherits[base].is_none() && !self.sections[base].has_conditions();
-        self.sections.iter().all(is_closed)
-            && !self.sections.iter().zip(&self.inherits).any(has_heir)
+        self.sections.iter().all(is_balanced)
+            && !self.sections.iter().zip(&self.inherits).any(extends_base)
             && base.is_none_or(is_plain)
     }
 
-    /// Has the frontends and backends among `differing` stay text, each for its reason; whether that is any news.
+    /// Marks the frontends and backends in `differing` to be kept as raw text. Returns whether any was newly marked.
     pub(super) fn keep(&mut self, differing: &[(SectionName, String)]) -> bool {
         let before = self.kept.len();
         for (index, section) in self.sections.iter().enumerate() {
             let is_proxy = ["frontend", "backend"].contains(&section.kind());
             let name = SectionName::from(section);
             let reason = differing.iter().find(|(differing, _)| *differing == name);
-            if let Some((_, why)) = reason.filter(|_| is_proxy) {
-                self.kept.entry(index).or_insert_with(|| why.clone());
+            if let Some((_, message)) = reason.filter(|_| is_proxy) {
+                self.kept.entry(index).or_insert_with(|| message.clone());
             }
         }
         self.kept.len() > before
     }
 
-    /// The spec of what is known so far, and what stays text in it.
+    /// Builds the spec for the current state, with notes on the parts that are kept as raw text.
     pub(super) fn spec(&self) -> (Value, Vec<Kept>) {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
         let inherited = Inherited::new(base.into_iter().flat_map(lines_of));
         let mut parts: [Vec<Value>; 2] = Default::default();
-        let (mut text, mut kept) = (BTreeMap::new(), Vec::new());
-        let mut has_text_servers = false;
+        let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
+        let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
             let from = self.inherits[index];
-            let told = |message: String| Kept {
+            let to_note = |message: String| Kept {
                 line: section.line + 1,
                 message: format!(
                     "{} {}: {message}",
@@ -126,10 +126,10 @@ impl<'t> Draft<'t> {
                 "" | "global" => continue,
                 "defaults" if Some(index) == base => continue,
                 "frontend" | "backend" => match self.structured(index, &inherited) {
-                    Ok((part, why)) => {
+                    Ok((part, explanation)) => {
                         parts[usize::from(section.kind() == "backend")].push(part);
-                        has_text_servers |= section.kind() == "backend" && why.is_some();
-                        kept.extend(why.map(told));
+                        has_raw_servers |= section.kind() == "backend" && explanation.is_some();
+                        notes.extend(explanation.map(to_note));
                         continue;
                     }
                     Err(reason) => Some(reason),
@@ -138,14 +138,14 @@ impl<'t> Draft<'t> {
                      convert it to fields".to_owned()),
                 _ => None,
             };
-            kept.extend(reason.map(|why| told(format!("kept as raw text, because {why}"))));
-            // A `defaults` section begins those that inherit from it.
+            notes.extend(reason.map(|explanation| to_note(format!("kept as raw text, because {explanation}"))));
+            // Group each `defaults` section with the sections that inherit from it.
             let group = match section.kind() {
                 "defaults" => Some(index),
                 "listen" | "frontend" | "backend" => from.filter(|from| Some(*from) != base),
                 _ => None,
             };
-            let group = text.entry(group).or_insert_with(String::new);
+            let group = raw_groups.entry(group).or_insert_with(String::new);
             verbatim(group, section, from.is_some() && from == base);
         }
         let global = self
@@ -157,12 +157,12 @@ impl<'t> Draft<'t> {
                 .flat_map(|section| &section.lines)
                 .map(|(_, line)| *line),
         );
-        let heirs = Heirs {
+        let dependents = Heirs {
             without: self.without_timeouts(),
-            are_text: has_text_servers || text.contains_key(&None),
+            are_text: has_raw_servers || raw_groups.contains_key(&None),
             have_log: has_log(&global),
         };
-        let defaults = process::defaults(base.into_iter().flat_map(lines_of), &heirs);
+        let defaults = process::defaults(base.into_iter().flat_map(lines_of), &dependents);
         let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
         let [frontends, backends] = parts;
         for (name, fields) in [("global", global), ("defaults", defaults)] {
@@ -175,14 +175,14 @@ impl<'t> Draft<'t> {
                 spec.insert(name.into(), Value::Array(parts));
             }
         }
-        if !text.is_empty() {
-            let text: Vec<_> = text.into_values().collect();
-            spec.insert("raw".into(), json!(text.join("\n")));
+        if !raw_groups.is_empty() {
+            let raw_groups: Vec<_> = raw_groups.into_values().collect();
+            spec.insert("raw".into(), json!(raw_groups.join("\n")));
         }
-        (Value::Object(spec), kept)
+        (Value::Object(spec), notes)
     }
 
-    /// The frontend or backend at `index`, and what of it stays text, if anything does.
+    /// Converts the frontend or backend at `index`. Also returns a note if part of it is kept as raw text.
     fn structured(
         &self,
         index: usize,
@@ -219,35 +219,36 @@ impl<'t> Draft<'t> {
         proxies::frontend(section, inherited, &self.tls)
     }
 
-    /// Timeouts that hafleet would set for a proxy that has none.
+    /// Returns the timeouts that some proxy leaves unset, and for which hafleet would otherwise add a default.
     fn without_timeouts(&self) -> BTreeSet<&'static str> {
         let base = self.base;
-        let says = |index: usize, name: &str| {
+        let sets_timeout = |index: usize, name: &str| {
             let mut lines = self.sections[index].lines.iter();
             lines.any(|(_, line)| plain_words(line).starts_with(&["timeout", name]))
         };
-        let mut without = BTreeSet::new();
+        let mut unset = BTreeSet::new();
         for (name, kinds) in [
             ("connect", ["backend", "listen"]),
             ("client", ["frontend", "listen"]),
             ("server", ["backend", "listen"]),
         ] {
-            let heirs = self.sections.iter().enumerate().filter(|(index, section)| {
+            let proxies = self.sections.iter().enumerate().filter(|(index, section)| {
                 kinds.contains(&section.kind()) && self.inherits[*index] == base
             });
-            let mut heirs = heirs.map(|(index, _)| index);
-            if !base.is_some_and(|base| says(base, name)) && heirs.any(|heir| !says(heir, name)) {
-                without.insert(name);
+            let mut proxies = proxies.map(|(index, _)| index);
+            if !base.is_some_and(|base| sets_timeout(base, name)) && proxies.any(|proxy| !sets_timeout(proxy, name)) {
+                unset.insert(name);
             }
         }
-        without
+        unset
     }
 }
 
-/// Writes `section` as it is; `is_of_base` where it inherits from the section that has no name any more.
-fn verbatim(text: &mut String, section: &Section<'_>, is_of_base: bool) {
+/// Appends `section` unchanged. If it `inherits_base`, `from` is dropped, because the spec's `defaults` section has no
+/// name.
+fn verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool) {
     let header: &[&str] = match section.header.iter().position(|word| *word == "from") {
-        Some(at) if is_of_base => &section.header[..at],
+        Some(from_index) if inherits_base => &section.header[..from_index],
         _ => &section.header,
     };
     if !text.is_empty() {
@@ -265,13 +266,12 @@ fn verbatim(text: &mut String, section: &Section<'_>, is_of_base: bool) {
     }
 }
 
-/// Whether `line` is a bind that has a name.
 fn has_name(line: &str) -> bool {
     let words = plain_words(line);
     words.first() == Some(&"bind") && words.contains(&"name")
 }
 
-/// Whether the `global` section names a log.
+/// Returns whether the `global` section has a log target.
 fn has_log(global: &Map<String, Value>) -> bool {
     let lines = global
         .get("raw")

@@ -1,10 +1,11 @@
-//! The lines that say what a health check asks and what it expects.
+//! Parses `option httpchk` and `http-check` lines.
 
 use serde_json::{Map, Value, json};
 
 use super::plain;
 
-/// The fields of `health_check` for the lines that say what is asked and expected, if they say no more than those can.
+/// Converts the HTTP check in `lines` to `health_check` fields. Returns `None` if there is none, or if the fields
+/// cannot express it.
 pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<Map<String, Value>> {
     let mut request = HttpCheck::default();
     for words in lines {
@@ -12,34 +13,34 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
     }
     request.is_on.then_some(())?;
     let mut fields = Map::new();
-    for (name, value, usual) in [
+    for (name, value, default) in [
         ("method", request.method, "GET"),
         ("path", request.path, "/"),
         ("host", request.host, ""),
         ("expect_status", request.status, "200-399"),
     ] {
-        if value != usual {
+        if value != default {
             fields.insert(name.into(), json!(value));
         }
     }
     Some(fields)
 }
 
-/// A health check by HTTP.
+/// The request and expected status of an HTTP health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HttpCheck {
     pub(super) is_on: bool,
     method: String,
     path: String,
-    /// None is HTTP/1.0 without one.
+    /// Empty for an HTTP/1.0 request without a `Host` header.
     host: String,
     status: String,
-    /// Whether `http-check send` says what is asked: a matter of words.
+    /// Whether the request comes from `http-check send`. This affects only parsing, not behaviour.
     pub(super) is_sent: bool,
 }
 
 impl Default for HttpCheck {
-    /// What HAProxy asks and expects unless it is told (Configuration Manual, section 4.2, `option httpchk`).
+    /// Returns HAProxy's defaults (Configuration Manual, section 4.2, `option httpchk`).
     fn default() -> Self {
         Self {
             is_on: false,
@@ -53,7 +54,8 @@ impl Default for HttpCheck {
 }
 
 impl HttpCheck {
-    /// Takes up a line of any kind; nothing if it says more of a check than this can hold.
+    /// Applies one line, ignoring those unrelated to checks. Returns `None` if the line uses a check feature that this
+    /// type cannot represent.
     pub(super) fn read(&mut self, words: &[String]) -> Option<()> {
         let words = plain(words);
         match words.as_slice() {
@@ -62,9 +64,9 @@ impl HttpCheck {
                 if self.is_sent {
                     return request.is_empty().then_some(());
                 }
-                // Of several, the last counts.
-                let usual = Self::default();
-                (self.method, self.path, self.host) = (usual.method, usual.path, usual.host);
+                // The last `option httpchk` wins.
+                let defaults = Self::default();
+                (self.method, self.path, self.host) = (defaults.method, defaults.path, defaults.host);
                 match request {
                     [] => {}
                     [path] => self.path = (*path).into(),
@@ -94,7 +96,7 @@ impl HttpCheck {
         Some(())
     }
 
-    /// The old way to give a host: behind the version, with line ends.
+    /// Parses the HTTP version, and the legacy syntax that appends a `Host` header to it after `\r\n`.
     fn version(&mut self, words: &[&str]) -> Option<()> {
         let text = words.join(" ");
         if ["", "HTTP/1.0"].contains(&text.as_str()) {
@@ -102,8 +104,8 @@ impl HttpCheck {
         }
         let header = text.strip_prefix("HTTP/1.1\r\n")?;
         let (name, host) = header.split_once(':')?;
-        let is_one = name.eq_ignore_ascii_case("host") && !host.contains('\r');
+        let is_only_host_header = name.eq_ignore_ascii_case("host") && !host.contains('\r');
         self.host = host.trim().to_owned();
-        is_one.then_some(())
+        is_only_host_header.then_some(())
     }
 }

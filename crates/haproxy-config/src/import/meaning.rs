@@ -1,7 +1,8 @@
-//! What a configuration amounts to, whatever its words: two texts that mean the same are equal here.
+//! Normalises a configuration, so that two texts with the same behaviour compare equal.
 //!
-//! Proxies have what they inherit, times one unit, servers and binds what HAProxy concludes. What hafleet adds to every
-//! configuration and no client notices is left out (`docs/src/spec.md`, "Import").
+//! Inherited settings are expanded, durations use one unit, and the implicit options of servers and binds are made
+//! explicit. Lines that hafleet adds to every configuration and that do not affect clients are ignored
+//! (`docs/src/spec.md`, "Import").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,32 +13,30 @@ use super::{SectionName, Tls, chooses_by_order, is_consistent, plain, words};
 use crate::render::is_about_blocks;
 use crate::text::{Inheritance, Section, sections};
 
-/// What hafleet adds, as the words that lines begin with.
+/// The leading words of the lines that hafleet adds.
 const ADDED: [&[&str]; 3] = [
     &["option", "idle-close-on-response"],
     &["no", "option", "idle-close-on-response"],
     &["load-server-state-from-file"],
 ];
 
-/// A configuration's sections, each by its kind and name.
+/// The normalised sections of a configuration, by kind and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Meaning(BTreeMap<SectionName, Proxy>);
 
-/// A section.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Proxy {
-    /// Settings of which the last counts, by their first words.
+    /// The settings whose last occurrence wins, by keyword.
     settings: BTreeMap<String, String>,
     binds: Vec<BindWords>,
     servers: Vec<ServerWords>,
     default_server: Vec<String>,
     check: HttpCheck,
-    /// All other lines, in their order.
+    /// All other lines, in order.
     rest: Vec<Vec<String>>,
 }
 
 impl Meaning {
-    /// What `text` amounts to.
     pub(super) fn of(text: &str, tls: &Tls<'_>) -> Self {
         let mut proxies: BTreeMap<_, Proxy> = BTreeMap::new();
         let mut inheritance = Inheritance::<Proxy>::default();
@@ -59,8 +58,8 @@ impl Meaning {
             proxy.conclude(&section, tls);
             let name = SectionName::from(&section);
             match proxies.get_mut(&name) {
-                // Such as `global`, of which each adds to those before it.
-                Some(before) => before.add(proxy),
+                // Repeated sections such as `global` are merged.
+                Some(existing) => existing.add(proxy),
                 None => {
                     proxies.insert(name, proxy);
                 }
@@ -70,17 +69,17 @@ impl Meaning {
         Self(proxies)
     }
 
-    /// The sections in which they differ, and where the first difference is.
+    /// Returns the sections that differ, each with a description of its first difference.
     pub(super) fn differences(&self, other: &Self) -> Vec<(SectionName, String)> {
         let names: BTreeSet<_> = self.0.keys().chain(other.0.keys()).collect();
-        let none = Proxy::default();
+        let empty = Proxy::default();
         let differing = names.into_iter().filter_map(|name| {
-            let of = |meaning: &Self| meaning.0.get(name).unwrap_or(&none).clone();
-            let what = of(self).difference(&of(other))?;
-            let why = format!(
-                "converting {what} to fields would change the behaviour for clients"
+            let section_in = |config: &Self| config.0.get(name).unwrap_or(&empty).clone();
+            let setting = section_in(self).difference(&section_in(other))?;
+            let reason = format!(
+                "converting {setting} to fields would change the behaviour for clients"
             );
-            Some((name.clone(), why))
+            Some((name.clone(), reason))
         });
         differing.collect()
     }
@@ -132,7 +131,7 @@ impl Proxy {
         }
     }
 
-    /// The first thing in which they differ.
+    /// Describes the first difference between the two sections.
     fn difference(&self, other: &Self) -> Option<String> {
         if self == other {
             return None;
@@ -164,7 +163,7 @@ impl Proxy {
         self.servers.extend(other.servers);
     }
 
-    /// Spells out what is taken for granted, and leaves out what has no effect in such a section.
+    /// Makes defaults explicit, and removes settings that have no effect in this kind of section.
     fn conclude(&mut self, section: &Section<'_>, tls: &Tls<'_>) {
         let (kind, settings) = (section.kind(), &mut self.settings);
         self.default_server.clear();
@@ -180,10 +179,10 @@ impl Proxy {
                 ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
             let is_for_servers =
                 ["balance", "cookie", "timeout connect", "timeout server"].contains(&name.as_str());
-            let is_none = name.starts_with("timeout ") && value == "0ms";
-            let is_process = !has_clients && !has_servers;
-            is_process && !(name == "hard-stop-after" && value == "0ms")
-                || !is_none && (has_clients || !is_for_clients) && (has_servers || !is_for_servers)
+            let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
+            let is_global = !has_clients && !has_servers;
+            is_global && !(name == "hard-stop-after" && value == "0ms")
+                || !is_disabled_timeout && (has_clients || !is_for_clients) && (has_servers || !is_for_servers)
         });
         if has_servers {
             settings
@@ -200,13 +199,13 @@ impl Proxy {
         self.weigh();
         let balance = self.settings.get("balance");
         if !balance.is_some_and(|balance| chooses_by_order(balance)) {
-            // Of backups, the first that works is used.
+            // Backups keep their order, because HAProxy uses the first healthy one.
             let name = |server: &ServerWords| (!server.is_backup()).then(|| server.name.clone());
             self.servers.sort_by_cached_key(name);
         }
     }
 
-    /// One for each way to listen, so that it does not matter how many lines say it.
+    /// Merges binds with equal options, so that their distribution over lines does not matter.
     fn merge_binds(&mut self) {
         let mut merged: Vec<BindWords> = Vec::new();
         for bind in self.binds.drain(..) {
@@ -222,7 +221,8 @@ impl Proxy {
         self.binds = merged;
     }
 
-    /// Weights mean shares, 1 and 1 is 100 and 100, but for consistent hashing, where they are numbers of points on the ring.
+    /// Divides weights by their greatest common divisor, because only their ratio matters. Consistent hashing is the
+    /// exception: there a weight sets the number of points on the ring.
     fn weigh(&mut self) {
         if self.rest.iter().any(|words| is_consistent(words)) {
             return;
@@ -237,13 +237,13 @@ impl Proxy {
             .fold(0, divisor)
             .max(1);
         for server in &mut self.servers {
-            let share = server.weight() / common;
-            server.known.insert("weight".into(), share.to_string());
+            let weight = server.weight() / common;
+            server.known.insert("weight".into(), weight.to_string());
         }
     }
 }
 
-/// Whether a length of time stands behind `words`.
+/// Returns whether the directive `words` takes a duration.
 fn is_time(words: &[&str]) -> bool {
     matches!(
         words,

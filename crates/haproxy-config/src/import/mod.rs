@@ -1,7 +1,9 @@
-//! A spec out of a haproxy.cfg: frontends, backends and servers as far as the spec has fields for them, and all else as it is.
+//! Converts a `haproxy.cfg` to a spec. Frontends, backends and servers become structured fields where the spec has
+//! them, and everything else is kept as raw text.
 //!
-//! Nothing is believed of the conversion. The spec is rendered again, and both texts are compared by what they amount to
-//! ([`meaning`]). A section that differs stays text; if that does not help, all of it does (`haproxy_cfg`).
+//! The conversion is verified: the spec is rendered again, and the two configurations are compared semantically
+//! ([`normalize`]). A section that differs is kept as raw text. If differences remain, the whole file is kept as
+//! `haproxy_cfg`.
 
 mod bind;
 mod draft;
@@ -22,41 +24,40 @@ use crate::text::{Section, plain_words, sections, split};
 use draft::Draft;
 use meaning::Meaning;
 
-/// What an import has made.
+/// The result of [`import`].
 #[derive(Debug, Clone)]
 pub struct Import {
-    /// The spec, with what differs from its defaults.
+    /// The spec, without fields that have their default value.
     pub spec: Value,
-    /// What stays text though it is a frontend, a backend or a server, and why; and names of binds, which are left out.
+    /// Explains each frontend, backend or server that was kept as raw text, and each dropped bind name.
     pub kept: Vec<Kept>,
 }
 
-/// A section that stays text, or a part of one; or what it loses.
+/// A note that part of a section was kept as raw text or dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kept {
-    /// Where it begins in the file, counted from 1.
+    /// The 1-based line on which the section starts.
     pub line: usize,
-    /// What it is, and why.
     pub message: String,
 }
 
-/// What a word about certificates depends on outside its line.
+/// The settings outside a line that its TLS options depend on.
 #[derive(Debug, Clone, Copy)]
 struct Tls<'a> {
-    /// Where nodes have their certificates.
+    /// The nodes' certificate directory.
     dir: &'a str,
-    /// The oldest version that binds accept unless they say otherwise.
+    /// The default minimum TLS version of binds.
     oldest: Option<&'a str>,
 }
 
 impl Tls<'_> {
-    /// The name by which the spec has `file`.
+    /// Returns the name by which a spec refers to `file`.
     ///
     /// # Errors
-    /// When it is elsewhere.
+    /// Fails if `file` is not directly in the certificate directory.
     fn name_of<'f>(&self, file: &'f str) -> Result<&'f str, String> {
-        let below = file.strip_prefix(self.dir);
-        let name = below.and_then(|rest| rest.strip_prefix('/'));
+        let relative = file.strip_prefix(self.dir);
+        let name = relative.and_then(|rest| rest.strip_prefix('/'));
         let name = name.filter(|name| !name.is_empty() && !name.contains('/'));
         name.ok_or_else(|| {
             let dir = self.dir;
@@ -68,8 +69,8 @@ impl Tls<'_> {
     }
 }
 
-/// Makes a spec of the configuration `text`, for the nodes that `node` is one of: certificates in its directory are named as the
-/// spec does. Whether HAProxy takes the text is not asked.
+/// Converts the configuration `text` to a spec for nodes like `node`. Paths in the node's certificate directory become
+/// certificate names. HAProxy does not validate the text.
 pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Import {
     let sections = sections(text);
     let global = sections.iter().filter(|section| section.kind() == "global");
@@ -83,7 +84,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
         dir: node.certificate_dir.trim_end_matches('/'),
         oldest: bind::oldest(&default_options),
     };
-    let before = Meaning::of(text, &tls);
+    let original = Meaning::of(text, &tls);
     let mut draft = Draft::new(sections, tls);
     if !draft.is_possible() {
         return whole(
@@ -92,32 +93,32 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
              convert the proxies to fields",
         );
     }
-    let why = loop {
-        let (spec, mut kept) = draft.spec();
-        let (differing, fault) = match rendered(&spec, node, engine) {
-            Ok(body) => (before.differences(&Meaning::of(&body, &tls)), None),
-            Err(findings) => {
-                let found = findings.0.iter();
-                let found = found.map(|found| (named(&spec, &found.path), found.message.clone()));
-                (found.collect::<Vec<_>>(), Some(findings.to_string()))
+    let reason = loop {
+        let (spec, mut notes) = draft.spec();
+        let (differing, render_error) = match rendered(&spec, node, engine) {
+            Ok(body) => (original.differences(&Meaning::of(&body, &tls)), None),
+            Err(diagnostics) => {
+                let errors = diagnostics.0.iter();
+                let errors = errors.map(|errors| (named(&spec, &errors.path), errors.message.clone()));
+                (errors.collect::<Vec<_>>(), Some(diagnostics.to_string()))
             }
         };
-        let Some((SectionName { kind, name }, why)) = differing.first() else {
-            kept.sort_by_key(|kept| kept.line);
-            return Import { spec, kept };
+        let Some((SectionName { kind, name }, reason)) = differing.first() else {
+            notes.sort_by_key(|note| note.line);
+            return Import { spec, kept: notes };
         };
         if !draft.keep(&differing) {
-            break fault.unwrap_or_else(|| format!("in `{kind} {name}`, {why}"));
+            break render_error.unwrap_or_else(|| format!("in `{kind} {name}`, {reason}"));
         }
     };
-    whole(text, &why)
+    whole(text, &reason)
 }
 
-/// By what a section is known.
+/// The identity of a section.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SectionName {
     kind: String,
-    /// Empty for one without.
+    /// Empty for an unnamed section.
     name: String,
 }
 
@@ -130,27 +131,27 @@ impl From<&Section<'_>> for SectionName {
     }
 }
 
-/// The frontend or backend of `spec` to which `path` leads; nothing for any other.
+/// Returns the frontend or backend of `spec` that `path` points into, or an empty name for any other path.
 fn named(spec: &Value, path: &str) -> SectionName {
     let (list, rest) = path.split_once('[').unwrap_or_default();
     let index = rest
         .split(']')
         .next()
         .and_then(|index| index.parse::<usize>().ok());
-    let part = index.and_then(|index| spec.get(list)?.get(index)?.get("name")?.as_str());
+    let name = index.and_then(|index| spec.get(list)?.get(index)?.get("name")?.as_str());
     SectionName {
-        kind: part.map_or("", |_| list.trim_end_matches('s')).to_owned(),
-        name: part.unwrap_or_default().to_owned(),
+        kind: name.map_or("", |_| list.trim_end_matches('s')).to_owned(),
+        name: name.unwrap_or_default().to_owned(),
     }
 }
 
-/// The text as it is.
-fn whole(text: &str, why: &str) -> Import {
+/// Returns an import that keeps the whole `text` as `haproxy_cfg`.
+fn whole(text: &str, reason: &str) -> Import {
     Import {
         spec: json!({"version": spec::Spec::VERSION, "haproxy_cfg": text}),
         kept: vec![Kept {
             line: 1,
-            message: format!("the whole file is kept as raw text, because {why}"),
+            message: format!("the whole file is kept as raw text, because {reason}"),
         }],
     }
 }
@@ -165,18 +166,18 @@ fn rendered(
     Ok(rendered.body().to_owned())
 }
 
-/// Whether `balance` has servers chosen by their order.
+/// Returns whether the `balance` algorithm depends on the order of the servers.
 fn chooses_by_order(balance: &str) -> bool {
     !["roundrobin", "static-rr", "leastconn", "random"].contains(&algorithm(balance))
 }
 
-/// Whether `words` have clients keep their servers by hashing on a ring (Configuration Manual, section 4.2, `hash-type`).
+/// Returns whether `words` enable consistent hashing (Configuration Manual, section 4.2, `hash-type`).
 fn is_consistent<W: AsRef<str>>(words: &[W]) -> bool {
     let mut words = words.iter().map(AsRef::as_ref);
     words.next() == Some("hash-type") && words.next() == Some("consistent")
 }
 
-/// The words of a line that mean themselves: a line with variables has one word, itself, so that nothing is read into it.
+/// Splits `line` into words. A line with variables is returned as a single word, so that it matches no keyword.
 fn words(line: &str) -> Vec<String> {
     if line.contains('$') {
         return vec![line.trim().to_owned()];
@@ -184,7 +185,7 @@ fn words(line: &str) -> Vec<String> {
     split(line)
 }
 
-/// The same, for comparison with words of HAProxy's.
+/// Borrows `words` for matching against slice patterns.
 fn plain(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }

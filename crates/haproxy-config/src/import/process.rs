@@ -1,4 +1,4 @@
-//! The sections `global` and `defaults`.
+//! Converts the `global` and `defaults` sections.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::raw::Raw;
 use super::server::time;
 use super::{plain, words};
 
-/// Timeouts that the spec has a field for.
+/// The timeouts that have a spec field.
 const TIMEOUTS: [&str; 8] = [
     "connect",
     "client",
@@ -20,10 +20,10 @@ const TIMEOUTS: [&str; 8] = [
     "check",
 ];
 
-/// Options that hafleet turns on for all proxies.
+/// The options that hafleet enables for all proxies.
 const OPTIONS: [&str; 2] = ["redispatch", "dontlognull"];
 
-/// The `global` section that `lines` amount to.
+/// Converts the lines of the `global` sections.
 pub(super) fn global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<String, Value> {
     let (mut fields, mut raw) = (Map::new(), Raw::default());
     for line in lines {
@@ -53,62 +53,63 @@ pub(super) fn global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<String, Va
             None => raw.keep(line),
         }
     }
-    // The spec's own limit would end connections that had none.
+    // The original has no limit, so the spec's default must not close connections.
     let limit = fields.entry("hard_stop_after");
     limit.or_insert_with(|| json!("0s"));
     raw.put(&mut fields);
     fields
 }
 
-/// What else depends on a `defaults` section.
+/// Facts about the rest of the configuration that affect how `defaults` is converted.
 #[derive(Debug, Default)]
 pub(super) struct Heirs {
-    /// Timeouts that some proxy gets from nowhere.
+    /// The timeouts that some proxy leaves unset.
     pub(super) without: BTreeSet<&'static str>,
-    /// Whether sections that stay text inherit from it, or servers that do.
+    /// Whether raw sections or raw servers inherit from `defaults`.
     pub(super) are_text: bool,
-    /// Whether `global` names a log.
+    /// Whether `global` has a log target.
     pub(super) have_log: bool,
 }
 
-/// The `defaults` section that `lines` amount to. hafleet's own settings are taken back where they would change anything.
+/// Converts the lines of the `defaults` section. hafleet's own defaults are overridden where they would change
+/// behaviour.
 pub(super) fn defaults<'t>(
     lines: impl Iterator<Item = &'t str>,
-    heirs: &Heirs,
+    context: &Heirs,
 ) -> Map<String, Value> {
     let (mut fields, mut raw, mut timeouts) = (Map::new(), Raw::default(), Map::new());
-    let mut unsaid: Vec<_> = OPTIONS.to_vec();
-    let (mut mode, mut says_log) = ("tcp".to_owned(), false);
+    let mut unset_options: Vec<_> = OPTIONS.to_vec();
+    let (mut mode, mut has_log_line) = ("tcp".to_owned(), false);
     for line in lines {
         let words = words(line);
         match plain(&words).as_slice() {
             ["mode", word] => mode = (*word).to_owned(),
             ["maxconn", number] if maxconn(number, &mut fields) => {}
             ["timeout", name, span] if timeout(name, span, &mut timeouts) => {}
-            ["option", name] if OPTIONS.contains(name) => unsaid.retain(|option| option != name),
+            ["option", name] if OPTIONS.contains(name) => unset_options.retain(|option| option != name),
             ["option", "idle-close-on-response"] => {}
-            ["default-server", ..] if !heirs.are_text => {}
+            ["default-server", ..] if !context.are_text => {}
             words => {
                 if let ["option", name, ..] | ["no", "option", name, ..] = words {
-                    unsaid.retain(|option| option != name);
+                    unset_options.retain(|option| option != name);
                 }
-                says_log |= matches!(words, ["log", ..] | ["no", "log", ..]);
+                has_log_line |= matches!(words, ["log", ..] | ["no", "log", ..]);
                 raw.keep(line);
                 continue;
             }
         }
         raw.skip();
     }
-    for option in unsaid {
+    for option in unset_options {
         raw.add(format!("no option {option}"));
     }
-    if heirs.have_log && !says_log {
+    if context.have_log && !has_log_line {
         raw.add("no log".to_owned());
     }
-    if mode != "http" && heirs.are_text {
+    if mode != "http" && context.are_text {
         raw.add(format!("mode {mode}"));
     }
-    for name in &heirs.without {
+    for name in &context.without {
         timeouts.insert((*name).into(), json!("0s"));
     }
     if !timeouts.is_empty() {
@@ -118,7 +119,7 @@ pub(super) fn defaults<'t>(
     fields
 }
 
-/// Notes a `maxconn`, if it is a number.
+/// Sets the `maxconn` field, and returns whether `number` is valid.
 pub(super) fn maxconn(number: &str, fields: &mut Map<String, Value>) -> bool {
     let number = number.parse::<u32>();
     if let Ok(number) = number {
@@ -127,7 +128,7 @@ pub(super) fn maxconn(number: &str, fields: &mut Map<String, Value>) -> bool {
     number.is_ok()
 }
 
-/// Notes a timeout, if the spec has a field for it.
+/// Sets a timeout field, and returns whether the field exists and `span` is valid.
 pub(super) fn timeout(name: &str, span: &str, timeouts: &mut Map<String, Value>) -> bool {
     let span = time(span, 1).filter(|_| TIMEOUTS.contains(&name));
     if let Some(span) = span {

@@ -1,4 +1,4 @@
-//! Frontends and backends.
+//! Converts `frontend` and `backend` sections.
 
 use hafleet_model::spec::Backend;
 use serde_json::{Map, Value, json};
@@ -10,13 +10,13 @@ use super::{Tls, bind, chooses_by_order, is_consistent, plain, process, words};
 use crate::render::algorithm;
 use crate::text::Section;
 
-/// What a proxy gets from its `defaults` section, as far as its own fields depend on it.
+/// The inheritable settings that affect how a proxy is converted.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inherited {
-    /// `tcp` where nobody says it.
+    /// `None` means HAProxy's default, `tcp`.
     mode: Option<String>,
     balance: Option<Vec<String>>,
-    /// The words of `default-server`.
+    /// The options of `default-server`.
     server: Vec<String>,
     cookie: Option<String>,
     has_http_check: bool,
@@ -24,7 +24,7 @@ pub(super) struct Inherited {
 }
 
 impl Inherited {
-    /// Reads the lines of the `defaults` section.
+    /// Parses the lines of the `defaults` section.
     pub(super) fn new<'t>(lines: impl Iterator<Item = &'t str>) -> Self {
         let mut inherited = Self::default();
         for line in lines {
@@ -56,44 +56,44 @@ impl Inherited {
     }
 }
 
-/// The lines of `section`, each with its words.
+/// Returns the lines of `section`, each with its words.
 fn lines_of<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
     let lines = section.lines.iter();
     lines.map(|(_, line)| (*line, words(line))).collect()
 }
 
-/// The frontend that `section` is, and why some of its binds stay text, if they do, or what they lose.
+/// Converts a frontend. Also returns a note if binds are kept as raw lines or lose their names.
 ///
 /// # Errors
-/// Why all of it has to stay text.
+/// Returns the reason if the whole section must be kept as raw text.
 pub(super) fn frontend(
     section: &Section<'_>,
     inherited: &Inherited,
     tls: &Tls<'_>,
 ) -> Result<(Value, Option<String>), String> {
-    let mut own = Inherited {
+    let mut settings = Inherited {
         mode: inherited.mode.clone(),
         ..Inherited::default()
     };
     let (mut fields, mut raw, mut timeouts) = (named(section), Raw::default(), Map::new());
     let lines = lines_of(section);
     for (line, words) in &lines {
-        own.read(line, words);
+        settings.read(line, words);
     }
-    mode(&own, &mut fields)?;
+    mode(&settings, &mut fields)?;
     fields.insert("binds".into(), Value::Null);
-    let (mut binds, mut names, mut kept) = (Vec::new(), Vec::new(), None);
-    for (line, all) in &lines {
-        let words = plain(all);
+    let (mut binds, mut names, mut note) = (Vec::new(), Vec::new(), None);
+    for (line, owned_words) in &lines {
+        let words = plain(owned_words);
         match words.as_slice() {
             ["mode", _] => {}
-            ["bind", _, ..] => match bind::to_spec(&all[1..], own.mode() == "http", tls) {
-                Ok(found) => {
-                    binds.extend(found);
-                    names.extend(bind::without_name(&all[2..]).1);
+            ["bind", _, ..] => match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
+                Ok(converted) => {
+                    binds.extend(converted);
+                    names.extend(bind::without_name(&owned_words[2..]).1);
                 }
-                Err(why) => {
-                    kept.get_or_insert(format!("`bind {}` is kept as a raw line: {why}", all[1]));
+                Err(reason) => {
+                    note.get_or_insert(format!("`bind {}` is kept as a raw line: {reason}", owned_words[1]));
                     raw.keep(line);
                     continue;
                 }
@@ -112,7 +112,7 @@ pub(super) fn frontend(
     }
     if binds.is_empty() {
         return Err(
-            kept.unwrap_or_else(|| "it has no `bind`, so no client can reach it".to_owned())
+            note.unwrap_or_else(|| "it has no `bind`, so no client can reach it".to_owned())
         );
     }
     if raw.is_empty() && !fields.contains_key("default_backend") {
@@ -121,24 +121,24 @@ pub(super) fn frontend(
     fields["binds"] = Value::Array(binds);
     if !names.is_empty() {
         let names = names.join(", ");
-        let lost = format!(
+        let dropped_names = format!(
             "bind names are dropped ({names}); this affects `option socket-stats`, but not clients"
         );
-        kept = Some(kept.map_or(lost.clone(), |kept| format!("{kept}; {lost}")));
+        note = Some(note.map_or(dropped_names.clone(), |note| format!("{note}; {dropped_names}")));
     }
-    Ok((finish(fields, timeouts, raw), kept))
+    Ok((finish(fields, timeouts, raw), note))
 }
 
-/// The backend that `section` is, and why its servers stay text, if they do.
+/// Converts a backend. Also returns a note if its servers are kept as raw lines.
 ///
 /// # Errors
-/// Why all of it has to stay text.
+/// Returns the reason if the whole section must be kept as raw text.
 pub(super) fn backend(
     section: &Section<'_>,
     inherited: &Inherited,
     tls: &Tls<'_>,
 ) -> Result<(Value, Option<String>), String> {
-    let mut own = Inherited {
+    let mut settings = Inherited {
         server: inherited.server.clone(),
         mode: inherited.mode.clone(),
         is_consistent: inherited.is_consistent,
@@ -149,15 +149,15 @@ pub(super) fn backend(
     for (line, words) in &lines {
         if words.first().is_some_and(|word| word == "server") {
             servers.push(
-                ServerWords::new(&own.server, &words[1..]).ok_or("a `server` has no address")?,
+                ServerWords::new(&settings.server, &words[1..]).ok_or("a `server` has no address")?,
             );
         } else {
-            own.read(line, words);
+            settings.read(line, words);
         }
     }
     let mut fields = named(section);
-    mode(&own, &mut fields)?;
-    let balance = own
+    mode(&settings, &mut fields)?;
+    let balance = settings
         .balance
         .as_ref()
         .or(inherited.balance.as_ref())
@@ -166,17 +166,17 @@ pub(super) fn backend(
     if !Backend::ALGORITHMS.contains(&algorithm(&balance)) {
         return Err(format!("`balance {balance}` has no spec field"));
     }
-    let mut manner = Manner {
-        has_weights: own.is_consistent,
+    let mut server_fields = Manner {
+        has_weights: settings.is_consistent,
         check: None,
         cookie: None,
         servers: Vec::new(),
     };
-    let cookie = own.cookie.as_ref().or(inherited.cookie.as_ref());
-    let kept = manner.take(&servers, &balance, cookie, tls).err();
-    let kept = kept.map(|why| format!("servers are kept as raw lines: {why}"));
-    let is_structured = kept.is_none() && !servers.is_empty();
-    let is_http = is_structured && manner.check.is_some() && !inherited.has_http_check;
+    let cookie = settings.cookie.as_ref().or(inherited.cookie.as_ref());
+    let note = server_fields.take(&servers, &balance, cookie, tls).err();
+    let note = note.map(|reason| format!("servers are kept as raw lines: {reason}"));
+    let is_structured = note.is_none() && !servers.is_empty();
+    let is_http = is_structured && server_fields.check.is_some() && !inherited.has_http_check;
     let request =
         http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice())).filter(|_| is_http);
 
@@ -184,7 +184,7 @@ pub(super) fn backend(
         fields.insert("balance".into(), json!(balance));
     }
     let (mut raw, mut timeouts) = (Raw::default(), Map::new());
-    if own.cookie.is_none() && manner.cookie.is_none() && is_structured {
+    if settings.cookie.is_none() && server_fields.cookie.is_none() && is_structured {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
     }
     for (line, words) in &lines {
@@ -192,7 +192,7 @@ pub(super) fn backend(
         match words.as_slice() {
             ["mode", _] | ["balance", ..] => {}
             ["server" | "default-server", ..] if is_structured => {}
-            ["cookie", ..] if manner.cookie.is_some() => {}
+            ["cookie", ..] if server_fields.cookie.is_some() => {}
             ["http-check", ..] | ["option", "httpchk", ..] if request.is_some() => {}
             ["timeout", name, span] if process::timeout(name, span, &mut timeouts) => {}
             _ => {
@@ -202,35 +202,37 @@ pub(super) fn backend(
         }
         raw.skip();
     }
-    if let Some(mut check) = manner.check.filter(|_| is_structured) {
+    if let Some(mut check) = server_fields.check.filter(|_| is_structured) {
         let kind = if request.is_some() { "http" } else { "tcp" };
-        let mut all = Map::from_iter([("type".to_owned(), json!(kind))]);
-        all.extend(request.unwrap_or_default());
-        all.append(&mut check);
-        fields.insert("health_check".into(), Value::Object(all));
+        let mut check_fields = Map::from_iter([("type".to_owned(), json!(kind))]);
+        check_fields.extend(request.unwrap_or_default());
+        check_fields.append(&mut check);
+        fields.insert("health_check".into(), Value::Object(check_fields));
     }
-    if let Some(cookie) = manner.cookie.filter(|_| is_structured) {
+    if let Some(cookie) = server_fields.cookie.filter(|_| is_structured) {
         fields.insert("cookie".into(), cookie);
     }
     if is_structured {
-        fields.insert("servers".into(), Value::Array(manner.servers));
+        fields.insert("servers".into(), Value::Array(server_fields.servers));
     }
-    Ok((finish(fields, timeouts, raw), kept))
+    Ok((finish(fields, timeouts, raw), note))
 }
 
-/// What the servers of a backend have in common, and themselves, as the spec has them.
+/// The spec fields that are derived from a backend's `server` lines.
 struct Manner {
-    /// Whether weights are said though all are alike: those of the spec are others where none is said.
+    /// Whether to write weights even if all are equal, because the spec's default weight differs from HAProxy's.
     has_weights: bool,
     check: Option<Map<String, Value>>,
-    /// The field; none where the line itself is kept.
+    /// `None` if the `cookie` line is kept as raw text.
     cookie: Option<Value>,
     servers: Vec<Value>,
 }
 
 impl Manner {
+    /// Fills in the fields from `servers`.
+    ///
     /// # Errors
-    /// Why the servers have to stay text.
+    /// Returns the reason if the servers must be kept as raw lines.
     fn take(
         &mut self,
         servers: &[ServerWords],
@@ -241,7 +243,7 @@ impl Manner {
         let Some(first) = servers.first() else {
             return Ok(());
         };
-        // The spec's servers are written in the order of their names.
+        // Structured servers are rendered in name order.
         if chooses_by_order(balance) && !servers.is_sorted_by_key(|server| &server.name) {
             return Err(format!(
                 "`balance {balance}` depends on server order, and structured servers are sorted by \
@@ -277,13 +279,13 @@ impl Manner {
     }
 }
 
-/// The field for the words of a `cookie` line, if it says no more than one can.
+/// Converts a `cookie` line, or returns `None` if the spec's field cannot express it.
 fn cookie_field(words: &[String]) -> Option<Value> {
     let [_, name, options @ ..] = words else {
         return None;
     };
     let mut fields = Map::from_iter([("name".to_owned(), json!(name))]);
-    let mut wanted = vec!["insert", "indirect", "nocache"];
+    let mut required = vec!["insert", "indirect", "nocache"];
     let mut is_httponly = false;
     let mut options = options.iter().map(String::as_str);
     while let Some(word) = options.next() {
@@ -297,23 +299,23 @@ fn cookie_field(words: &[String]) -> Option<Value> {
                 fields.insert(word.into(), json!(span));
             }
             word => {
-                let at = wanted.iter().position(|wanted| *wanted == word)?;
-                wanted.remove(at);
+                let index = required.iter().position(|option| *option == word)?;
+                required.remove(index);
             }
         }
     }
     if !is_httponly {
         fields.insert("httponly".into(), json!(false));
     }
-    wanted.is_empty().then_some(Value::Object(fields))
+    required.is_empty().then_some(Value::Object(fields))
 }
 
 fn named(section: &Section<'_>) -> Map<String, Value> {
     Map::from_iter([("name".to_owned(), json!(section.name().unwrap_or_default()))])
 }
 
-fn mode(own: &Inherited, fields: &mut Map<String, Value>) -> Result<(), String> {
-    match own.mode() {
+fn mode(settings: &Inherited, fields: &mut Map<String, Value>) -> Result<(), String> {
+    match settings.mode() {
         "http" => {}
         "tcp" => {
             fields.insert("mode".into(), json!("tcp"));

@@ -1,8 +1,8 @@
-//! Lines that stay as they are.
+//! Collects the lines of a section that go into its `raw` field.
 
 use serde_json::{Map, Value, json};
 
-/// The lines of a section for which the spec has no field, each with the comments above it.
+/// The lines that have no spec field, each preceded by its comments.
 #[derive(Debug, Default)]
 pub(super) struct Raw {
     lines: Vec<String>,
@@ -10,13 +10,13 @@ pub(super) struct Raw {
 }
 
 impl Raw {
-    /// Adds a line of hafleet's own, behind all others.
+    /// Appends a generated line.
     pub(super) fn add(&mut self, line: String) {
         self.comments.clear();
         self.lines.push(line);
     }
 
-    /// Keeps `line`; comments wait for the next line that is kept.
+    /// Keeps `line`. A comment is buffered until the next line is kept.
     pub(super) fn keep(&mut self, line: &str) {
         let line = line.trim();
         match line.chars().next() {
@@ -29,7 +29,7 @@ impl Raw {
         }
     }
 
-    /// The line at hand has become a field: what was said above it was said of it.
+    /// Discards the buffered comments, because the line that they describe has become a field.
     pub(super) fn skip(&mut self) {
         self.comments.clear();
     }
@@ -38,7 +38,7 @@ impl Raw {
         self.lines.is_empty()
     }
 
-    /// Puts them into a part of the spec.
+    /// Stores the lines as `raw` in `fields`, if there are any.
     pub(super) fn put(self, fields: &mut Map<String, Value>) {
         if !self.lines.is_empty() {
             fields.insert("raw".into(), json!(self.lines));
@@ -46,7 +46,7 @@ impl Raw {
     }
 }
 
-/// With one blank between words, where nothing says that blanks mean themselves.
+/// Collapses whitespace, unless quotes or escapes could make it significant.
 fn tidy(line: &str) -> String {
     if line.contains(['"', '\'', '\\']) {
         return line.to_owned();

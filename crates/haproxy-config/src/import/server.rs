@@ -1,4 +1,4 @@
-//! The words of a `server` line, with those that it inherits.
+//! Parses `server` lines, including inherited options, and converts them to spec fields.
 
 use std::collections::BTreeMap;
 
@@ -8,56 +8,56 @@ use serde_json::{Map, Value, json};
 use super::{Tls, plain};
 use crate::text::Server;
 
-/// Words that tell a server the client's address, and the spec's fields for them.
+/// The PROXY protocol options, and their spec fields.
 const PROXIED: [(&str, &str); 2] = [
     ("send-proxy", "send_proxy"),
     ("send-proxy-v2", "send_proxy_v2"),
 ];
 
-/// What one server amounts to.
+/// A parsed and normalised `server` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServerWords {
     pub(super) name: String,
     pub(super) address: String,
-    /// Words that `add server` takes too, each with its value; the last of each counts.
+    /// The options that `add server` also accepts, with their values. The last occurrence wins.
     pub(super) known: BTreeMap<String, String>,
-    /// All others, in their order.
+    /// All other words, in order.
     pub(super) others: Vec<String>,
 }
 
 impl ServerWords {
-    /// Reads the words behind `server`; `defaults` are those of `default-server`.
+    /// Parses the words after `server`. `defaults` are the options of `default-server`.
     pub(super) fn new(defaults: &[String], words: &[String]) -> Option<Self> {
-        let read = Server::read(&plain(defaults), &plain(words))?;
-        let known = read.known.into_iter();
-        let known =
-            known.map(|(word, value)| (word.to_owned(), value.unwrap_or_default().to_owned()));
+        let parsed = Server::read(&plain(defaults), &plain(words))?;
+        let options = parsed.known.into_iter();
+        let options =
+            options.map(|(word, value)| (word.to_owned(), value.unwrap_or_default().to_owned()));
         let mut server = Self {
-            name: read.name.to_owned(),
-            address: read.address.to_owned(),
-            known: known.collect(),
-            others: read.others.into_iter().map(str::to_owned).collect(),
+            name: parsed.name.to_owned(),
+            address: parsed.address.to_owned(),
+            known: options.collect(),
+            others: parsed.others.into_iter().map(str::to_owned).collect(),
         };
         server.conclude();
         Some(server)
     }
 
-    /// Spells out what HAProxy takes for granted, and leaves out what has no effect (Configuration Manual, section 5.2).
+    /// Makes HAProxy's defaults explicit, and removes options that have no effect (Configuration Manual, section 5.2).
     fn conclude(&mut self) {
-        let known = &mut self.known;
-        known.remove("enabled");
-        known.entry("weight".into()).or_insert_with(|| "1".into());
+        let options = &mut self.known;
+        options.remove("enabled");
+        options.entry("weight".into()).or_insert_with(|| "1".into());
         for word in ["inter", "fastinter", "downinter", "slowstart"] {
-            if let Some(span) = known.get(word).and_then(|value| time(value, 1)) {
-                known.insert(word.into(), span.to_string());
+            if let Some(span) = options.get(word).and_then(|value| time(value, 1)) {
+                options.insert(word.into(), span.to_string());
             }
         }
-        if known.contains_key("check") {
-            for (word, usual) in [("inter", "2s"), ("rise", "2"), ("fall", "3")] {
-                known.entry(word.into()).or_insert_with(|| usual.into());
+        if options.contains_key("check") {
+            for (word, default) in [("inter", "2s"), ("rise", "2"), ("fall", "3")] {
+                options.entry(word.into()).or_insert_with(|| default.into());
             }
         } else {
-            let of_checks = [
+            let check_options = [
                 "inter",
                 "rise",
                 "fall",
@@ -66,19 +66,19 @@ impl ServerWords {
                 "check-send-proxy",
                 "port",
             ];
-            known.retain(|word, _| !of_checks.contains(&word.as_str()));
+            options.retain(|word, _| !check_options.contains(&word.as_str()));
         }
-        if known.contains_key("ssl") {
-            known
+        if options.contains_key("ssl") {
+            options
                 .entry("verify".into())
                 .or_insert_with(|| "required".into());
         }
-        // Without it, the name that is asked for is expected.
-        let asked = known.get("sni").and_then(|sni| plain_name(sni));
-        if asked.is_some() && asked == known.get("verifyhost").map(String::as_str) {
-            known.remove("verifyhost");
+        // HAProxy verifies the SNI by default, so an equal `verifyhost` is redundant.
+        let sni_name = options.get("sni").and_then(|sni| plain_name(sni));
+        if sni_name.is_some() && sni_name == options.get("verifyhost").map(String::as_str) {
+            options.remove("verifyhost");
         }
-        // How hafleet has host names looked up: HAProxy starts though one is not found.
+        // hafleet adds this option so that HAProxy starts even if a host name does not resolve.
         if plain(&self.others) == ["init-addr", "last,libc,none"] {
             self.others.clear();
         }
@@ -100,17 +100,17 @@ impl ServerWords {
         self.number("weight").unwrap_or(1)
     }
 
-    /// The health check's words, as fields of the spec's `health_check`. All servers of a backend have one.
+    /// Converts the check options to `health_check` fields, which all servers of a backend share.
     pub(super) fn check(&self) -> Map<String, Value> {
         let mut fields = Map::new();
-        for (word, field, usual) in [
+        for (word, field, default) in [
             ("inter", "interval", "2s"),
             ("rise", "rise", "2"),
             ("fall", "fall", "3"),
             ("slowstart", "slow_start", ""),
             ("port", "port", ""),
         ] {
-            if let Some(value) = self.known.get(word).filter(|value| *value != usual) {
+            if let Some(value) = self.known.get(word).filter(|value| *value != default) {
                 let value = value
                     .parse::<u64>()
                     .map_or_else(|_| json!(value), |number| json!(number));
@@ -118,18 +118,18 @@ impl ServerWords {
             }
         }
         let has = |word| self.known.contains_key(word);
-        let is_served_so = has("ssl") && !has("port");
+        let is_tls_by_default = has("ssl") && !has("port");
         let verify = self.known.get("verify").map(String::as_str);
-        if has("check-ssl") && !is_served_so && (has("ssl") || verify == Some("none")) {
+        if has("check-ssl") && !is_tls_by_default && (has("ssl") || verify == Some("none")) {
             fields.insert("tls".into(), json!(true));
         }
         fields
     }
 
-    /// It as a server of the spec; `has_weight` where servers differ in theirs.
+    /// Converts the server to a spec entry, with a `weight` if `has_weight`.
     ///
     /// # Errors
-    /// The word for which the spec has no field.
+    /// Names the option that has no spec field.
     pub(super) fn to_spec(&self, has_weight: bool, tls: &Tls<'_>) -> Result<Value, String> {
         const FIELDS: [&str; 20] = [
             "backup",
@@ -154,9 +154,9 @@ impl ServerWords {
             "weight",
         ];
         let no_field = |word: &str| format!("`{word}` of server {} has no spec field", self.name);
-        let mut known = self.known.keys().map(String::as_str);
-        let strange = self.others.first().map(String::as_str);
-        if let Some(word) = strange.or_else(|| known.find(|word| !FIELDS.contains(word))) {
+        let mut options = self.known.keys().map(String::as_str);
+        let unknown = self.others.first().map(String::as_str);
+        if let Some(word) = unknown.or_else(|| options.find(|word| !FIELDS.contains(word))) {
             return Err(no_field(word));
         }
         if self.known.contains_key("slowstart") && !self.is_checked() {
@@ -209,26 +209,26 @@ impl ServerWords {
             }
             _ => return None,
         }
-        let asked = match value("sni") {
+        let sni_name = match value("sni") {
             Some(sni) => Some(plain_name(sni)?),
             None => None,
         };
-        if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != asked) {
+        if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != sni_name) {
             return None;
         }
-        if let Some(name) = asked {
+        if let Some(name) = sni_name {
             fields.insert("server_name".into(), json!(name));
         }
         Some(Value::Object(fields))
     }
 }
 
-/// The name in `str(NAME)`.
+/// Returns the name in `str(NAME)`.
 fn plain_name(sni: &str) -> Option<&str> {
     sni.strip_prefix("str(")?.strip_suffix(')')
 }
 
-/// A length of time as HAProxy writes it; a number without a unit is one of so many milliseconds.
+/// Parses an HAProxy duration. A bare number is multiplied by `unit_ms` milliseconds.
 pub(super) fn time(text: &str, unit_ms: u64) -> Option<TimeSpan> {
     match text.parse::<u64>() {
         Ok(number) => format!("{}ms", number.checked_mul(unit_ms)?).parse().ok(),

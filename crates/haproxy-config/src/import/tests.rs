@@ -17,7 +17,7 @@ fn imported(text: &str) -> Import {
     import(text, &node(), &InProcess)
 }
 
-/// Frontends and backends of a spec, without their names, by them.
+/// Returns the value at the JSON pointer `path` in the imported spec.
 fn part<'s>(import: &'s Import, path: &str) -> &'s Value {
     let part = import.spec.pointer(path);
     part.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
@@ -34,7 +34,7 @@ defaults
 ";
 
 #[test]
-fn servers_that_learn_the_clients_address_become_fields() {
+fn proxy_protocol_options_become_fields() {
     let import = imported(&format!(
         "{USUAL}backend mail\n mode tcp\n server a 192.0.2.1:25 check send-proxy\n server b 192.0.2.2:25 check send-proxy-v2\n"
     ));
@@ -45,7 +45,7 @@ fn servers_that_learn_the_clients_address_become_fields() {
 }
 
 #[test]
-fn what_the_spec_has_fields_for_becomes_fields() {
+fn supported_directives_become_fields() {
     let import = imported(&format!(
         "global\n maxconn 20000\n log /dev/log local0\n{USUAL}\
          # clients\nfrontend www\n bind *:80\n bind [::]:81 v4v6 ssl crt /certs/a.pem alpn h2,http/1.1\n maxconn 9\n timeout client 1m\n\
@@ -97,10 +97,10 @@ fn what_the_spec_has_fields_for_becomes_fields() {
 }
 
 #[test]
-fn names_of_binds_are_left_out_unless_something_reads_them() {
-    let text = |more: &str| {
+fn bind_names_are_dropped_unless_used() {
+    let text = |extra_lines: &str| {
         format!(
-            "{USUAL}frontend web\n bind *:80 name http\n bind :443 name https ssl crt /certs/a.pem alpn h2,http/1.1\n{more} \
+            "{USUAL}frontend web\n bind *:80 name http\n bind :443 name https ssl crt /certs/a.pem alpn h2,http/1.1\n{extra_lines} \
              default_backend app\nbackend app\n server a 192.0.2.1:80\n"
         )
     };
@@ -120,7 +120,7 @@ fn names_of_binds_are_left_out_unless_something_reads_them() {
 }
 
 #[test]
-fn what_has_no_field_stays_as_it_is_and_is_named() {
+fn unsupported_parts_are_kept_raw_and_reported() {
     let import = imported(&format!(
         "{USUAL}\
          frontend web\n bind :80\n bind :443 ssl crt /else/a.pem\n default_backend hashed\n\
@@ -133,16 +133,16 @@ fn what_has_no_field_stays_as_it_is_and_is_named() {
          listen all\n bind :83\n server a 192.0.2.1:80\n\
          defaults other\n mode tcp\nbackend last\n server a 192.0.2.1:80\n"
     ));
-    let kept: Vec<_> = import
+    let notes: Vec<_> = import
         .kept
         .iter()
-        .map(|kept| {
-            let what = kept.message.split(", because ").next().unwrap();
-            what.split(": ").take(2).collect::<Vec<_>>().join(": ")
+        .map(|note| {
+            let summary = note.message.split(", because ").next().unwrap();
+            summary.split(": ").take(2).collect::<Vec<_>>().join(": ")
         })
         .collect();
     assert_eq!(
-        kept,
+        notes,
         [
             "frontend web: `bind :443` is kept as a raw line",
             "backend hashed: servers are kept as raw lines",
@@ -163,9 +163,9 @@ fn what_has_no_field_stays_as_it_is_and_is_named() {
         *part(&import, "/backends/0/raw"),
         json!(["server b 192.0.2.2:80", "server a 192.0.2.1:80"])
     );
-    let asked = json!({"name": "asked", "health_check": {"type": "tcp"}, "servers": [{"name": "a", "address": "192.0.2.1", "port": 80}],
+    let expected = json!({"name": "asked", "health_check": {"type": "tcp"}, "servers": [{"name": "a", "address": "192.0.2.1", "port": 80}],
         "raw": ["http-check expect ! rstatus ^5", "option httpchk"]});
-    assert_eq!(*part(&import, "/backends/3"), asked);
+    assert_eq!(*part(&import, "/backends/3"), expected);
     let raw = part(&import, "/raw").as_str().unwrap();
     let headers = raw
         .lines()
@@ -184,7 +184,7 @@ fn what_has_no_field_stays_as_it_is_and_is_named() {
 }
 
 #[test]
-fn what_hafleet_would_add_is_taken_back() {
+fn hafleet_defaults_are_overridden() {
     let import = imported(
         "defaults\n timeout connect 1s\nfrontend a\n bind :80\n default_backend b\nbackend b\n server a 192.0.2.1:80\n",
     );
@@ -197,16 +197,16 @@ fn what_hafleet_would_add_is_taken_back() {
 }
 
 #[test]
-fn the_defaults_of_a_file_without_proxies_are_the_specs() {
-    for more in ["", "listen stats\n bind :9000\n stats enable\n"] {
-        let import = imported(&format!("{USUAL}{more}"));
+fn defaults_are_imported_without_frontends_or_backends() {
+    for extra_lines in ["", "listen stats\n bind :9000\n stats enable\n"] {
+        let import = imported(&format!("{USUAL}{extra_lines}"));
         let timeouts = json!({"connect": "5s", "client": "50s", "server": "50s"});
         assert_eq!(*part(&import, "/defaults/timeouts"), timeouts);
     }
 }
 
 #[test]
-fn clients_keep_the_servers_that_hashing_gave_them() {
+fn consistent_hashing_keeps_explicit_weights() {
     let servers = " server a 192.0.2.1:80\n server b 192.0.2.2:80\n";
     let text = |hash: &str| format!("{USUAL}backend caches\n balance uri\n{hash}{servers}");
     let weight = |text: &str| {
@@ -233,7 +233,7 @@ fn backups_keep_their_order() {
 }
 
 #[test]
-fn the_last_request_of_a_check_counts() {
+fn last_httpchk_wins() {
     let import = imported(&format!(
         "{USUAL}backend a\n option httpchk GET /old HTTP/1.1\\r\\nHost:\\ old\n option httpchk HEAD /new\n server a 192.0.2.1:80 check\n"
     ));
@@ -242,7 +242,7 @@ fn the_last_request_of_a_check_counts() {
 }
 
 #[test]
-fn what_cannot_be_taken_apart_stays_whole() {
+fn unconvertible_file_is_kept_whole() {
     for text in [
         "",
         "\u{0}",
@@ -263,7 +263,7 @@ fn what_cannot_be_taken_apart_stays_whole() {
     );
 }
 
-/// Words of which configurations are made, and such as nobody writes.
+/// Common configuration words, mixed with malformed ones.
 const WORDS: [&str; 48] = [
     "global",
     "defaults",
@@ -317,7 +317,7 @@ const WORDS: [&str; 48] = [
 
 proptest! {
     #[test]
-    fn any_text_has_a_spec(lines in prop::collection::vec(prop::collection::vec(prop::sample::select(&WORDS[..]), 0..7), 0..14)) {
+    fn any_text_imports_to_a_valid_spec(lines in prop::collection::vec(prop::collection::vec(prop::sample::select(&WORDS[..]), 0..7), 0..14)) {
         let text: String = lines.iter().map(|words| words.join(" ") + "\n").collect();
         let import = imported(&text);
         prop_assert!(import.spec["version"] == 1);

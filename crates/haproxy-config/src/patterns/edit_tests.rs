@@ -8,7 +8,7 @@ fn edit(old: &str, new: &str, before: &str) -> String {
 }
 
 #[test]
-fn only_what_differs_is_changed() {
+fn only_differing_entries_are_edited() {
     let old = "# hosts\na 1\nb 2\nc 3\nd 4\n";
     let cases = [
         ("# names\n\na  1\nb 2\r\nc 3\nd 4", "nothing"),
@@ -31,7 +31,7 @@ fn only_what_differs_is_changed() {
 }
 
 #[test]
-fn order_is_kept_where_the_first_decides() {
+fn ordered_map_keeps_its_order() {
     let old = "a 1\nb 2\nc 3\n";
     let cases = [
         ("a 1\nb 2\nc 3\nd 4\n", "1 entry added"),
@@ -45,7 +45,7 @@ fn order_is_kept_where_the_first_decides() {
 }
 
 #[test]
-fn one_network_can_be_written_in_two_ways() {
+fn equivalent_networks_force_a_replacement() {
     let old = "10.0.0.0/8 a\n192.0.2.1 b\n";
     assert_eq!(
         edit(
@@ -61,33 +61,33 @@ fn one_network_can_be_written_in_two_ways() {
     );
 }
 
-/// What HAProxy has after `edit`: what comes stands last.
+/// Returns HAProxy's entries after `edit`. New entries are appended.
 fn edited(old: &str, edit: Edit, has_values: bool) -> Vec<(String, String)> {
-    let own = |text: &str| -> Vec<_> {
+    let parse = |text: &str| -> Vec<_> {
         let entries = entries(text, has_values);
         entries
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect()
     };
     match edit {
-        Edit::Whole(text) => own(&text),
-        Edit::Some { more, set, less } => {
-            let mut now = own(old);
-            now.extend(more);
-            for (key, value) in &mut now {
-                if let Some((_, new)) = set.iter().find(|(set, _)| set == key) {
+        Edit::Whole(text) => parse(&text),
+        Edit::Some { more: added, set: changed, less: removed } => {
+            let mut current = parse(old);
+            current.extend(added);
+            for (key, value) in &mut current {
+                if let Some((_, new)) = changed.iter().find(|(changed_key, _)| changed_key == key) {
                     value.clone_from(new);
                 }
             }
-            now.retain(|(key, _)| !less.contains(key));
-            now
+            current.retain(|(key, _)| !removed.contains(key));
+            current
         }
     }
 }
 
 proptest! {
     #[test]
-    fn an_edit_leads_to_the_new_content(
+    fn applying_the_edit_yields_the_new_content(
         old in "([abc] ?[12]?\r?\n|#a\n|\n){0,8}",
         new in "([abcd] ?[12]?\n|#a\n| d 2\n){0,8}([ab] 1)?",
         how in prop::sample::select(vec!["map(", "map_end(", "map_ip(", "acl a path -f "]),
@@ -101,7 +101,7 @@ proptest! {
         if usage.is_ordered {
             prop_assert_eq!(now, wanted);
         } else {
-            // The first of each key decides, and all of them are there.
+            // The first entry of each key wins, and no duplicate is lost.
             let first = |all: &[(String, String)]| {
                 let mut found = std::collections::BTreeMap::new();
                 for (key, value) in all {

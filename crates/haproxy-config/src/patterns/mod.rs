@@ -1,9 +1,10 @@
-//! Files of patterns that come with a spec: maps, and lists of ACLs. HAProxy reads them when it starts; what is another in them
-//! later is changed while it runs.
+//! Pattern files that are distributed with a spec: maps and ACL lists. HAProxy reads them at startup, and later changes
+//! are applied through the Runtime API.
 //!
-//! What runs is known by the text that it was last brought to. HAProxy is not asked for it: with 100,000 entries that would take
-//! longer than all else. So what others change in them, by the runtime socket or by rules such as `http-request set-map`, is
-//! neither looked for nor taken back: it stays until HAProxy is reloaded, as with any HAProxy, or until the file is replaced whole.
+//! A change is computed against the text that was last applied. HAProxy is not queried, because with 100,000 entries
+//! that would dominate the apply. Entries that were changed through the Runtime API or by rules such as `http-request
+//! set-map` are therefore neither detected nor reverted. They remain until HAProxy reloads, as in any HAProxy, or until
+//! the whole file is replaced.
 
 mod edit;
 mod usage;
@@ -11,30 +12,30 @@ mod usage;
 pub use edit::Edit;
 pub use usage::{Accepts, Usage};
 
-/// A key, and its value; of a list, a pattern and nothing.
+/// A key and its value. In an ACL list, the key is the pattern and the value is empty.
 pub type Entry<'t> = (&'t str, &'t str);
 
-/// The entries of `text`, as HAProxy reads the file (`pat_ref_read_from_file` and `…_smp` in its `pattern.c`): blanks around them
-/// mean nothing, but behind a pattern of a list; lines that begin with `#` are comments.
+/// Parses `text` as HAProxy does (`pat_ref_read_from_file` and `…_smp` in its `pattern.c`). Surrounding whitespace is
+/// ignored, except after a list pattern. Lines that start with `#` are comments.
 pub fn entries(text: &str, has_values: bool) -> impl Iterator<Item = Entry<'_>> {
     text.split('\n')
         .filter_map(move |line| entry(line, has_values))
 }
 
 fn entry(line: &str, has_values: bool) -> Option<Entry<'_>> {
-    let is_blank = [' ', '\t'];
+    let blanks = [' ', '\t'];
     if line.starts_with('#') {
         return None;
     }
-    let line = line.split('\r').next()?.trim_start_matches(is_blank);
+    let line = line.split('\r').next()?.trim_start_matches(blanks);
     if line.is_empty() {
         return None;
     }
     if !has_values {
         return Some((line, ""));
     }
-    let (key, value) = line.split_once(is_blank).unwrap_or((line, ""));
-    Some((key, value.trim_matches(is_blank)))
+    let (key, value) = line.split_once(blanks).unwrap_or((line, ""));
+    Some((key, value.trim_matches(blanks)))
 }
 
 #[cfg(test)]
@@ -42,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_as_haproxy_reads_it() {
+    fn parses_entries_like_haproxy() {
         let text = "# a comment\n\n a  one two \n\tb\r\n #c 3\n  \r\nd\t4\r5";
         let map: Vec<_> = entries(text, true).collect();
         assert_eq!(map, [("a", "one two"), ("b", ""), ("#c", "3"), ("d", "4")]);

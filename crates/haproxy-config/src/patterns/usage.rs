@@ -1,50 +1,48 @@
-//! What a configuration asks of a file of patterns: that tells what may change in it while HAProxy runs, and what HAProxy would refuse.
+//! Infers how a configuration uses a pattern file. That determines which changes are possible at runtime, and which
+//! content HAProxy would reject.
 
 use hafleet_model::spec::Network;
 
 use super::entries;
 
-/// What HAProxy takes for a key or a value.
+/// The type that HAProxy expects for a key or value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Accepts {
-    /// Any text.
     #[default]
     Text,
-    /// Addresses and networks.
+    /// IP addresses and CIDRs.
     Networks,
-    /// Something that HAProxy has to be asked for.
+    /// A type that only HAProxy can validate.
     Other,
 }
 
-/// What is asked of a file in all places that name it.
+/// The combined requirements of all lines that reference a pattern file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Whether its lines have a key and a value, as those of a map.
+    /// Whether the file is a map, with a key and a value per line.
     pub has_values: bool,
-    /// Whether the first key that fits decides, and not the one that fits best.
+    /// Whether the first matching key wins, rather than the best match.
     pub is_ordered: bool,
-    /// What its keys may be.
     pub keys: Accepts,
-    /// What its values may be.
     pub values: Accepts,
 }
 
 impl Usage {
-    /// What is asked where `before` stands in a line before the file's name.
+    /// Infers the usage from `before`, the part of the line that precedes the file name.
     pub fn behind(before: &str) -> Self {
         let before = before.trim_end_matches(|c: char| c.is_whitespace() || "\"'\\".contains(c));
         let before = before.strip_suffix("opt@").unwrap_or(before);
         match before.strip_suffix('(') {
-            Some(called) => {
-                let is_name = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-                let name = called.trim_end_matches(is_name).len();
-                Self::of_converter(called.get(name..).unwrap_or_default())
+            Some(callee) => {
+                let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+                let name_start = callee.trim_end_matches(is_name_char).len();
+                Self::of_converter(callee.get(name_start..).unwrap_or_default())
             }
             None => Self::of_flags(before),
         }
     }
 
-    /// The same for both: for one file in two places.
+    /// Combines two usages of the same file.
     pub fn and(self, other: Self) -> Self {
         Self {
             has_values: self.has_values || other.has_values,
@@ -54,8 +52,8 @@ impl Usage {
         }
     }
 
-    /// That of a converter such as `map_dom_int` (Configuration Manual, section 7.3.1, `map`), or of an action such as `set-map`, which
-    /// asks nothing.
+    /// Returns the usage of a converter such as `map_dom_int` (Configuration Manual, section 7.3.1, `map`), or of an
+    /// action such as `set-map`, which imposes no types.
     fn of_converter(name: &str) -> Self {
         let Some(words) = name.strip_prefix("map") else {
             return Self {
@@ -82,14 +80,14 @@ impl Usage {
         }
     }
 
-    /// That of the flags of an ACL, such as `{ src -f`. Whichever entry fits, the answer is one.
+    /// Returns the usage of an ACL such as `{ src -f`. Order is irrelevant, because any match gives the same result.
     fn of_flags(before: &str) -> Self {
         let words: Vec<_> = before.split_whitespace().collect();
         let sample = words.iter().rposition(|word| word.ends_with('{'));
-        let sample = sample.map_or(2, |at| at + 1);
+        let sample = sample.map_or(2, |brace| brace + 1);
         let sample = words.get(sample..).unwrap_or_default();
-        let named = sample.windows(2).find(|two| two[0] == "-m");
-        let keys = match (named.map(|two| two[1]), sample.first()) {
+        let match_flag = sample.windows(2).find(|pair| pair[0] == "-m");
+        let keys = match (match_flag.map(|pair| pair[1]), sample.first()) {
             (Some("str" | "beg" | "sub" | "dir" | "dom" | "end"), _) => Accepts::Text,
             (Some("ip"), _) | (None, Some(&"src" | &"dst")) => Accepts::Networks,
             (None, Some(&"path" | &"url" | &"base" | &"path_beg" | &"path_end")) => Accepts::Text,
@@ -103,7 +101,7 @@ impl Usage {
         }
     }
 
-    /// Whether HAProxy takes all of `text`, as far as that can be told without it.
+    /// Returns whether HAProxy is certain to accept `text`. `false` means that HAProxy must check it.
     pub fn is_sure_of(self, text: &str) -> bool {
         match (self.keys, self.values) {
             (Accepts::Text, Accepts::Text) => true,
@@ -121,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_is_told_by_what_stands_before_the_name() {
+    fn usage_is_inferred_from_the_line_prefix() {
         use Accepts::{Networks, Other, Text};
         let cases = [
             ("use_backend %[path,map(", (true, false, Text, Text)),
@@ -154,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_haproxy_might_refuse_is_not_sure() {
+    fn doubtful_content_is_not_known_valid() {
         let networks = Usage::behind("src,map_ip(");
         assert!(networks.is_sure_of("# x\n192.0.2.1 a\n2001:db8::/32 b c\n"));
         assert!(!networks.is_sure_of("192.0.2.1 a\n192.0.2 b\n"));
