@@ -341,6 +341,6 @@ pub fn combine(
         (None, None) if reports.is_empty() => {
             Conclusion::inconclusive("the agents are too old to analyse traffic".to_owned())
         }
-        (None, None) => Conclusion::inconclusive("a later revision replaced it".to_owned()),
+        (None, None) => Conclusion::inconclusive("a later revision replaced this one".to_owned()),
     })
 }

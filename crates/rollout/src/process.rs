@@ -60,16 +60,16 @@ impl ProcessCheck {
                 (self.has_answered, self.failing_since) = (true, None);
                 None
             }
-            Observation::Rejected(error) => Some(format!("{node} could not apply it: {error}")),
+            Observation::Rejected(error) => Some(format!("{node} could not apply the spec: {error}")),
             Observation::HaproxyDown(error) => {
                 let timeout = match self.has_answered {
                     true => HAPROXY_TIMEOUT,
                     false => AGENT_TIMEOUT,
                 };
-                (failing >= timeout).then(|| format!("HAProxy on {node} does not answer: {error}"))
+                (failing >= timeout).then(|| format!("HAProxy on {node} is not responding: {error}"))
             }
             Observation::Unreachable => (failing >= AGENT_TIMEOUT)
-                .then(|| format!("{node} has not answered for {} s", failing.as_secs())),
+                .then(|| format!("{node} has not responded for {} s", failing.as_secs())),
         }
     }
 }

@@ -352,7 +352,7 @@ fn node_that_stops_answering_never_passes() {
     });
     assert_eq!(
         action,
-        Some(Action::Fail("lb1 has not answered for 10 s".into()))
+        Some(Action::Fail("lb1 has not responded for 10 s".into()))
     );
 }
 
@@ -444,7 +444,7 @@ fn failing_backend_is_reported_until_it_recovers() {
     assert_eq!(
         node.monitor.answers().failing.len(),
         1,
-        "an outage never becomes usual"
+        "an outage never becomes the baseline"
     );
     node.run(2, normal);
     assert_eq!(node.monitor.incidents(), []);
