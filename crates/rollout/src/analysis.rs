@@ -14,11 +14,12 @@ use crate::scope::Scope;
 
 /// The successful requests that each changed proxy needs for a pass.
 const REQUIRED_SUCCESSES: u64 = 100;
-/// References with fewer requests than this say nothing about a proxy.
+/// A reference with fewer requests than this is too small to describe a proxy.
 const MIN_REFERENCE: u64 = 10;
-/// A score from here on prevents a pass.
+/// A score of at least this value prevents a pass.
 const SUSPICIOUS: f64 = 3.0;
-/// A suspicious score delays the verdict until it has not risen for this long, even beyond `patience` if that is shorter.
+/// A suspicious score delays the verdict until it has not risen for this long, even beyond `timeout` if that is
+/// shorter.
 const SUSPICION_SECONDS: f64 = 20.0;
 /// Clients with open connections stay with the old process for a moment after a reload.
 const RELOAD_SECONDS: f64 = 3.0;
@@ -46,11 +47,11 @@ const BACKEND_METRICS: [Metric; 7] = [
 /// The parameters of an analysis.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rules {
-    /// The shortest time before a verdict other than failed.
+    /// The minimum time before any verdict other than failed.
     pub settle: Duration,
-    /// The longest time to wait for enough requests.
+    /// The maximum time to wait for enough requests.
     pub patience: Duration,
-    /// How many times the baseline's error and rejection rates are tolerated.
+    /// The tolerated multiples of the baseline's error and rejection rates.
     pub stop_at: StopAt,
     /// Names of proxies that are not analysed. A frontend's name also excuses lost traffic at its backends.
     pub accepted: BTreeSet<String>,
@@ -58,21 +59,20 @@ pub struct Rules {
 
 impl Rules {
     pub(crate) fn deadline(&self) -> f64 {
-        let least = self.settle.as_secs_f64() + SUSPICION_SECONDS;
-        self.patience.as_secs_f64().max(least)
+        let minimum = self.settle.as_secs_f64() + SUSPICION_SECONDS;
+        self.patience.as_secs_f64().max(minimum)
     }
 }
 
 /// The state of an analysis.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Assessment {
-    /// There is no verdict yet. The text says what is missing, and is empty if that is only time.
+    /// There is no verdict yet. The text describes the missing evidence, and is empty if only time has to pass.
     Pending(String),
-    /// The verdict.
     Done(Conclusion),
 }
 
-/// One metric of one proxy, since its score last left zero.
+/// The sequential test of one metric of one proxy, since its score last left zero.
 #[derive(Debug, Clone, Copy, Default)]
 struct Test {
     score: Score,
@@ -88,7 +88,7 @@ pub(crate) struct Suspect {
     pub(crate) proxy: ProxyId,
     pub(crate) metric: Metric,
     pub(crate) is_alarm: bool,
-    /// When it began, in seconds since the analysis began.
+    /// When the score left zero, in seconds since the analysis began.
     pub(crate) onset: f64,
     pub(crate) ratio: Ratio,
     pub(crate) description: String,
@@ -100,7 +100,7 @@ pub(crate) struct Analysis {
     pub(crate) scope: Arc<Scope>,
     rules: Rules,
     pub(crate) baseline: Baseline,
-    /// Everything since the change.
+    /// The traffic since the change.
     pub(crate) totals: Interval,
     tests: BTreeMap<(Metric, ProxyId), Test>,
 }
@@ -173,21 +173,21 @@ impl Analysis {
         }
     }
 
-    /// Returns everything that `proxy` may be compared with. The most lenient reference counts.
+    /// Returns all counts that `proxy` may be compared with. The most lenient reference applies.
     fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
         let mut references = vec![Counts::default(); 2 + peers.len()];
         let inherits = self.scope.gainers.contains(proxy);
         let donors = self.scope.donors.iter().filter(|_| inherits);
         let donors = donors.filter(|donor| donor.is_frontend == proxy.is_frontend);
-        let of = |proxy: &ProxyId| {
+        let references_for = |proxy: &ProxyId| {
             let baseline = self.baseline.get(proxy);
             let peers = peers.iter().map(|period| period.get(proxy));
             Vec::from_iter([baseline.history, baseline.recent].into_iter().chain(peers))
         };
         for donor in donors {
-            (references.iter_mut().zip(of(donor))).for_each(|(sum, counts)| *sum += counts);
+            (references.iter_mut().zip(references_for(donor))).for_each(|(sum, counts)| *sum += counts);
         }
-        references.extend(of(proxy));
+        references.extend(references_for(proxy));
         references
     }
 
@@ -205,7 +205,7 @@ impl Analysis {
         let (mut odds, mut is_known) = (0.0_f64, false);
         for reference in references.iter().map(|counts| metric.ratio(counts)) {
             if reference.all >= MIN_REFERENCE && reference.fraction() >= 0.9 {
-                // Nothing can get worse, for example at a backend that only returns 404.
+                // The metric cannot get worse, for example at a backend that only returns 404.
                 return f64::NEG_INFINITY;
             }
             odds = odds.max(reference.odds());
@@ -273,8 +273,8 @@ impl Analysis {
 
     /// Tests whether responses take more than three times as long plus 250 ms.
     ///
-    /// HAProxy's own averages lag by hundreds of requests and miss those that never end. By Little's law, the number of requests in
-    /// progress is the arrival rate times the response time, and it reacts at once.
+    /// HAProxy's own averages lag by hundreds of requests and miss those that never complete. By Little's law, the
+    /// number of requests in progress is the arrival rate times the response time, and it reacts immediately.
     fn latency_evidence(
         &self,
         proxy: &ProxyId,
@@ -282,10 +282,10 @@ impl Analysis {
         references: &[Counts],
         seconds: f64,
     ) -> f64 {
-        let known = references
+        let usable = references
             .iter()
-            .filter(|one| one.requests >= MIN_REFERENCE);
-        let usual = known.map(response_seconds).reduce(f64::max);
+            .filter(|reference| reference.requests >= MIN_REFERENCE);
+        let usual = usable.map(response_seconds).reduce(f64::max);
         let Some(usual) = usual.filter(|_| seconds > 0.0) else {
             return 0.0;
         };
@@ -301,13 +301,13 @@ impl Analysis {
         names.any(|name| self.rules.accepted.contains(name))
     }
 
-    /// Returns the suspicious metrics, most telling first. `nodes` is the number of nodes that are analysed in parallel.
+    /// Returns the suspicious metrics in reporting order. `nodes` is the number of nodes that are analysed in parallel.
     pub(crate) fn suspects(&self, nodes: usize) -> Vec<Suspect> {
         let covered = self
             .totals
             .proxies
             .keys()
-            .filter(|one| self.scope.covers(one));
+            .filter(|proxy| self.scope.covers(proxy));
         let covered = covered.count();
         let suspicious = self
             .tests
@@ -339,13 +339,14 @@ impl Analysis {
             .any(|test| test.score.0 >= SUSPICIOUS / 2.0)
     }
 
-    /// Describes `test`, and the backend that has lost its traffic meanwhile, whose route is probably the cause.
+    /// Describes `test`, and any backend that lost its traffic at the same time, because that backend's route is the
+    /// likely cause.
     fn explain(&self, proxy: &ProxyId, metric: Metric, test: &Test) -> String {
         let starved = self.tests.iter().filter(|((metric, other), test)| {
             let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
             is_candidate && test.counts.served() == 0 && test.score.0 >= 1.0
         });
-        let starved = starved.max_by(|one, other| one.1.score.0.total_cmp(&other.1.score.0));
+        let starved = starved.max_by(|left, right| left.1.score.0.total_cmp(&right.1.score.0));
         let description = self.describe(proxy, metric, test);
         match starved.filter(|_| metric != Metric::Traffic) {
             Some(((_, other), test)) => {
@@ -397,16 +398,16 @@ impl Analysis {
         format!("{failed} of {all} {failure} at {proxy}{before}")
     }
 
-    /// Returns a proxy with failures that were tolerated only because nothing is known about it.
+    /// Returns a proxy whose failures were tolerated only because it has no baseline.
     fn unexplained_failures(&self) -> Option<&ProxyId> {
         let mut proxies = self.totals.proxies.iter();
-        let found = proxies.find(|(proxy, counts)| {
+        let unexplained = proxies.find(|(proxy, counts)| {
             let is_known = |counts: &Counts| counts.completed >= MIN_REFERENCE;
             self.scope.covers(proxy)
                 && Metric::Errors.ratio(counts).fraction() > 0.01
                 && !self.references(proxy, &[]).iter().any(is_known)
         });
-        found.map(|(proxy, _)| proxy)
+        unexplained.map(|(proxy, _)| proxy)
     }
 }
 
@@ -435,9 +436,9 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &Rules, seconds: f64) -> Ass
             return inconclusive(suspect.description, can_wait);
         }
     }
-    let patience = rules.patience.as_secs_f64();
+    let timeout = rules.patience.as_secs_f64();
     let will_suffice = |successes: u64| {
-        seconds < patience && successes as f64 / seconds * patience >= REQUIRED_SUCCESSES as f64
+        seconds < timeout && successes as f64 / seconds * timeout >= REQUIRED_SUCCESSES as f64
     };
     let successes = totals.total(true).succeeded;
     if successes < REQUIRED_SUCCESSES {
@@ -453,9 +454,9 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &Rules, seconds: f64) -> Ass
         .scope
         .changed
         .iter()
-        .filter(|one| !first.is_excused(one));
+        .filter(|proxy| !first.is_excused(proxy));
     let changed = changed.map(|proxy| (proxy, totals.get(proxy).succeeded));
-    let lacking: Vec<_> = changed.filter(|one| one.1 < REQUIRED_SUCCESSES).collect();
+    let lacking: Vec<_> = changed.filter(|entry| entry.1 < REQUIRED_SUCCESSES).collect();
     if let Some((proxy, successes)) = lacking.first() {
         let others = match lacking.len() - 1 {
             0 => String::new(),
@@ -464,13 +465,13 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &Rules, seconds: f64) -> Ass
         let reason = format!(
             "{proxy} had {successes} of the required {REQUIRED_SUCCESSES} successful requests{others}"
         );
-        return inconclusive(reason, lacking.iter().any(|one| will_suffice(one.1)));
+        return inconclusive(reason, lacking.iter().any(|entry| will_suffice(entry.1)));
     }
-    if analyses.iter().all(|one| one.baseline.seconds == 0.0) {
+    if analyses.iter().all(|analysis| analysis.baseline.seconds == 0.0) {
         let reason = "there is no traffic history, because the agent is older or has just started";
         return inconclusive(reason.to_owned(), false);
     }
-    if let Some(proxy) = analyses.iter().find_map(|one| one.unexplained_failures()) {
+    if let Some(proxy) = analyses.iter().find_map(|analysis| analysis.unexplained_failures()) {
         let reason = format!("{proxy} has errors, and no history to compare them with");
         return inconclusive(reason, false);
     }

@@ -1,4 +1,4 @@
-//! What a node's traffic looked like before a change.
+//! Records a node's traffic history, and summarises it as the baseline for a change.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,7 @@ const BUCKETS: usize = 30;
 /// The number of newest buckets that bound a request rate from below. Rates change quickly, for example when a virtual IP moves.
 const RATE_BUCKETS: usize = 4;
 const RECENT_SECONDS: f64 = 10.0;
-/// A bucket with fewer requests says nothing about how requests are distributed among backends.
+/// A bucket with fewer requests is too small to show how requests are distributed among backends.
 const MIN_BUCKET_REQUESTS: u64 = 20;
 
 /// The latest intervals that together cover a given length of time.
@@ -22,7 +22,7 @@ pub(crate) struct Window(VecDeque<Interval>);
 impl Window {
     pub(crate) fn push(&mut self, interval: Interval, seconds: f64) {
         self.0.push_back(interval);
-        while self.0.iter().skip(1).map(|one| one.seconds).sum::<f64>() >= seconds {
+        while self.0.iter().skip(1).map(|newer| newer.seconds).sum::<f64>() >= seconds {
             self.0.pop_front();
         }
     }
@@ -81,7 +81,7 @@ pub(crate) struct ProxyBaseline {
     pub(crate) recent: Counts,
     /// Requests served per second in that period.
     pub(crate) rate: f64,
-    /// The lowest such rate in the last minute.
+    /// The lowest request rate in the last minute.
     pub(crate) min_rate: f64,
     /// The lowest share of the node's requests that the proxy served in any bucket.
     pub(crate) min_share: f64,
@@ -97,7 +97,7 @@ impl ProxyBaseline {
     }
 }
 
-/// A summary of one node's traffic before a change. Idle proxies are left out.
+/// A summary of one node's traffic before a change. Idle proxies are omitted.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Baseline {
     /// The length of the recent period. Zero means that nothing was recorded.
@@ -111,7 +111,8 @@ impl Baseline {
         serde_json::to_string(&(self.seconds, Vec::from_iter(&self.proxies))).unwrap_or_default()
     }
 
-    /// Decodes [`Baseline::to_json`]. Anything else, such as the empty answer of an older agent, gives an empty baseline.
+    /// Decodes the output of [`Baseline::to_json`]. Any other input, such as the empty response of an older agent,
+    /// yields an empty baseline.
     pub fn from_json(text: &str) -> Self {
         let (seconds, proxies): (f64, Vec<_>) = serde_json::from_str(text).unwrap_or_default();
         let proxies = proxies.into_iter().collect();
@@ -135,11 +136,11 @@ impl Baseline {
         self.lower_bounds(period, true);
     }
 
-    fn lower_bounds(&mut self, period: &Interval, bounds_rates: bool) {
+    fn lower_bounds(&mut self, period: &Interval, includes_rates: bool) {
         let requests = period.total(true).requests;
         for (proxy, baseline) in &mut self.proxies {
             let served = period.get(proxy).served() as f64;
-            if bounds_rates {
+            if includes_rates {
                 baseline.min_rate = baseline.min_rate.min(served / period.seconds.max(1.0));
             }
             if requests >= MIN_BUCKET_REQUESTS {

@@ -21,7 +21,7 @@ use crate::scope::Scope;
 
 /// The bounds of a suspension. Within them, it lasts as long as the alarm took.
 const SUSPENSION_SECONDS: (f64, f64) = (10.0, 60.0);
-/// The start of a suspension is no baseline: the reload may still be in progress.
+/// Traffic at the start of a suspension is not used as a baseline, because the reload may still be in progress.
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -34,14 +34,14 @@ const SERVERS_DOWN_TIME: Duration = Duration::from_secs(5);
 /// The period of the peers' traffic that shows an incident in progress.
 const PEER_SECONDS: f64 = 5.0;
 
-/// What the leader must do about a wave.
+/// The action that the leader must take for a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Roll back for good, for this reason.
+    /// Roll back permanently, for this reason.
     Fail(String),
-    /// Return the nodes to the old spec until [`Action::Retry`], for this reason.
+    /// Return the nodes to the old spec until [`Self::Retry`], for this reason.
     Suspend(String),
-    /// Give the nodes the new spec again.
+    /// Apply the new spec to the nodes again.
     Retry,
 }
 
@@ -52,7 +52,7 @@ pub struct Progress {
     pub elapsed: Duration,
     /// The time until the earliest verdict, once all nodes run the new spec.
     pub remaining: Option<Duration>,
-    /// The verdict, or what it is waiting for.
+    /// The verdict, or the evidence that is still missing.
     pub assessment: Assessment,
     /// The alarm for which the wave is suspended.
     pub suspension: Option<String>,
@@ -67,7 +67,7 @@ struct Node {
     process: ProcessCheck,
     sampler: Sampler,
     baseline: Baseline,
-    /// Exists once the node has run the new spec in this attempt.
+    /// Set once the node has run the new spec in this attempt.
     analysis: Option<Analysis>,
     was_candidate: bool,
     started_at: Option<Duration>,
@@ -123,7 +123,7 @@ impl Canary {
             baseline,
             ..Node::default()
         };
-        let nodes = baselines.into_iter().map(|(id, one)| (id, node(one)));
+        let nodes = baselines.into_iter().map(|(id, baseline)| (id, node(baseline)));
         Self {
             scope,
             rules,
@@ -136,24 +136,25 @@ impl Canary {
         }
     }
 
-    /// Takes one poll of all nodes. `now` is on a monotonic clock.
+    /// Processes one poll of all nodes. `now` is on a monotonic clock.
     pub fn observe(
         &mut self,
         now: Duration,
         observations: BTreeMap<NodeId, Observation>,
     ) -> Option<Action> {
-        let (own, peers): (Vec<_>, Vec<_>) =
+        let (canaries, peers): (Vec<_>, Vec<_>) =
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
-        // If most peers are silent too, the fault is in the leader's network. In a large wave, a single machine may fail by chance.
-        let silent = own.iter().filter(|one| one.1 == Observation::Unreachable);
-        let blames_silence = !self.peers.is_mostly_silent && silent.count() * 10 >= own.len();
+        // If most peers are unreachable too, the leader's network is at fault. In a large wave, a single machine may
+        // fail by chance.
+        let unreachable = canaries.iter().filter(|entry| entry.1 == Observation::Unreachable);
+        let blames_canaries = !self.peers.is_mostly_silent && unreachable.count() * 10 >= canaries.len();
         let latest = self.peers.latest.sum();
-        for (id, observation) in own {
+        for (id, observation) in canaries {
             let node = self.nodes.get_mut(&id)?;
             let failure = node.process.observe(now, &id, &observation);
-            let counts = blames_silence || observation != Observation::Unreachable;
-            if let Some(reason) = failure.filter(|_| counts && self.suspension.is_none()) {
+            let is_failure = blames_canaries || observation != Observation::Unreachable;
+            if let Some(reason) = failure.filter(|_| is_failure && self.suspension.is_none()) {
                 return Some(Action::Fail(reason));
             }
             self.observe_node(now, &id, observation, &latest);
@@ -164,12 +165,12 @@ impl Canary {
         }
     }
 
-    fn observe_node(&mut self, now: Duration, id: &NodeId, seen: Observation, peers: &Interval) {
+    fn observe_node(&mut self, now: Duration, id: &NodeId, observation: Observation, peers: &Interval) {
         let Observation::Running {
             is_candidate,
             sample,
             degraded,
-        } = seen
+        } = observation
         else {
             return;
         };
@@ -179,10 +180,10 @@ impl Canary {
         let interval = node.sampler.advance(now, sample);
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
         // A change through the Runtime API keeps the counters, so the interval in which it happens mixes both specs.
-        let interval = interval.filter(|one| one.is_partial || was_candidate == is_candidate);
+        let interval = interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
-            let is_back = !is_candidate && now >= suspension.since + ROLLBACK_TIME;
-            if let Some(interval) = interval.filter(|one| is_back && !one.is_partial) {
+            let is_rolled_back = !is_candidate && now >= suspension.since + ROLLBACK_TIME;
+            if let Some(interval) = interval.filter(|interval| is_rolled_back && !interval.is_partial) {
                 node.recovery.add(&interval);
             }
             return;
@@ -203,12 +204,12 @@ impl Canary {
             Some(interval) => analysis.observe(&interval, &[peers, &self.peers.totals]),
             None => {}
         }
-        let down = degraded.into_iter().find(|one| {
-            let is_accepted = self.rules.accepted.contains(&one.backend);
-            is_mostly_down(one) && self.peers.has_servers(&one.backend) && !is_accepted
+        let down = degraded.into_iter().find(|health| {
+            let is_accepted = self.rules.accepted.contains(&health.backend);
+            is_mostly_down(health) && self.peers.has_servers(&health.backend) && !is_accepted
         });
         let since = node.servers_down.take().map_or(now, |(since, _)| since);
-        node.servers_down = down.map(|trouble| (since, trouble));
+        node.servers_down = down.map(|backend| (since, backend));
     }
 
     fn check(&mut self, now: Duration) -> Option<Action> {
@@ -216,7 +217,7 @@ impl Canary {
         let alarm = self.nodes.iter().find_map(|(id, node)| {
             let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
-            suspects.extend(analysis.map_or_else(Vec::new, |one| one.suspects(count)));
+            suspects.extend(analysis.map_or_else(Vec::new, |analysis| analysis.suspects(count)));
             let alarm = suspects.iter().find(|suspect| suspect.is_alarm)?;
             let reason = format!("on {id}, {}", alarm.description);
             Some((
@@ -230,7 +231,7 @@ impl Canary {
             self.assess(now);
             return None;
         };
-        let proxies: BTreeSet<_> = suspects.into_iter().map(|one| one.proxy).collect();
+        let proxies: BTreeSet<_> = suspects.into_iter().map(|suspect| suspect.proxy).collect();
         let is_confirmed = self.alarms.iter().any(|earlier| {
             seconds <= earlier.window_seconds && !earlier.proxies.is_disjoint(&proxies)
         });
@@ -256,8 +257,8 @@ impl Canary {
         if self.is_finished {
             return;
         }
-        let answering = self.nodes.values().filter(|node| node.process.is_healthy());
-        let analyses: Vec<_> = answering
+        let responsive = self.nodes.values().filter(|node| node.process.is_healthy());
+        let analyses: Vec<_> = responsive
             .filter_map(|node| node.analysis.as_ref())
             .collect();
         if analyses.len() < self.nodes.len() {
@@ -312,7 +313,7 @@ impl Canary {
             elapsed: elapsed.unwrap_or_default(),
             remaining: on_all.map(|elapsed| self.rules.settle.saturating_sub(elapsed)),
             assessment: self.assessment.clone(),
-            suspension: self.suspension.as_ref().map(|one| one.reason.clone()),
+            suspension: self.suspension.as_ref().map(|suspension| suspension.reason.clone()),
             canaries: client_totals(&totals),
             peers: client_totals(&self.peers.totals),
         }
@@ -327,7 +328,7 @@ fn client_totals(interval: &Interval) -> Counts {
     let tcp = interval
         .proxies
         .iter()
-        .filter(|(_, one)| one.responses == 0);
+        .filter(|(_, counts)| counts.responses == 0);
     let failed = tcp.map(|(proxy, counts)| match proxy.is_frontend {
         true => counts.unanswered,
         false => Metric::Empty.ratio(counts).failed,
@@ -336,8 +337,8 @@ fn client_totals(interval: &Interval) -> Counts {
     totals
 }
 
-fn is_mostly_down(trouble: &BackendTrouble) -> bool {
-    trouble.up.saturating_mul(2) < trouble.wanted
+fn is_mostly_down(backend: &BackendTrouble) -> bool {
+    backend.up.saturating_mul(2) < backend.wanted
 }
 
 impl Node {
@@ -346,11 +347,11 @@ impl Node {
     }
 
     fn servers_alarm(&self, now: Duration) -> Option<Suspect> {
-        let (since, trouble) = self.servers_down.as_ref()?;
-        let proxy = ProxyId::new(false, &trouble.backend);
-        let (up, wanted, cause) = (trouble.up, trouble.wanted, &trouble.cause);
+        let (since, backend) = self.servers_down.as_ref()?;
+        let proxy = ProxyId::new(false, &backend.backend);
+        let (up, expected, cause) = (backend.up, backend.wanted, &backend.cause);
         (now >= *since + SERVERS_DOWN_TIME).then(|| Suspect {
-            description: format!("only {up} of {wanted} servers of {proxy} are up ({cause})"),
+            description: format!("only {up} of {expected} servers of {proxy} are up ({cause})"),
             proxy,
             metric: Metric::Servers,
             is_alarm: true,
@@ -362,7 +363,7 @@ impl Node {
 
 impl Peers {
     fn observe(&mut self, now: Duration, observations: Vec<(NodeId, Observation)>) {
-        let (polled, mut answered) = (observations.len(), 0);
+        let (polled, mut responded) = (observations.len(), 0);
         let (mut sum, mut seconds) = (Interval::default(), 0.0_f64);
         self.degraded.clear();
         for (id, observation) in observations {
@@ -372,16 +373,16 @@ impl Peers {
                 degraded,
             } = observation
             {
-                answered += 1;
+                responded += 1;
                 let down = degraded.into_iter().filter(is_mostly_down);
-                self.degraded.extend(down.map(|trouble| trouble.backend));
+                self.degraded.extend(down.map(|backend| backend.backend));
                 if let Some(interval) = self.samplers.entry(id).or_default().advance(now, sample) {
                     sum.add(&interval);
                     seconds = seconds.max(interval.seconds);
                 }
             }
         }
-        self.is_mostly_silent = answered * 2 < polled;
+        self.is_mostly_silent = responded * 2 < polled;
         sum.seconds = seconds;
         self.totals.add(&sum);
         if seconds > 0.0 {
@@ -392,7 +393,7 @@ impl Peers {
     /// Returns whether `backend` has working servers on the old spec.
     fn has_servers(&self, backend: &str) -> bool {
         let proxy = ProxyId::new(false, backend);
-        let mut rows = self.samplers.values().filter_map(|one| one.row(&proxy));
+        let mut rows = self.samplers.values().filter_map(|sampler| sampler.row(&proxy));
         !self.degraded.contains(backend) && rows.any(|row| row.servers > 0)
     }
 }

@@ -1,7 +1,8 @@
-//! Reads HAProxy's statistics, and turns successive samples into counts per interval.
+//! Parses HAProxy's statistics, and turns successive samples into counts per interval.
 //!
-//! HAProxy 2.6 to 3.4 count alike. A response is counted when it ends, in the rows of both its frontend and its backend. No column
-//! says that the frontend produced it, so a frontend's own responses are those that all frontends have and no backend has.
+//! HAProxy 2.6 to 3.4 count in the same way. A response is counted when it completes, in the rows of both its frontend
+//! and its backend. No column shows that the frontend generated a response, so that count is the total of all frontends
+//! minus the total of all backends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 pub struct ProxyId {
     /// Whether the proxy is a frontend. A `listen` section is both.
     pub is_frontend: bool,
-    /// The name of its section.
     pub name: Arc<str>,
 }
 
@@ -42,7 +42,6 @@ impl fmt::Display for ProxyId {
 pub struct Ratio {
     /// All events, including the failed ones.
     pub all: u64,
-    /// The failed events.
     pub failed: u64,
 }
 
@@ -68,7 +67,7 @@ impl AddAssign for Ratio {
 /// Defines [`Counts`] together with its field-wise arithmetic.
 macro_rules! counts {
     ($($(#[$doc:meta])* $field:ident,)*) => {
-        /// What one proxy did in an interval. In TCP mode, a connection counts as a request.
+        /// The activity of one proxy in an interval. In TCP mode, a connection counts as a request.
         ///
         /// The `errors`, `unanswered`, `rejections` and `busy_ms` of a frontend exclude those of its backends.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,17 +85,17 @@ macro_rules! counts {
 }
 
 counts! {
-    /// Requests that began.
+    /// Requests that started.
     requests,
-    /// Requests that ended, in any way.
+    /// Requests that finished, successfully or not.
     completed,
-    /// HTTP requests that ended.
+    /// HTTP requests that finished.
     responses,
     /// Responses with status 1xx to 3xx, or TCP connections that ended while data reached clients.
     succeeded,
     /// Responses with status 5xx.
     errors,
-    /// Requests that matched no route, or that no server answered.
+    /// Requests that matched no route, or got no response from a server.
     unanswered,
     /// Responses with status 4xx, and connections that a rule rejected.
     rejections,
@@ -150,12 +149,12 @@ impl Counts {
 pub(crate) struct ProxyRow {
     counts: Counts,
     is_http: bool,
-    /// Requests that were left to routing: not malformed, denied or answered by the configuration. In TCP mode only closed
+    /// Requests that reached routing: not malformed, denied or served by HAProxy itself. In TCP mode only closed
     /// connections count, because an open one may still be waiting for `inspect-delay`.
     routable: u64,
     in_progress: u64,
     is_saturated: bool,
-    /// The number of servers that take requests.
+    /// The number of servers that accept requests.
     pub(crate) servers: u64,
     /// The mean time to a response over the last 512 requests or so, in milliseconds.
     pub(crate) mean_ms: u64,
@@ -167,27 +166,27 @@ impl ProxyRow {
             let numbers = columns.iter().filter_map(|column| row.number(column));
             numbers.fold(0, u64::saturating_add)
         };
-        let less = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
+        let minus = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
         let is_frontend = row.kind() == RowKind::Frontend;
         let is_http = row.number("hrsp_5xx").is_some();
         let (responses, open) = (sum(&RESPONSES), sum(&["scur"]));
-        let connections = less("conn_tot", &["dcon", "dses"]);
+        let connections = minus("conn_tot", &["dcon", "dses"]);
         let (requests, completed, routable) = match (is_http, is_frontend) {
             (true, true) => (
                 sum(&["req_tot", "dcon", "dses"]),
                 responses.saturating_add(sum(&["dcon", "dses"])),
-                less("req_tot", &["ereq", "dreq", "intercepted"]),
+                minus("req_tot", &["ereq", "dreq", "intercepted"]),
             ),
-            (true, false) => (sum(&["stot"]), responses, less("stot", &["dreq"])),
+            (true, false) => (sum(&["stot"]), responses, minus("stot", &["dreq"])),
             (false, true) => (
                 sum(&["stot", "dcon", "dses"]),
-                less("conn_tot", &["scur"]),
-                less("conn_tot", &["scur", "dcon", "dses", "dreq"]),
+                minus("conn_tot", &["scur"]),
+                minus("conn_tot", &["scur", "dcon", "dses", "dreq"]),
             ),
             (false, false) => (
                 sum(&["stot"]),
-                less("stot", &["scur"]),
-                less("stot", &["scur", "dreq"]),
+                minus("stot", &["scur"]),
+                minus("stot", &["scur", "dreq"]),
             ),
         };
         let counts = Counts {
@@ -248,7 +247,7 @@ impl Sample {
         names.split(' ').chain(RESPONSES)
     }
 
-    /// Reads the statistics of the process with the ID `process`.
+    /// Parses the statistics of the process with the ID `process`.
     pub fn parse(page: &Statistics, process: u64) -> Self {
         let rows = page.rows().filter(|row| Self::KINDS.contains(&row.kind()));
         let rows = rows.map(|row| {
@@ -273,13 +272,14 @@ impl Sample {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Interval {
     pub(crate) seconds: f64,
-    /// A new process started during the interval. The counts are only its own, so they give no rates.
+    /// A new process started during the interval. The counts cover only that process, so no rates can be derived from
+    /// them.
     pub(crate) is_partial: bool,
     pub(crate) proxies: BTreeMap<ProxyId, Counts>,
 }
 
 impl Interval {
-    /// Adds `other`, leaving out its idle proxies.
+    /// Adds `other`, skipping its idle proxies.
     pub(crate) fn add(&mut self, other: &Self) {
         self.seconds += other.seconds;
         for (proxy, counts) in &other.proxies {
@@ -318,7 +318,7 @@ impl Sampler {
 
     /// Returns the interval that ends with `sample`, unless it is the first.
     pub(crate) fn advance(&mut self, now: Duration, mut sample: Sample) -> Option<Interval> {
-        let interval = self.last.take().map(|(then, mut earlier)| {
+        let interval = self.last.take().map(|(previous_time, mut earlier)| {
             let is_partial = !sample.continues(&earlier);
             if is_partial {
                 earlier.rows.clear();
@@ -330,7 +330,7 @@ impl Sampler {
                 *failed = before.counts.failed_handshakes.max(*failed);
                 (proxy, row.since(&before))
             });
-            let length = now.saturating_sub(then);
+            let length = now.saturating_sub(previous_time);
             Interval {
                 seconds: length.as_secs_f64(),
                 is_partial,
@@ -342,7 +342,7 @@ impl Sampler {
     }
 }
 
-/// Subtracts from each frontend what the backends produced.
+/// Subtracts the backends' counts from each frontend, leaving only those that the frontend caused.
 fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyId, Counts> {
     let excess = |value: fn(&ProxyRow) -> u64| {
         let total = |is_frontend| {

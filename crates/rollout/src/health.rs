@@ -33,9 +33,9 @@ const MEANS: usize = 4;
 /// One interval of one proxy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Step {
-    /// When the interval began, in milliseconds since 1970.
+    /// The start of the interval, in milliseconds since the Unix epoch.
     pub(crate) start_ms: i64,
-    /// When it ended, on the monotonic clock.
+    /// The end of the interval, on the monotonic clock.
     pub(crate) at: Duration,
     pub(crate) seconds: f64,
     pub(crate) counts: Counts,
@@ -55,7 +55,7 @@ pub struct Incident {
 }
 
 impl Incident {
-    /// Returns when the incident began, in milliseconds since 1970.
+    /// Returns when the incident began, in milliseconds since the Unix epoch.
     pub fn since_ms(&self) -> i64 {
         self.since_ms
     }
@@ -81,17 +81,17 @@ pub(crate) struct Policy {
 }
 
 impl Detector {
-    pub(crate) fn observe(&mut self, step: &Step, policy: Policy) {
-        let counts = &step.counts;
+    pub(crate) fn observe(&mut self, interval: &Step, policy: Policy) {
+        let counts = &interval.counts;
         let ratio = match policy.counts_responses {
             true => Ratio::new(counts.errors, counts.responses),
             false => Ratio::new(counts.unanswered, counts.completed),
         };
         if ratio.all > 0 {
-            self.window.push_back((step.start_ms, step.at, ratio));
+            self.window.push_back((interval.start_ms, interval.at, ratio));
         }
-        while let Some(&(_, at, oldest)) = self.window.front() {
-            let age = step.at.saturating_sub(at);
+        while let Some(&(_, end, oldest)) = self.window.front() {
+            let age = interval.at.saturating_sub(end);
             let is_needed = self.total().all - oldest.all < WINDOW_REQUESTS;
             if age <= WINDOW || (age <= LONG_WINDOW && is_needed) {
                 break;
@@ -103,7 +103,7 @@ impl Detector {
         }
         match self.incident {
             Some(incident) => self.update(incident, policy),
-            None => self.detect(ratio, step.seconds, policy),
+            None => self.detect(ratio, interval.seconds, policy),
         }
     }
 
@@ -113,7 +113,7 @@ impl Detector {
         let odds = match (policy.is_frontend, policy.counts_responses && !is_known) {
             (true, _) => self.usual.odds(),
             (false, true) => prior,
-            // However long a backend has been failing, a large share never becomes normal.
+            // A high failure ratio never becomes normal, however long it lasts.
             (false, false) => self.usual.odds().min(prior),
         };
         let evidence = ratio.evidence(DEFAULT_FACTOR * odds + Metric::Errors.slack());
@@ -123,7 +123,7 @@ impl Detector {
             self.score = Score::default();
         }
         let requests = self.total();
-        let least = match (policy.counts_responses, policy.change) {
+        let min_fraction = match (policy.counts_responses, policy.change) {
             (true, _) => 0.10,
             (false, None) => 0.05,
             (false, Some(_)) => 0.01,
@@ -131,7 +131,7 @@ impl Detector {
         if self.score.0 == 0.0 {
             self.window.clear();
             self.learn(requests);
-        } else if self.score.0 >= THRESHOLD && requests.fraction() >= least {
+        } else if self.score.0 >= THRESHOLD && requests.fraction() >= min_fraction {
             self.incident = self.window.front().map(|&(since_ms, ..)| Incident {
                 since_ms,
                 change: policy.change,
@@ -152,7 +152,7 @@ impl Detector {
         let (total, usual) = (self.total(), self.usual.fraction().min(0.15));
         let has_recovered = (has_enough && latest.fraction() < rate / 4.0)
             || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual);
-        // Without requests nothing is known about a backend, but a missing route stays missing.
+        // Without requests, a backend's state is unknown. A frontend's missing route, however, is still missing.
         if has_recovered || (self.window.is_empty() && !policy.is_frontend) {
             *self = Self {
                 usual: self.usual,
@@ -202,15 +202,15 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    pub(crate) fn observe(&mut self, step: &Step, mean_ms: u64) {
-        if step.counts.attempts().all > 0 {
-            self.steps.push_back(*step);
+    pub(crate) fn observe(&mut self, interval: &Step, mean_ms: u64) {
+        if interval.counts.attempts().all > 0 {
+            self.steps.push_back(*interval);
         }
         self.steps
-            .retain(|old| step.at.saturating_sub(old.at) <= WINDOW);
+            .retain(|old| interval.at.saturating_sub(old.at) <= WINDOW);
         self.requests_since_mean = self
             .requests_since_mean
-            .saturating_add(step.counts.requests);
+            .saturating_add(interval.counts.requests);
         if self.requests_since_mean >= MEAN_REQUESTS {
             self.requests_since_mean = 0;
             self.means_ms.push_back(mean_ms);
@@ -226,7 +226,7 @@ impl Reachability {
         let failing = self
             .steps
             .iter()
-            .filter(|one| one.counts.attempts().failed > 0);
+            .filter(|interval| interval.counts.attempts().failed > 0);
         let (first, last) = (failing.clone().next()?, failing.clone().next_back()?);
         let is_steady = failing.count() >= STEADY_FAILURES
             && last.at.saturating_sub(first.at) >= STEADY_TIME
@@ -236,7 +236,7 @@ impl Reachability {
 
     fn total(&self) -> Counts {
         let mut total = Counts::default();
-        self.steps.iter().for_each(|step| total += step.counts);
+        self.steps.iter().for_each(|interval| total += interval.counts);
         total
     }
 

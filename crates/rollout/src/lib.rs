@@ -1,15 +1,16 @@
-//! Traffic analysis: decides from HAProxy's counters whether a change harms clients.
+//! Traffic analysis: decides from HAProxy's counters whether a change causes a regression.
 //!
 //! The crate does no I/O and reads no clock. Callers pass in [`Sample`]s of HAProxy's statistics.
 //!
-//! One analysis serves three users. It compares each frontend and backend in the [`Scope`] of a change with the node's own
-//! [`Baseline`], and ends in a verdict: passed, failed or inconclusive. Missing data is never a pass.
+//! The analysis compares each frontend and backend in the [`Scope`] of a change with the node's own [`Baseline`], and
+//! ends in a verdict: passed, failed or inconclusive. Missing data is never a pass.
 //!
-//! - [`Canary`] runs on the leader during a rollout. It also compares with the nodes that run the old spec, and confirms an alarm by
-//!   rolling back and retrying.
-//! - [`Monitor`] runs on every node. It records the baseline, analyses each revision that reaches the node without a canary, and finds
-//!   the failing proxies that `status` reports. [`combine`] merges the nodes' reports into one verdict.
-//! - [`next`] selects the nodes of each wave.
+//! - [`Canary`] runs on the leader during a rollout. It also compares with the nodes that run the old spec, and
+//!   confirms an alarm by rolling back and retrying.
+//! - [`Monitor`] runs on every node. It records the baseline, analyses each revision that reaches the node without a
+//!   canary, and finds the failing proxies that `status` reports. [`combine`] merges the nodes' reports into one
+//!   verdict.
+//! - [`next_wave`] selects the nodes of each wave.
 
 mod analysis;
 mod baseline;

@@ -1,8 +1,9 @@
 //! The metrics, and the sequential test that turns them into alarms.
 //!
-//! Each test weighs two hypotheses: the proxy does as badly as is just tolerated, or several times worse. A [`Score`] sums the
-//! log-likelihood ratios of successive intervals and never falls below zero (CUSUM: Page, "Continuous inspection schemes", 1954).
-//! With independent requests, chance takes it to `x` about once in `e^x` intervals, however often it is checked.
+//! Each test weighs two hypotheses: the proxy fails at the highest tolerated rate, or several times more often. A
+//! [`Score`] sums the log-likelihood ratios of successive intervals and never falls below zero (CUSUM: Page,
+//! "Continuous inspection schemes", 1954). With independent requests, it reaches `x` by chance about once in `e^x`
+//! intervals, however often it is checked.
 
 use crate::counters::{Counts, Ratio};
 
@@ -12,10 +13,10 @@ const WORSE: f64 = 4.0;
 const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
 /// Successes that are added to a reference, so that a few failures among a few requests do not excuse everything.
 const SMOOTHING: u64 = 10;
-/// How many times the baseline's failure odds are tolerated, unless `stop_at` says otherwise.
+/// The tolerated multiple of the baseline's failure odds, unless `stop_at` overrides it.
 pub(crate) const DEFAULT_FACTOR: f64 = 2.0;
 
-/// Something that can get worse at a proxy, in the order in which alarms are reported.
+/// A measure that can regress at a proxy. Alarms are reported in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Metric {
     Servers,
@@ -58,7 +59,7 @@ impl Metric {
         }
     }
 
-    /// Returns the failure odds that are assumed for a proxy about which nothing is known.
+    /// Returns the failure odds that are assumed for a proxy without a baseline.
     pub(crate) fn prior(self) -> f64 {
         match self {
             Self::Errors | Self::Connects => 0.15 / 0.85,

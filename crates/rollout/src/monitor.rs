@@ -1,4 +1,4 @@
-//! Everything that a node concludes from its own HAProxy's counters.
+//! Monitors a node's own traffic: records the baseline, analyses new revisions, and detects incidents.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::health::{Detector, Incident, Policy, Reachability, Step};
 use crate::metric::Metric;
 use crate::scope::Scope;
 
-/// The shortest and the longest analysis of a revision, and the shortest on an idle node.
+/// The minimum and maximum duration of a revision's analysis, and the minimum on an idle node.
 const SETTLE: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(30);
 const IDLE_SETTLE: Duration = Duration::from_secs(3);
@@ -58,7 +58,7 @@ pub struct Monitor {
     history: History,
     proxies: BTreeMap<ProxyId, ProxyHealth>,
     change: Option<Change>,
-    /// Intervals that begin earlier do not enter the history.
+    /// Intervals that start before this time are not recorded in the history.
     record_from: Duration,
 }
 
@@ -80,7 +80,7 @@ impl Monitor {
         let incidents = self.proxies.iter().filter_map(|(proxy, health)| {
             // Unanswered requests are 5xx responses too. One outage is one incident.
             let both = [&health.errors, &health.unanswered].into_iter();
-            let open = both.filter_map(|one| Some((proxy.clone(), one.usual, one.incident?)));
+            let open = both.filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
                 let weight = if incident.counts_responses { 1.0 } else { 2.0 };
                 (incident.requests.fraction() * weight * 1e6) as u64
@@ -104,8 +104,8 @@ impl Monitor {
         stop_at: StopAt,
     ) {
         let baseline = self.baseline();
-        let frontends = baseline.proxies.iter().filter(|(one, _)| one.is_frontend);
-        let load = frontends.map(|(_, one)| one.rate).sum::<f64>();
+        let frontends = baseline.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
+        let load = frontends.map(|(_, proxy)| proxy.rate).sum::<f64>();
         let rules = Rules {
             settle: if load > 0.0 { SETTLE } else { IDLE_SETTLE },
             patience: PATIENCE,
@@ -131,8 +131,8 @@ impl Monitor {
         });
     }
 
-    /// Takes a sample at `now` on a monotonic clock, which is `now_ms` on the wall clock. `is_canary` says that the node does not run
-    /// the fleet's spec.
+    /// Processes a sample taken at `now` on a monotonic clock, which is `now_ms` on the wall clock. `is_canary` means
+    /// that the node does not run the fleet's spec.
     pub fn observe(&mut self, now: Duration, now_ms: i64, sample: Sample, is_canary: bool) {
         self.proxies
             .retain(|proxy, _| sample.rows.contains_key(proxy));
@@ -140,7 +140,7 @@ impl Monitor {
             return;
         };
         let length = Duration::from_secs_f64(interval.seconds);
-        if let Some(change) = self.change.as_mut().filter(|one| one.is_running()) {
+        if let Some(change) = self.change.as_mut().filter(|change| change.is_running()) {
             match is_canary {
                 true => change.interrupt(),
                 false => change.observe(now, &interval),
@@ -224,16 +224,17 @@ impl Monitor {
         answers
     }
 
-    /// Returns how well the node reaches the backends that it has trouble with, and those in `requested`.
+    /// Returns the connection and latency metrics of the backends that have problems on this node, and of those in
+    /// `requested`.
     pub fn paces(&self, requested: &BTreeSet<&str>) -> Vec<BackendPace> {
         let backends = self.proxies.iter().filter(|(proxy, _)| !proxy.is_frontend);
         let mut paces: Vec<_> = backends
             .map(|(proxy, health)| health.reachability.report(&proxy.name))
-            .filter(|pace| pace.is_notable() || requested.contains(pace.backend.as_str()))
+            .filter(|report| report.is_notable() || requested.contains(report.backend.as_str()))
             .collect();
-        paces.sort_by_key(|pace| {
-            let failed = pace.failing_since_ms.map(|_| pace.failed);
-            Reverse((failed, pace.times_ms.map(|(least, _)| least)))
+        paces.sort_by_key(|report| {
+            let failed = report.failing_since_ms.map(|_| report.failed);
+            Reverse((failed, report.times_ms.map(|(min_ms, _)| min_ms)))
         });
         paces.truncate(MAX_REPORTED);
         paces
@@ -255,7 +256,7 @@ impl Change {
             self.analysis.observe(interval, &[]);
         }
         let suspects = self.analysis.suspects(1);
-        let alarms = suspects.iter().filter(|one| one.is_alarm);
+        let alarms = suspects.iter().filter(|suspect| suspect.is_alarm);
         self.report.alarms = alarms.map(|alarm| self.alarm(alarm)).collect();
         self.report
             .alarms
@@ -294,9 +295,9 @@ pub fn combine(
     let current = reports
         .iter()
         .filter_map(|(id, report)| Some((*id, (*report)?)));
-    let current: Vec<_> = current.filter(|one| one.1.revision == revision).collect();
+    let current: Vec<_> = current.filter(|entry| entry.1.revision == revision).collect();
     let load: u64 = current.iter().map(|(_, report)| report.load).sum();
-    let mut doubt = None;
+    let mut unconfirmed_alarm = None;
     for (id, report) in &current {
         for alarm in &report.alarms {
             let is_same = |other: &TrafficAlarm| {
@@ -304,7 +305,7 @@ pub fn combine(
             };
             let witnesses = current
                 .iter()
-                .filter(|one| one.1.alarms.iter().any(is_same));
+                .filter(|entry| entry.1.alarms.iter().any(is_same));
             // One node among many may just have a misbehaving client.
             let is_certain =
                 alarm.is_outage || report.load * 4 > load * 3 || witnesses.count() >= 2;
@@ -313,11 +314,11 @@ pub fn combine(
             if alarm.is_attributable && is_certain && !is_accepted {
                 return Assessment::Done(Conclusion::failed(reason));
             }
-            doubt.get_or_insert(reason);
+            unconfirmed_alarm.get_or_insert(reason);
         }
     }
     let is_pending = |report: Option<&ChangeReport>| {
-        report.is_none_or(|one| (one.revision, one.conclusion.is_some()) < (revision, true))
+        report.is_none_or(|report| (report.revision, report.conclusion.is_some()) < (revision, true))
     };
     if let Some((id, _)) = reports.iter().find(|(_, report)| is_pending(*report)) {
         return Assessment::Pending(format!("{id} is still analysing its traffic"));
@@ -332,7 +333,7 @@ pub fn combine(
         ))
     });
     let best = concluded.max_by_key(|(has_passed, load, ..)| (*has_passed, *load));
-    Assessment::Done(match (doubt, best) {
+    Assessment::Done(match (unconfirmed_alarm, best) {
         (Some(reason), _) => Conclusion::inconclusive(reason),
         (None, Some((.., id, conclusion))) => Conclusion {
             verdict: conclusion.verdict,

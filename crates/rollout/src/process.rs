@@ -1,4 +1,4 @@
-//! Failures that need no statistics: HAProxy rejects the spec, or stops answering.
+//! Detects failures that need no statistics: HAProxy rejects the spec, or stops responding.
 
 use std::time::Duration;
 
@@ -13,24 +13,23 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The result of polling one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observation {
-    /// HAProxy answered.
+    /// HAProxy responded.
     Running {
-        /// Whether it runs the new spec.
+        /// Whether HAProxy runs the new spec.
         is_candidate: bool,
-        /// Its statistics.
         sample: Sample,
-        /// Its backends with servers that are down.
+        /// The backends with servers that are down.
         degraded: Vec<BackendTrouble>,
     },
     /// HAProxy rejected the new spec, with this error.
     Rejected(String),
-    /// The agent answered that HAProxy does not.
+    /// The agent reported that HAProxy is not responding, with this error.
     HaproxyDown(String),
-    /// The agent did not answer.
+    /// The agent did not respond.
     Unreachable,
 }
 
-/// Tracks whether one node's HAProxy and agent keep answering.
+/// Tracks whether one node's HAProxy and agent keep responding.
 #[derive(Debug, Default)]
 pub struct ProcessCheck {
     has_answered: bool,
@@ -38,7 +37,7 @@ pub struct ProcessCheck {
 }
 
 impl ProcessCheck {
-    /// Returns whether HAProxy has answered at least once.
+    /// Returns whether HAProxy has responded at least once.
     pub fn has_answered(&self) -> bool {
         self.has_answered
     }
@@ -54,7 +53,7 @@ impl ProcessCheck {
         node: &NodeId,
         observation: &Observation,
     ) -> Option<String> {
-        let failing = now.saturating_sub(*self.failing_since.get_or_insert(now));
+        let failing_for = now.saturating_sub(*self.failing_since.get_or_insert(now));
         match observation {
             Observation::Running { .. } => {
                 (self.has_answered, self.failing_since) = (true, None);
@@ -66,10 +65,10 @@ impl ProcessCheck {
                     true => HAPROXY_TIMEOUT,
                     false => AGENT_TIMEOUT,
                 };
-                (failing >= timeout).then(|| format!("HAProxy on {node} is not responding: {error}"))
+                (failing_for >= timeout).then(|| format!("HAProxy on {node} is not responding: {error}"))
             }
-            Observation::Unreachable => (failing >= AGENT_TIMEOUT)
-                .then(|| format!("{node} has not responded for {} s", failing.as_secs())),
+            Observation::Unreachable => (failing_for >= AGENT_TIMEOUT)
+                .then(|| format!("{node} has not responded for {} s", failing_for.as_secs())),
         }
     }
 }

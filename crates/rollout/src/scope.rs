@@ -9,7 +9,7 @@ use hafleet_model::spec::{Backend, Bind, Frontend};
 
 use crate::counters::ProxyId;
 
-/// What a change from one spec to another affects.
+/// The proxies that a change from one spec to another affects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
     /// Any proxy may be affected, for example by `global`, a template or a file.
@@ -31,7 +31,7 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Returns the scope of a change about which nothing is known.
+    /// Returns the scope of an unknown change, which may affect any proxy.
     pub fn global() -> Self {
         Self {
             is_global: true,
@@ -43,11 +43,11 @@ impl Scope {
     pub fn between(before: &Spec, after: &Spec) -> Self {
         let (old, new) = (Outline::of(before), Outline::of(after));
         let differs = |proxy: &&ProxyId| old.proxies.get(*proxy) != new.proxies.get(*proxy);
-        let only_in = |one: &Outline<'_>, other: &Outline<'_>| -> BTreeSet<ProxyId> {
-            let routes = one.routes.iter();
+        let only_in = |outline: &Outline<'_>, other: &Outline<'_>| -> BTreeSet<ProxyId> {
+            let routes = outline.routes.iter();
             let routes = routes.filter(|(route, _)| !other.routes.contains_key(*route));
             let rerouted = routes.map(|((backend, _), _)| ProxyId::new(false, backend));
-            let proxies = one.proxies.keys();
+            let proxies = outline.proxies.keys();
             let proxies = proxies.filter(|proxy| !other.proxies.contains_key(*proxy));
             proxies.cloned().chain(rerouted).collect()
         };
@@ -85,12 +85,12 @@ impl Scope {
         }
         let added = modified
             .iter()
-            .filter(|one| !old.proxies.contains_key(*one));
+            .filter(|proxy| !old.proxies.contains_key(*proxy));
         let added_kinds: BTreeSet<_> = added.map(|proxy| proxy.is_frontend).collect();
         let removed = old
             .proxies
             .keys()
-            .filter(|one| !new.proxies.contains_key(*one));
+            .filter(|proxy| !new.proxies.contains_key(*proxy));
         let replaced = removed.filter(|proxy| added_kinds.contains(&proxy.is_frontend));
         scope.replaced = replaced.cloned().collect();
         scope.is_global |= old.shared != new.shared

@@ -1,4 +1,4 @@
-//! Scenarios with a simulated HAProxy. `make bench ONLY=rollout` replays the counters of real ones.
+//! Scenarios with a simulated HAProxy. `make bench ONLY=rollout` replays counters recorded from real processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl Haproxy {
         for ((kind, name), row) in &self.rows {
             let values = columns
                 .iter()
-                .map(|one| row.get(one).unwrap_or(&0).to_string());
+                .map(|column| row.get(column).unwrap_or(&0).to_string());
             page += &format!("{name},X,{kind},{},\n", Vec::from_iter(values).join(","));
         }
         Sample::parse(&Statistics::parse(&page).unwrap(), process)
@@ -153,7 +153,7 @@ impl Node {
         new: Traffic,
     ) -> (Conclusion, Option<u64>) {
         let mut canary = self.start_canary(scope, accept);
-        let (began, mut is_candidate, mut rollback) = (self.now, true, None);
+        let (started_at, mut is_candidate, mut rollback) = (self.now, true, None);
         self.reload();
         for _ in 0..1_000 {
             let observation = running(
@@ -163,7 +163,7 @@ impl Node {
             match canary.observe(self.now, [(self.id.clone(), observation)].into()) {
                 Some(Action::Fail(reason)) => return (Conclusion::failed(reason), rollback),
                 Some(action) => {
-                    rollback.get_or_insert((self.now - began).as_secs());
+                    rollback.get_or_insert((self.now - started_at).as_secs());
                     is_candidate = action == Action::Retry;
                     self.reload();
                 }
@@ -336,7 +336,7 @@ fn missing_evidence_never_passes() {
 }
 
 #[test]
-fn node_that_stops_answering_never_passes() {
+fn unreachable_node_never_passes() {
     let mut node = Node::after_a_minute_of(normal);
     let mut canary = node.start_canary(frontend_change(), &[]);
     let action = (0..60).find_map(|second| {
@@ -408,7 +408,7 @@ fn partial_failure_on_one_of_two_nodes_is_inconclusive() {
         });
         let reports = nodes
             .each_ref()
-            .map(|one| (&one.id, one.monitor.change_report()));
+            .map(|node| (&node.id, node.monitor.change_report()));
         match combine(Revision::new(Term(1), 2), &reports, &BTreeSet::new()) {
             Assessment::Done(conclusion) => conclusion.verdict,
             pending @ Assessment::Pending(_) => panic!("{pending:?}"),
@@ -523,12 +523,12 @@ fn node_with_the_traffic_has_more_coverage_than_one_with_probes() {
 
 #[test]
 fn scope_of_a_haproxy_cfg_follows_its_sections() {
-    let of = |text: &str| hafleet_model::Spec {
+    let spec_with = |text: &str| hafleet_model::Spec {
         haproxy_cfg: Some(text.to_owned()),
         ..Default::default()
     };
     let text = "defaults\n mode http\nfrontend web\n bind :80\n default_backend a\nbackend a\n retries 1\nbackend b\n";
-    let between = |from, to| Scope::between(&of(text), &of(&text.replace(from, to)));
+    let between = |from, to| Scope::between(&spec_with(text), &spec_with(&text.replace(from, to)));
     assert_eq!(
         between("retries 1", "retries 2").changed,
         [ProxyId::new(false, "a")].into()

@@ -12,13 +12,12 @@ use crate::scope::Scope;
 /// A node that can be a canary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Eligible {
-    /// Its ID.
     pub node: NodeId,
-    /// The version of its HAProxy.
+    /// The node's HAProxy version.
     pub version: String,
-    /// How much of the change its traffic exercises; see [`Scope::coverage`].
+    /// How much of the change the node's traffic exercises; see [`Scope::coverage`].
     pub coverage: usize,
-    /// Among nodes with equal coverage, others go first: this one is the leader.
+    /// Whether the node is chosen last among those with equal coverage, because it is the leader.
     pub is_spared: bool,
 }
 
@@ -34,7 +33,7 @@ impl Scope {
     /// outweigh all others. Health probes to a passive node therefore do not make it a canary.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
         let mut busiest = BTreeMap::new();
-        for (proxy, baseline) in baselines.values().flat_map(|one| &one.proxies) {
+        for (proxy, baseline) in baselines.values().flat_map(|baseline| &baseline.proxies) {
             let rate = busiest.entry(proxy).or_insert(0.0);
             *rate = baseline.rate.max(*rate);
         }
@@ -46,19 +45,19 @@ impl Scope {
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
             let proxies = busiest.iter();
-            let busy = proxies.filter(|(proxy, most)| baseline.get(proxy).rate * 4.0 > **most);
+            let busy = proxies.filter(|(proxy, max_rate)| baseline.get(proxy).rate * 4.0 > **max_rate);
             (node.clone(), busy.map(|(proxy, _)| weight(*proxy)).sum())
         });
         coverage.collect()
     }
 }
 
-/// What follows a wave.
+/// The step that follows a wave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     /// The wave with this index, and all nodes that run the new spec in it.
     Wave(usize, BTreeSet<NodeId>),
-    /// The new spec becomes the fleet's.
+    /// The new spec is promoted to the whole fleet.
     All,
 }
 
@@ -76,9 +75,9 @@ pub fn next(
     for (index, wave) in waves.iter().enumerate().take(last).skip(from) {
         let mut nodes = extend(wave, &current, eligible);
         if nodes.len() >= eligible.len() {
-            let others = eligible.iter().filter(|one| !current.contains(&one.node));
-            let kept = others.max_by_key(|one| (one.rank(), one.node.clone()));
-            nodes.retain(|node| kept.is_none_or(|kept| kept.node != *node));
+            let others = eligible.iter().filter(|candidate| !current.contains(&candidate.node));
+            let baseline_node = others.max_by_key(|candidate| (candidate.rank(), candidate.node.clone()));
+            nodes.retain(|node| baseline_node.is_none_or(|baseline_node| baseline_node.node != *node));
         }
         if nodes.len() > current.len() {
             return Next::Wave(index, nodes);
@@ -88,32 +87,32 @@ pub fn next(
 }
 
 fn ids(eligible: &[Eligible]) -> impl Iterator<Item = NodeId> {
-    eligible.iter().map(|one| one.node.clone())
+    eligible.iter().map(|candidate| candidate.node.clone())
 }
 
 /// Adds the nodes of `wave` to `current`.
 fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[Eligible]) -> BTreeSet<NodeId> {
     let mut nodes = current.clone();
-    let wanted = match wave {
+    let target_size = match wave {
         Wave::Count(count) => *count,
-        Wave::Share(share) => (eligible.len() * usize::from(*share) / 100).max(1),
+        Wave::Share(percent) => (eligible.len() * usize::from(*percent) / 100).max(1),
         Wave::Nodes(names) => {
             nodes.extend(ids(eligible).filter(|node| names.contains(node)));
             return nodes;
         }
     };
-    while nodes.len() < wanted {
-        let is_in = |one: &&Eligible| nodes.contains(&one.node);
+    while nodes.len() < target_size {
+        let is_selected = |candidate: &&Eligible| nodes.contains(&candidate.node);
         let versions: BTreeSet<_> = eligible
             .iter()
-            .filter(is_in)
-            .map(|one| &one.version)
+            .filter(is_selected)
+            .map(|candidate| &candidate.version)
             .collect();
-        let others = eligible.iter().filter(|one| !is_in(one));
+        let others = eligible.iter().filter(|candidate| !is_selected(candidate));
         // Every HAProxy version should see the spec early.
-        let next = others.min_by_key(|one| {
-            let has_version = versions.contains(&one.version);
-            (one.rank(), has_version, one.node.clone())
+        let next = others.min_by_key(|candidate| {
+            let has_version = versions.contains(&candidate.version);
+            (candidate.rank(), has_version, candidate.node.clone())
         });
         let Some(next) = next else {
             break;
@@ -128,13 +127,13 @@ mod tests {
     use super::*;
 
     fn fleet(nodes: usize) -> Vec<Eligible> {
-        let able = |number| Eligible {
+        let eligible = |number| Eligible {
             node: NodeId::new(format!("lb{number}")).unwrap(),
             version: if number == 5 { "3.2" } else { "3.0" }.into(),
             coverage: 0,
             is_spared: number == 1,
         };
-        (1..=nodes).map(able).collect()
+        (1..=nodes).map(eligible).collect()
     }
 
     fn named(names: &[&str]) -> BTreeSet<NodeId> {
@@ -143,23 +142,23 @@ mod tests {
     }
 
     fn waves(rules: &[Wave], nodes: usize) -> Vec<String> {
-        let (able, mut has, mut from) = (fleet(nodes), BTreeSet::new(), 0);
-        let mut told = Vec::new();
-        while let Next::Wave(place, nodes) = next(rules, from, &has, &able) {
-            assert!(nodes.is_superset(&has));
+        let (eligible, mut canaries, mut from) = (fleet(nodes), BTreeSet::new(), 0);
+        let mut waves = Vec::new();
+        while let Next::Wave(index, nodes) = next(rules, from, &canaries, &eligible) {
+            assert!(nodes.is_superset(&canaries));
             let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
-            told.push(names.join(" "));
-            (from, has) = (place + 1, nodes);
+            waves.push(names.join(" "));
+            (from, canaries) = (index + 1, nodes);
         }
-        told
+        waves
     }
 
     #[test]
     fn waves_grow_and_keep_one_node_on_the_old_spec() {
-        let usual = [Wave::Count(1), Wave::Share(25), Wave::ALL];
-        assert_eq!(waves(&usual, 9), ["lb2", "lb2 lb5"]);
-        assert_eq!(waves(&usual, 3), ["lb2"]);
-        assert_eq!(waves(&usual, 1), [""; 0]);
+        let typical = [Wave::Count(1), Wave::Share(25), Wave::ALL];
+        assert_eq!(waves(&typical, 9), ["lb2", "lb2 lb5"]);
+        assert_eq!(waves(&typical, 3), ["lb2"]);
+        assert_eq!(waves(&typical, 1), [""; 0]);
         assert_eq!(waves(&[Wave::Count(3), Wave::ALL], 3), ["lb2 lb3"]);
         let by_name = [
             Wave::Nodes(named(&["lb4", "lb99"])),
