@@ -102,7 +102,7 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
         Restored::Unreadable(why) => {
             tracing::warn!(
                 why,
-                "the notes on what HAProxy runs cannot be read; looking for it without them"
+                "cannot read the applied state; searching for HAProxy without it"
             );
             None
         }
@@ -168,7 +168,7 @@ fn from_elsewhere(state: &AppliedState, files: &Files) -> Option<(OurProcess, Op
         pid = state.process.pid,
         from = %dir.display(),
         to = %files.dir().display(),
-        "HAProxy was started from another data directory, and is found again"
+        "adopted an HAProxy that was started from another data directory"
     );
     let found = OurProcess {
         process: state.process,

@@ -193,7 +193,7 @@ impl Proxy {
     /// Keeps what a plan found changed behind our back, and says it once.
     fn see_drift(&mut self, plan: &Plan) {
         for line in plan.drift.iter().filter(|line| !self.drift.contains(line)) {
-            tracing::warn!(line, "HAProxy was changed by somebody else");
+            tracing::warn!(line, "drift detected: HAProxy was changed outside hafleet");
         }
         self.drift.clone_from(&plan.drift);
     }
@@ -201,7 +201,7 @@ impl Proxy {
     /// Puts the last good file back. That this fails is no reason to hide why it is needed.
     pub(super) fn restore_file(&self) {
         if let Err(error) = self.inspector.files().restore_config() {
-            tracing::error!(error = %with_causes(&error), "the last good configuration could not be put back");
+            tracing::error!(error = %with_causes(&error), "failed to restore the last good configuration");
         }
     }
 

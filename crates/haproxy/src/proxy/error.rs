@@ -30,7 +30,7 @@ pub enum OpenError {
         fault: String,
     },
     /// The time to settle does not fit into the window in which packets may be dropped.
-    #[error("settle is {} ms: at most {} ms are allowed", asked.as_millis(), limit.as_millis())]
+    #[error("settle is {} ms, but the maximum is {} ms", asked.as_millis(), limit.as_millis())]
     SettleTooLong {
         /// What was asked for.
         asked: Duration,
@@ -41,14 +41,14 @@ pub enum OpenError {
 
 /// Why there is no plan: HAProxy runs but did not say what it runs. Transient.
 #[derive(Debug, thiserror::Error)]
-#[error("what HAProxy runs could not be asked")]
+#[error("failed to query HAProxy's runtime state")]
 pub struct PlanError(#[from] pub RuntimeError);
 
 /// Why HAProxy was not brought to a configuration. It runs what it ran before, and the file on disk says so.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     /// HAProxy refuses the configuration.
-    #[error("HAProxy refuses the configuration: {0}")]
+    #[error("HAProxy rejected the configuration: {0}")]
     Invalid(Findings),
     /// HAProxy could not be asked about the configuration.
     #[error(transparent)]
@@ -63,7 +63,7 @@ pub enum ApplyError {
     #[error(transparent)]
     Start(#[from] StartError),
     /// The new process started and does not serve; it was ended.
-    #[error("the new HAProxy does not serve and was ended")]
+    #[error("the new HAProxy process was not serving and was stopped")]
     Verify(#[from] VerifyError),
     /// HAProxy's program is not the one that it was when the agent started, and cannot be used.
     #[error(transparent)]

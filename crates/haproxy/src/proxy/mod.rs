@@ -132,7 +132,8 @@ impl Proxy {
         let binary = Binary::find(settings.binary.as_deref()).await?;
         if binary.version == EARLY {
             let version = binary.version;
-            tracing::warn!(%version, "this HAProxy says that it has started before it has, so that a failed start is seen late: use 3.1.1 or newer");
+            tracing::warn!(%version, "this HAProxy version reports success before it has started, so failed starts are \
+                 detected late; use 3.1.1 or newer");
         }
         let config = settings.config_file.as_deref().map(prepare::whole);
         let files = take_hold(&settings).await?.with_config(config.as_deref());
@@ -290,7 +291,7 @@ impl Proxy {
                     .for_each(|version| self.inspector.suit(version));
             }
             Err(error) => {
-                tracing::warn!(error = %with_causes(&error), "HAProxy does not serve");
+                tracing::warn!(error = %with_causes(&error), "HAProxy is not serving");
                 report.health = DataPlaneHealth::Down;
                 report.standstill = Some(match error {
                     _ if current.process.is_stopped() => Standstill::Stopped,

@@ -51,10 +51,10 @@ impl Inspector {
         }
         let by_itself = || {
             (settings.handover == HandoverChoice::Auto)
-                .then(|| "the service hands over in its own way".to_owned())
+                .then(|| "the service performs its own handover".to_owned())
         };
         Situation {
-            passing: Some("the service starts HAProxy, not the agent".to_owned()),
+            passing: Some("HAProxy is started by the service, not by the agent".to_owned()),
             sharing: None,
             holding: by_itself().or(situation.holding),
             dropping: by_itself().or(situation.dropping),
@@ -64,7 +64,7 @@ impl Inspector {
 
     async fn passing_obstacle(&self) -> Option<String> {
         let Some(current) = self.alive() else {
-            return Some("HAProxy does not run".to_owned());
+            return Some("HAProxy is not running".to_owned());
         };
         let answer = RuntimeSocket::new(&current.socket).info().await;
         answer.err().map(|error| with_causes(&error))
@@ -73,7 +73,7 @@ impl Inspector {
     /// How the next reload would hand over, in words for status.
     pub(super) async fn next_handover(&self) -> String {
         if self.alive().is_none() {
-            return "not needed: HAProxy does not run".to_owned();
+            return "not needed: HAProxy is not running".to_owned();
         }
         let situation = self.situation(None).await;
         match handover::choose(self.settings().handover, &situation) {
@@ -102,7 +102,7 @@ impl Proxy {
                 Ok(window) => return Ok(Prepared { choice, window }),
                 Err(error) if asked == HandoverChoice::Auto => {
                     let reason = with_causes(&error);
-                    tracing::warn!(strategy = %choice.strategy, reason, "a handover cannot be prepared");
+                    tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
                     match error {
                         HandoverError::Migrate(_) => {
                             situation.rule_out(Strategy::Migrate, reason);
@@ -145,7 +145,7 @@ impl Proxy {
                     tracing::warn!(
                         firewall = kind.as_str(),
                         reason,
-                        "this firewall cannot hold connections back"
+                        "this firewall cannot hold or drop new connections"
                     );
                     refused = refused.or(Some(error));
                 }
@@ -197,7 +197,7 @@ pub(super) async fn sweep_firewall(files: &Files, chain: &str) {
         let _ = files::remove(&path);
     } else {
         tracing::warn!(
-            "rules of a handover, which stop nothing any more, could not be removed yet"
+            "could not yet remove inactive handover rules from the firewall"
         );
     }
 }
@@ -216,7 +216,7 @@ pub(super) fn sharing_obstacle(text: &str) -> Option<String> {
     let is_forbidden = text
         .lines()
         .any(|line| line.split_whitespace().next() == Some("noreuseport"));
-    is_forbidden.then(|| "the configuration says noreuseport".to_owned())
+    is_forbidden.then(|| "the configuration has noreuseport".to_owned())
 }
 
 /// Where the configuration that `path` names is, in whole: processes are known by it.

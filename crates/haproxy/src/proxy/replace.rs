@@ -118,7 +118,7 @@ impl Proxy {
         let found = Binary::find(Some(&known.path)).await?;
         if found.version != known.version {
             let (from, to) = (known.version, found.version);
-            tracing::info!(%from, %to, "HAProxy was replaced by another version, which serves from now on");
+            tracing::info!(%from, %to, "the HAProxy binary has changed; the new process uses the new version");
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl Proxy {
         if let (Err(ApplyError::Start(StartError::Refused(words))), Some(old), true) =
             (&replaced, &old, may_stop)
         {
-            let why = format!("the new process did not take them: {words}");
+            let why = format!("the new process did not accept the sockets: {words}");
             replaced = match self.prepare_handover(old, &next.text, Some(why)).await {
                 Ok(prepared) => self.replace_stopped(next, old, prepared).await,
                 Err(error) => Err(error.into()),
@@ -252,7 +252,7 @@ impl Proxy {
         let current = match launched.await {
             Ok(process) => Some(old.clone().goes_on_as(process)),
             Err(error) => {
-                tracing::error!(error = %with_causes(&error), "the last good configuration could not be started again");
+                tracing::error!(error = %with_causes(&error), "failed to restart the last good configuration");
                 None
             }
         };
@@ -260,7 +260,7 @@ impl Proxy {
             && let Some(revision) = current.revision
             && let Err(error) = self.note(current, revision, &text)
         {
-            tracing::warn!(error = %with_causes(&error), "what runs could not be noted");
+            tracing::warn!(error = %with_causes(&error), "failed to persist the applied state");
         }
         self.current.send_replace(current);
     }
@@ -356,7 +356,7 @@ fn without(text: &str, taken: &[(Listener, String)]) -> Obstacles {
         add_binds(&mut obstacles, text, taken);
     }
     for words in obstacles.words() {
-        tracing::warn!("HAProxy goes without {words}");
+        tracing::warn!("starting HAProxy without {words}");
     }
     obstacles
 }

@@ -208,7 +208,7 @@ impl Proxy {
             if let Some(moved) = moved.filter(|moved| moved.exists()) {
                 let moved = moved.display().to_string();
                 if let Err(error) = rename_in_lists(&maps, path, &moved) {
-                    tracing::warn!(error = %with_causes(&error), "a list of certificates names files that were moved");
+                    tracing::warn!(error = %with_causes(&error), "failed to update moved certificate paths in a crt-list");
                 }
                 body = body.replace(path, &moved);
             }
@@ -377,7 +377,7 @@ impl Proxy {
         if let Some(revision) = current.revision
             && let Err(error) = self.note(&current, revision, text)
         {
-            tracing::warn!(error = %with_causes(&error), "what runs could not be noted");
+            tracing::warn!(error = %with_causes(&error), "failed to persist the applied state");
         }
         current
     }
@@ -394,7 +394,7 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         if let Err(error) = tell(&socket, &asked).await {
-            tracing::warn!(error = %with_causes(&error), "servers that were out of service may get requests");
+            tracing::warn!(error = %with_causes(&error), "failed to restore admin states; drained or disabled servers may receive requests");
         }
     }
 }
@@ -422,7 +422,7 @@ async fn tell(socket: &RuntimeSocket, steps: &[Step]) -> Result<(), RuntimeError
 
 /// Somebody has removed the configuration, or put another in its place, since it was looked at.
 fn nothing_to_start() -> StartError {
-    let message = "the configuration is not what hafleet wrote";
+    let message = "the configuration file was changed outside hafleet";
     StartError::Refused(Finding::new("", message).into())
 }
 
@@ -458,6 +458,6 @@ mod tests {
         let starts: Vec<_> = (0..600).filter(|second| begin(*second)).collect();
         assert_eq!(starts[..7], [0, 1, 3, 7, 15, 31, 63]);
         assert!(starts.len() < 20, "{starts:?}");
-        assert!(begin(2_000) && begin(2_001), "it had stayed");
+        assert!(begin(2_000) && begin(2_001), "a long uptime resets the backoff");
     }
 }

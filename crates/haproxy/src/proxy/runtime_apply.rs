@@ -34,7 +34,7 @@ impl Proxy {
         plan: Plan,
     ) -> Result<Plan, ApplyError> {
         let Some(current) = self.current.borrow().clone() else {
-            return Ok(Plan::whole(Change::Start, "HAProxy does not run"));
+            return Ok(Plan::whole(Change::Start, "HAProxy is not running"));
         };
         self.stopwatch.begin("write the configuration");
         let text = self.file_of(rendered, &current.socket)?;
@@ -133,7 +133,7 @@ impl Proxy {
         let deadline = Instant::now() + EFFECT_DEADLINE;
         while let Some(command) = self.undone(&after, rendered, steps).await? {
             if Instant::now() >= deadline {
-                let words = "it was accepted and had no effect".to_owned();
+                let words = "the command was accepted but had no effect".to_owned();
                 return Err(RuntimeError::Refused { command, words });
             }
             tokio::time::sleep(EFFECT_PAUSE).await;
@@ -235,7 +235,7 @@ async fn run_step(
         let Some(found) = socket.patterns(root, &place).await? else {
             return Err(RuntimeError::Refused {
                 command: step.to_string(),
-                words: "it has not loaded the file".to_owned(),
+                words: "the file is not loaded".to_owned(),
             });
         };
         return socket.edit(&found, edit).await;

@@ -64,14 +64,14 @@ impl Proxy {
                 let error = with_causes(&error);
                 tracing::warn!(
                     error,
-                    "servers begin afresh: HAProxy does not tell their states"
+                    "failed to query server states; servers start with a fresh state"
                 );
                 return none;
             }
         };
         let text = state::with_addresses(&text, &looked_up(state::named(&text)).await);
         if let Err(error) = files::write(&self.inspector.files().state(), &text) {
-            tracing::warn!(error = %with_causes(&error), "servers begin afresh");
+            tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
             return none;
         }
         carried
@@ -88,7 +88,7 @@ impl Proxy {
         let due = current.warming.advance(Instant::now());
         if let Err(error) = set_weights(&current, due).await {
             // They get the whole of it at the next comparison.
-            tracing::warn!(error = %with_causes(&error), "slow starts cannot go on");
+            tracing::warn!(error = %with_causes(&error), "failed to continue slow starts");
             current.warming = Warming::default();
         }
         self.current.send_replace(Some(current));
@@ -97,7 +97,7 @@ impl Proxy {
     /// From now on, whoever starts HAProxy from its file has servers begin afresh: what they were then is long past.
     pub(super) fn forget_state(&self) {
         if let Err(error) = self.inspector.files().clear_state() {
-            tracing::warn!(error = %with_causes(&error), "server states could not be removed");
+            tracing::warn!(error = %with_causes(&error), "failed to clear the server state file");
         }
     }
 
@@ -109,7 +109,7 @@ impl Proxy {
         };
         if let Err(error) = self.run_steps(&current, rendered, &plan.steps).await {
             // The next round sees it again.
-            tracing::warn!(error = %with_causes(&error), "the new process is not yet as it should be");
+            tracing::warn!(error = %with_causes(&error), "the new process has not reached the desired state yet");
         }
     }
 }

@@ -160,7 +160,7 @@ impl Proxy {
             let has_failed = failed.is_some_and(|failed| failed > failed_before);
             if has_failed || tokio::time::Instant::now() >= end {
                 let master = match failed {
-                    Some(count) => format!("; its master counts {count} failed reloads"),
+                    Some(count) => format!("; the master reports {count} failed reloads"),
                     None => String::new(),
                 };
                 let waited = begun.elapsed();
@@ -197,7 +197,7 @@ impl Proxy {
         };
         let settings = self.inspector.settings();
         if let Err(error) = self.ask_service(Ask::Reload).await {
-            tracing::error!(error = %with_causes(&error), "the service did not take the last good configuration again");
+            tracing::error!(error = %with_causes(&error), "failed to reload the service with the last good configuration");
             return;
         }
         let end = tokio::time::Instant::now() + settings.verify_timeout;
@@ -302,7 +302,7 @@ impl Inspector {
         }
         let _ = file::remove(socket);
         if let Err(error) = file::point_to(&there, socket) {
-            tracing::warn!(%error, path = %socket.display(), "HAProxy's runtime socket in its container cannot be reached");
+            tracing::warn!(%error, path = %socket.display(), "failed to link to HAProxy's runtime socket in its container");
         }
     }
 
@@ -337,7 +337,7 @@ fn refuse_foreign_addresses(next: &Next<'_>) -> Result<(), StartError> {
             .rendered
             .origin_of_listener(listener)
             .unwrap_or_default();
-        let message = format!("{address} cannot be listened on: {error}");
+        let message = format!("cannot listen on {address}: {error}");
         Some(Finding::new(path, message))
     });
     let findings: Vec<_> = findings.collect();

@@ -88,7 +88,7 @@ impl Settings {
         if self.process.is_service() && self.config_file.is_none() {
             return Err(OpenError::Process {
                 mode: self.process.as_str(),
-                fault: "config_file has to say where the service reads its configuration"
+                fault: "config_file must be set to the path of the service's configuration"
                     .to_owned(),
             });
         }

@@ -31,7 +31,7 @@ pub(super) async fn spelled_out(
         // HAProxy prefers IPv4 at its start, too.
         let found = found.and_then(|found| found.min_by_key(SocketAddr::is_ipv6));
         let Some(found) = found else {
-            return Err(refused(format!("{place} has no address")));
+            return Err(refused(format!("cannot resolve {place}")));
         };
         *place = found.to_string();
     }
@@ -43,7 +43,7 @@ pub(super) async fn spelled_out(
         let read = socket.authorities().await?;
         let is_it = |path: &&String| Path::new(path).starts_with(root) && path.ends_with(name);
         let Some(path) = read.iter().find(is_it) else {
-            return Err(refused(format!("HAProxy has not read {name}")));
+            return Err(refused(format!("HAProxy has not loaded {name}")));
         };
         word.clone_from(path);
     }

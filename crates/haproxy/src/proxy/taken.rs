@@ -76,7 +76,7 @@ impl Inspector {
         self.add_taken(&mut obstacles, text);
         obstacles.add(text, |listener| {
             let error = TcpListener::bind((listener.address?, 0)).err()?;
-            Some(format!("cannot be listened on: {error}"))
+            Some(format!("cannot listen: {error}"))
         });
         let maps = Prelude::value(text, &format!("setenv {MAPS}"));
         obstacles.add_without_files(text, |path| missing_file(path, maps.as_deref()));

@@ -18,10 +18,10 @@ use crate::runtime::{Info, RuntimeError, RuntimeSocket};
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// It ended.
-    #[error("process {0} ended")]
+    #[error("process {0} exited")]
     Ended(u32),
     /// It does not answer.
-    #[error("process {pid} does not answer on its runtime socket")]
+    #[error("process {pid} does not respond on its runtime socket")]
     Silent {
         /// The process.
         pid: u32,
@@ -29,7 +29,7 @@ pub enum VerifyError {
         source: RuntimeError,
     },
     /// Another process answers on its socket.
-    #[error("process {found} answers on the runtime socket of process {expected}")]
+    #[error("process {found} responds on the runtime socket of process {expected}")]
     Another {
         /// Who should answer.
         expected: u32,
@@ -37,7 +37,7 @@ pub enum VerifyError {
         found: u32,
     },
     /// A listener of its is closed or disabled.
-    #[error("process {pid} does not listen on {address} any more")]
+    #[error("process {pid} is no longer listening on {address}")]
     Closed {
         /// The process.
         pid: u32,
