@@ -1,4 +1,4 @@
-//! Finding the HAProxy that an agent before us left running.
+//! Adopts the HAProxy process that a previous agent left running.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,22 +22,22 @@ use crate::render::Listener;
 use crate::runtime::{AdminState, RuntimeSocket};
 use crate::warming::Warming;
 
-/// The process that serves. Cheap to clone: it is looked at every second.
+/// The process that accepts new connections. It is cheap to clone, because it is polled every second.
 #[derive(Debug, Clone)]
 pub(super) struct Current {
     pub(super) process: ProcessId,
     pub(super) generation: u64,
     pub(super) socket: PathBuf,
-    /// What it was brought to; none when the notes on it were lost.
+    /// The configuration last applied, or `None` if the applied state was lost.
     pub(super) known: Option<Arc<Known>>,
     pub(super) revision: Option<Revision>,
-    /// Where it listens, as far as the configuration's text tells.
+    /// The listeners declared in the configuration.
     pub(super) listeners: Arc<[Listener]>,
-    /// The sockets on which it listened when it began to serve.
+    /// The listening sockets that the process had when it started serving.
     pub(super) sockets: Arc<[ListeningSocket]>,
-    /// Servers in a slow start that began under the process before it.
+    /// The servers whose slow start began in the previous process.
     pub(super) warming: Warming,
-    /// What of its configuration it was started without, and why, a line each.
+    /// The parts of the configuration that were omitted at startup, each with the reason.
     pub(super) left_out: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ impl Current {
         Self {
             process: state.process,
             generation: state.generation,
-            // It went along with a data directory that was moved.
+            // The socket moves with the data directory.
             socket: match !state.socket.exists() && moved.exists() {
                 true => moved,
                 false => state.socket.clone(),
@@ -66,7 +66,7 @@ impl Current {
 }
 
 impl Current {
-    /// The same in another process, which serves by now.
+    /// Returns this state for `process`, which has taken over with the same configuration.
     pub(super) fn goes_on_as(self, process: ProcessId) -> Self {
         Self {
             sockets: verify::sockets(process, &self.listeners),
@@ -76,81 +76,86 @@ impl Current {
     }
 }
 
-/// What was found.
+/// The processes and state recovered when the agent starts.
 #[derive(Debug)]
 pub(super) struct Adopted {
     pub(super) current: Option<Current>,
     pub(super) old: OldProcesses,
-    /// The highest generation that was ever started here.
+    /// The highest generation ever started from this directory.
     pub(super) generation: u64,
     pub(super) was_applied: bool,
-    /// The servers that somebody else had taken out of service, as they were noted.
+    /// The recorded manual server states.
     pub(super) by_hand: BTreeMap<String, AdminState>,
-    /// Whether an apply was cut short, so that some states of servers may be its doing.
+    /// Whether an apply was interrupted, in which case it may have changed some server states.
     pub(super) was_cut_short: bool,
-    /// The lock of the directory from which the one that serves was started, where that is another.
+    /// The lock on the directory from which the active process was started, if that is a different directory.
     pub(super) former: Option<File>,
 }
 
-/// Finds our processes. The one in the notes serves; if it is gone, or there are no notes, the newest that answers does.
-/// All others are told to finish, which also mends what an agent that died in the middle of a reload left.
+/// Finds hafleet's HAProxy processes and selects the active one: the recorded process if it is still serving, otherwise
+/// the newest one that responds.
+///
+/// All others are soft-stopped, which also cleans up after an agent that died during a reload.
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
-    let mut ours = find_ours(files);
-    let notes = match read_applied(files)? {
+    let mut managed = find_ours(files);
+    let recorded = match read_applied(files)? {
         Restored::Applied(state) => Some(state),
         Restored::Nothing => None,
-        Restored::Unreadable(why) => {
+        Restored::Unreadable(reason) => {
             tracing::warn!(
-                why,
+                why = reason,
                 "cannot read the applied state; searching for HAProxy without it"
             );
             None
         }
     };
-    let is_known = |state: &&AppliedState| ours.iter().any(|found| found.process == state.process);
-    let unknown = notes.as_deref().filter(|state| !is_known(state));
-    let elsewhere = unknown.and_then(|state| from_elsewhere(state, files));
-    let mut former = None;
-    if let Some((found, lock)) = elsewhere {
-        ours.push(found);
-        former = lock;
+    let is_managed = |state: &&AppliedState| managed.iter().any(|candidate| candidate.process == state.process);
+    let unmatched = recorded.as_deref().filter(|state| !is_managed(state));
+    let relocated = unmatched.and_then(|state| from_elsewhere(state, files));
+    let mut previous_dir_lock = None;
+    if let Some((candidate, lock)) = relocated {
+        managed.push(candidate);
+        previous_dir_lock = lock;
     }
-    let mut was_cut_short = false;
-    let current = match &notes {
-        Some(state) if is_ours(state, files, &ours).await => {
-            was_cut_short = restore_file(files, state)?;
+    let mut was_interrupted = false;
+    let current = match &recorded {
+        Some(state) if is_ours(state, files, &managed).await => {
+            was_interrupted = restore_file(files, state)?;
             Some(Current::noted(state, files))
         }
-        _ => newest_serving(files, &ours).await,
+        _ => newest_serving(files, &managed).await,
     };
     let mut old = OldProcesses::default();
-    for found in &ours {
+    for candidate in &managed {
         if current
             .as_ref()
-            .is_none_or(|current| current.process != found.process)
+            .is_none_or(|current| current.process != candidate.process)
         {
-            let _ = found.process.signal(Signal::USR1);
-            old.add(found.process, found.generation, hard_stop_after(files));
+            let _ = candidate.process.signal(Signal::USR1);
+            old.add(candidate.process, candidate.generation, hard_stop_after(files));
         }
     }
-    let generations = ours.iter().map(|found| found.generation);
-    let noted = notes.as_ref().map(|state| state.generation);
+    let generations = managed.iter().map(|candidate| candidate.generation);
+    let recorded_generation = recorded.as_ref().map(|state| state.generation);
     let mut kept: Vec<_> = generations.clone().collect();
     kept.extend(current.as_ref().map(|current| current.generation));
     files.sweep(&kept);
     Ok(Adopted {
-        generation: generations.chain(noted).max().unwrap_or(0),
-        was_applied: notes.is_some() || current.is_some(),
-        by_hand: notes.map(|state| state.by_hand).unwrap_or_default(),
+        generation: generations.chain(recorded_generation).max().unwrap_or(0),
+        was_applied: recorded.is_some() || current.is_some(),
+        by_hand: recorded.map(|state| state.by_hand).unwrap_or_default(),
         current,
         old,
-        was_cut_short,
-        former,
+        was_cut_short: was_interrupted,
+        former: previous_dir_lock,
     })
 }
 
-/// Whether the process in the notes is an agent's HAProxy that was started from another data directory: this one, before it
-/// was moved or copied. With it the lock of that directory, where it is still there: whose agent runs keeps its HAProxy.
+/// Returns the recorded process if an agent started it from another data directory, which was then moved or copied to
+/// this one.
+///
+/// If the original directory still exists, its lock is returned too. If an agent holds that lock, the process is not
+/// adopted.
 fn from_elsewhere(state: &AppliedState, files: &Files) -> Option<(OurProcess, Option<File>)> {
     if !state.process.is_alive() {
         return None;
@@ -170,50 +175,52 @@ fn from_elsewhere(state: &AppliedState, files: &Files) -> Option<(OurProcess, Op
         to = %files.dir().display(),
         "adopted an HAProxy that was started from another data directory"
     );
-    let found = OurProcess {
+    let candidate = OurProcess {
         process: state.process,
         generation: state.generation,
     };
-    Some((found, lock))
+    Some((candidate, lock))
 }
 
-/// Whether the noted process is among ours, and is not contradicted by its own socket. A socket that does not answer
-/// does not make it a stranger: it may hang, or its socket's file may have been removed.
-async fn is_ours(state: &AppliedState, files: &Files, ours: &[OurProcess]) -> bool {
-    if !ours.iter().any(|found| found.process == state.process) {
+/// Returns whether the recorded process is in `managed` and its runtime socket does not contradict that it is active.
+/// An unresponsive socket does not rule it out: the process may hang, or the socket file may have been deleted.
+async fn is_ours(state: &AppliedState, files: &Files, managed: &[OurProcess]) -> bool {
+    if !managed.iter().any(|candidate| candidate.process == state.process) {
         return false;
     }
     let socket = Current::noted(state, files).socket;
     match RuntimeSocket::new(&socket).info().await {
-        // One that was told to finish is not the one that serves: an agent died between stopping it and starting the next.
+        // A stopping process is not active: an agent died after stopping it and before starting its successor.
         Ok(info) => info.pid == state.process.pid && !info.is_stopping,
         Err(_) => true,
     }
 }
 
-/// Finds what was noted of a HAProxy that a service starts. Which process it is by now, its socket tells.
+/// Loads the recorded state of an HAProxy that a service manages. The current PID is determined later through the
+/// runtime socket.
 pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
-    let noted = match read_applied(files)? {
+    let recorded = match read_applied(files)? {
         Restored::Applied(state) => Some(state),
         Restored::Nothing | Restored::Unreadable(_) => None,
     };
-    let was_cut_short = match &noted {
+    let was_interrupted = match &recorded {
         Some(state) => restore_file(files, state)?,
         None => false,
     };
-    let current = noted.as_deref().map(|state| Current::noted(state, files));
+    let current = recorded.as_deref().map(|state| Current::noted(state, files));
     Ok(Adopted {
-        generation: noted.as_ref().map_or(0, |state| state.generation),
-        was_applied: noted.is_some(),
-        by_hand: noted.map(|state| state.by_hand).unwrap_or_default(),
+        generation: recorded.as_ref().map_or(0, |state| state.generation),
+        was_applied: recorded.is_some(),
+        by_hand: recorded.map(|state| state.by_hand).unwrap_or_default(),
         current,
         old: OldProcesses::default(),
-        was_cut_short,
+        was_cut_short: was_interrupted,
         former: None,
     })
 }
 
-/// How long a process of the last two configurations may finish: `hard-stop-after`, the longer of both.
+/// Returns the longer `hard-stop-after` of the current and the previous configuration, or `None` if either has no
+/// limit.
 pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     let texts = [files.read_config(), files.read_previous()];
     let texts = texts.into_iter().filter_map(|text| text.ok().flatten());
@@ -221,21 +228,21 @@ pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     limits?.into_iter().max()
 }
 
-async fn newest_serving(files: &Files, ours: &[OurProcess]) -> Option<Current> {
-    for found in ours.iter().rev() {
-        let socket = files.socket(found.generation);
+async fn newest_serving(files: &Files, managed: &[OurProcess]) -> Option<Current> {
+    for candidate in managed.iter().rev() {
+        let socket = files.socket(candidate.generation);
         let Ok(info) = RuntimeSocket::new(&socket).info().await else {
             continue;
         };
-        if info.pid == found.process.pid && !info.is_stopping {
+        if info.pid == candidate.process.pid && !info.is_stopping {
             return Some(Current {
-                process: found.process,
-                generation: found.generation,
+                process: candidate.process,
+                generation: candidate.generation,
                 socket,
                 known: None,
                 revision: None,
                 listeners: Arc::default(),
-                sockets: verify::sockets(found.process, &[]),
+                sockets: verify::sockets(candidate.process, &[]),
                 warming: Warming::default(),
                 left_out: Vec::new(),
             });
@@ -244,7 +251,7 @@ async fn newest_serving(files: &Files, ours: &[OurProcess]) -> Option<Current> {
     None
 }
 
-/// Puts the file back that the notes speak of, where an apply that was cut short left another.
+/// Restores the recorded configuration file if an interrupted apply has replaced it.
 pub(super) fn mend_file(files: &Files) -> Result<(), FileError> {
     match read_applied(files)? {
         Restored::Applied(state) => restore_file(files, &state).map(drop),
@@ -252,13 +259,13 @@ pub(super) fn mend_file(files: &Files) -> Result<(), FileError> {
     }
 }
 
-/// After a death between writing a new configuration and starting it, the file is ahead of what runs; whether it was, and
-/// is as it should be now.
+/// Restores the previous configuration file if it is the one that `state` records, and returns whether it did. This
+/// happens when an agent dies after writing a configuration and before activating it.
 fn restore_file(files: &Files, state: &AppliedState) -> Result<bool, FileError> {
-    let is_noted = |text: Option<String>| {
+    let is_recorded = |text: Option<String>| {
         text.is_some_and(|text| Digest::of(text.as_bytes()) == state.file_digest)
     };
-    if is_noted(files.read_config()?) || !is_noted(files.read_previous()?) {
+    if is_recorded(files.read_config()?) || !is_recorded(files.read_previous()?) {
         return Ok(false);
     }
     files.restore_config()?;

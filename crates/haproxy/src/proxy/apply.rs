@@ -1,7 +1,7 @@
-//! Bringing HAProxy to a configuration, so that a failure at any step costs nothing.
+//! Applies a configuration so that a failure at any step leaves HAProxy serving.
 //!
-//! What a running process can be told is in `soft`, what takes a new process is in `replace`; here is what decides
-//! between them, and what both need: the file, and the notes on it.
+//! `runtime_apply` updates the running process, and `replace` starts a new one. This module chooses between them and
+//! maintains what both need: the configuration file and the applied state.
 
 use hafleet_model::with_causes;
 use std::collections::BTreeMap;
@@ -25,27 +25,26 @@ use crate::process::{AppliedState, ProcessId, find_ours, take_remains_of_daemons
 use crate::render::Rendered;
 use crate::runtime::RuntimeSocket;
 
-/// What an apply did.
+/// The result of a successful apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// How deep the change went; deeper than planned where HAProxy refused a command.
+    /// The kind of change made. A runtime change is escalated to a reload if HAProxy rejects a command.
     pub change: Change,
-    /// The plan that was carried out.
+    /// The plan that was executed.
     pub plan: Plan,
-    /// How long it took in all.
     pub duration: Duration,
-    /// How the old process handed over, and why so; none when none had to.
+    /// The handover strategy and the reason for it, or `None` if no process was replaced.
     pub handover: Option<String>,
-    /// The process that serves now.
+    /// The PID of the active process.
     pub pid: u32,
 }
 
 impl Proxy {
-    /// Finds the least that brings HAProxy to `rendered`, for [`Self::carry_out`]. Clears up first after an apply that
-    /// was cut short.
+    /// Plans the least disruptive change to `rendered`, for [`Self::execute`]. It first cleans up after an interrupted
+    /// apply.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer, or the directory cannot be used.
+    /// Fails if HAProxy is running but does not respond, or if the directory cannot be used.
     pub async fn plan(&mut self, rendered: &Rendered) -> Result<Plan, ApplyError> {
         if self.is_unfinished {
             self.mend()?;
@@ -55,28 +54,28 @@ impl Proxy {
         Ok(self.inspector.plan(rendered).await?)
     }
 
-    /// The same soon: HAProxy is not asked what it runs where that is known, and tells what to do. What somebody else has changed in
-    /// it is then not seen, so this is for changes between one [`Self::plan`] and the next.
+    /// Like [`Self::plan`], but does not query HAProxy if the applied configuration is enough to derive the steps. That
+    /// path cannot detect drift, so the caller must still call [`Self::plan`] periodically.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Self::plan`].
     pub async fn plan_soon(&mut self, rendered: &Rendered) -> Result<Plan, ApplyError> {
         let maps = self.map_ids(rendered).await;
-        if let Some((plan, known)) = self.known_plan(rendered, &maps)
-            && let ChangedFiles::Nothing = self.inspector.newer_files(&known, rendered).await
+        if let Some((plan, applied)) = self.known_plan(rendered, &maps)
+            && let ChangedFiles::Nothing = self.inspector.newer_files(&applied, rendered).await
         {
             return Ok(plan);
         }
         self.plan(rendered).await
     }
 
-    /// What the process calls its maps, where those of `rendered` are others than it was brought to.
+    /// Queries the IDs of the process's maps, but only if the maps of `rendered` differ from the applied ones.
     async fn map_ids(&self, rendered: &Rendered) -> BTreeMap<String, u32> {
-        let is_same = match &*self.inspector.shared.applied.lock() {
-            Some((_, before)) => before.maps() == rendered.maps(),
+        let is_unchanged = match &*self.inspector.shared.applied.lock() {
+            Some((_, previous)) => previous.maps() == rendered.maps(),
             None => true,
         };
-        let Some(current) = self.inspector.alive().filter(|_| !is_same) else {
+        let Some(current) = self.inspector.alive().filter(|_| !is_unchanged) else {
             return BTreeMap::new();
         };
         let socket = RuntimeSocket::new(&current.socket);
@@ -84,29 +83,30 @@ impl Proxy {
         ids.unwrap_or_default()
     }
 
-    /// What leads to `rendered`, and what the process knows; none where HAProxy has to be asked more than what it calls its `maps`.
+    /// Returns an incremental plan for `rendered` and the applied configuration, or `None` if HAProxy has to be queried
+    /// for more than the IDs of its `maps`.
     fn known_plan(
         &self,
         rendered: &Rendered,
         maps: &BTreeMap<String, u32>,
     ) -> Option<(Plan, Arc<Known>)> {
         let current = self.inspector.alive()?;
-        let applied = self.inspector.shared.applied.lock();
-        let (process, before) = applied.as_ref()?;
-        let is_sure = self.is_as_applied
+        let last_applied = self.inspector.shared.applied.lock();
+        let (process, previous) = last_applied.as_ref()?;
+        let is_state_known = self.is_as_applied
             && !self.is_unfinished
             && current.process == *process
             && self.pending_removals.is_empty()
             && current.warming.is_empty()
             && current.left_out.is_empty();
-        let known = current.known.filter(|_| is_sure)?;
-        Some((plan::between(before, rendered, &known, maps)?, known))
+        let applied = current.known.filter(|_| is_state_known)?;
+        Some((plan::between(previous, rendered, &applied, maps)?, applied))
     }
 
-    /// Brings HAProxy to `rendered`, which the spec's `revision` became: [`Self::plan`] and [`Self::carry_out`].
+    /// Plans and executes the change to `rendered`, the configuration of the spec's `revision`.
     ///
     /// # Errors
-    /// As those.
+    /// See [`Self::plan`] and [`Self::execute`].
     pub async fn apply(
         &mut self,
         rendered: &Rendered,
@@ -116,13 +116,14 @@ impl Proxy {
         self.carry_out(plan, rendered, revision).await
     }
 
-    /// Brings HAProxy to `rendered`, which the spec's `revision` became, by a `plan` that was made for it a moment ago. A
-    /// process that was found dead is started.
+    /// Executes `plan`, which must have just been made for `rendered`, the configuration of the spec's `revision`.
+    /// HAProxy is started if it was found dead.
     ///
-    /// Not cancel-safe: run it to its end. What a cancelled one leaves is mended by the next.
+    /// This method is not cancel-safe. If it is cancelled, the next apply cleans up.
     ///
     /// # Errors
-    /// What failed. HAProxy then runs what it ran before, without a connection lost, and the file on disk is that one.
+    /// After any error, HAProxy still runs its previous configuration without having lost a connection, and the file on
+    /// disk matches it.
     pub async fn carry_out(
         &mut self,
         plan: Plan,
@@ -130,9 +131,9 @@ impl Proxy {
         revision: Revision,
     ) -> Result<Applied, ApplyError> {
         self.is_unfinished = true;
-        let applied = self.do_all_of(plan, rendered, revision).await?;
+        let outcome = self.do_all_of(plan, rendered, revision).await?;
         self.is_unfinished = false;
-        Ok(applied)
+        Ok(outcome)
     }
 
     async fn do_all_of(
@@ -141,7 +142,7 @@ impl Proxy {
         rendered: &Rendered,
         revision: Revision,
     ) -> Result<Applied, ApplyError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         self.see_drift(&plan);
         self.is_as_applied = false;
         let mut handover = None;
@@ -151,15 +152,15 @@ impl Proxy {
         }
         if plan.change == Change::Reload || plan.change == Change::Start {
             self.stopwatch.begin("read the servers' state");
-            // Neither needs the other, and both are mostly waiting.
-            let (carried, found) = tokio::join!(self.carry_state(rendered), self.look_at_binary());
-            let replaced = match found {
+            // These are independent and mostly wait for I/O, so run them concurrently.
+            let (carried, binary_check) = tokio::join!(self.carry_state(rendered), self.look_at_binary());
+            let replaced = match binary_check {
                 Ok(()) => self.replace(rendered, revision).await,
                 Err(error) => Err(error),
             };
             self.forget_state();
             handover = replaced?;
-            // The new process has none of those that were on their way out of the one before it.
+            // The new process does not have the servers whose removal was pending.
             self.pending_removals = PendingRemovals::default();
             self.newcomers.expect(carried.newcomers);
             self.current.send_modify(|current| {
@@ -179,18 +180,18 @@ impl Proxy {
         Ok(Applied {
             change: plan.change,
             plan,
-            duration: begun.elapsed(),
+            duration: started_at.elapsed(),
             handover,
             pid: process.map(|process| process.pid).unwrap_or_default(),
         })
     }
 
-    /// How long each step took since this was last asked, also of applies that failed.
+    /// Returns the step timings recorded since the last call, including those of failed applies.
     pub fn take_steps(&mut self) -> Vec<Step> {
         self.stopwatch.take()
     }
 
-    /// Keeps what a plan found changed behind our back, and says it once.
+    /// Records the drift that `plan` found, and logs each new item once.
     fn see_drift(&mut self, plan: &Plan) {
         for line in plan.drift.iter().filter(|line| !self.drift.contains(line)) {
             tracing::warn!(line, "drift detected: HAProxy was changed outside hafleet");
@@ -198,14 +199,15 @@ impl Proxy {
         self.drift.clone_from(&plan.drift);
     }
 
-    /// Puts the last good file back. That this fails is no reason to hide why it is needed.
+    /// Restores the last good configuration file. A failure is only logged, so that it does not mask the original
+    /// error.
     pub(super) fn restore_file(&self) {
         if let Err(error) = self.inspector.files().restore_config() {
             tracing::error!(error = %with_causes(&error), "failed to restore the last good configuration");
         }
     }
 
-    /// The file that `rendered` becomes for the process whose runtime socket is `socket`.
+    /// Returns the complete configuration file for a process whose runtime socket is `socket`.
     pub(super) fn file_of(&self, rendered: &Rendered, socket: &Path) -> Result<String, ApplyError> {
         let prelude = self.inspector.prelude(rendered, socket).map_err(|error| {
             ApplyError::Invalid(Findings::from(Finding::new("", error.to_string())))
@@ -213,21 +215,21 @@ impl Proxy {
         Ok(rendered.file(&prelude))
     }
 
-    /// Writes what that file names beside it.
+    /// Writes the auxiliary files that the configuration refers to.
     pub(super) fn lay_out(&self, rendered: &Rendered) -> Result<Pending, ApplyError> {
         let files = self.inspector.files();
-        let former = match rendered.given().is_empty() {
+        let previous_files = match rendered.given().is_empty() {
             true => None,
             false => {
                 let applied = self.inspector.shared.applied.lock();
-                let before = applied.as_ref().map(|(_, before)| before);
-                before.map(|before| (files.maps_dir(before), before.given().to_vec()))
+                let previous = applied.as_ref().map(|(_, previous)| previous);
+                previous.map(|previous| (files.maps_dir(previous), previous.given().to_vec()))
             }
         };
-        Ok(files.write_maps(rendered, former.as_ref())?)
+        Ok(files.write_maps(rendered, previous_files.as_ref())?)
     }
 
-    /// Removes sockets and pid files of processes that ended.
+    /// Removes the sockets and PID files of processes that have exited.
     pub(super) fn sweep(&self) {
         let mut kept: Vec<_> = self.old.generations().collect();
         kept.extend(
@@ -239,15 +241,15 @@ impl Proxy {
         self.inspector.files().sweep(&kept);
     }
 
-    /// Clears up after an apply that was cut short: processes of ours that nobody knows of are told to finish, and the file
-    /// is again the one that runs.
+    /// Cleans up after an interrupted apply: restores the configuration file that is in effect, and soft-stops stray
+    /// processes.
     fn mend(&mut self) -> Result<(), ApplyError> {
         adopt::mend_file(self.inspector.files())?;
         self.retire_strays();
         Ok(())
     }
 
-    /// Tells processes of ours to finish that nobody knows of: an agent before us died while it started them.
+    /// Soft-stops untracked processes, which remain if an agent died while starting them.
     pub(super) fn retire_strays(&mut self) {
         if self.inspector.settings().process.is_service() {
             return;
@@ -257,35 +259,36 @@ impl Proxy {
             .borrow()
             .as_ref()
             .map(|current| current.process);
-        for found in find_ours(self.inspector.files()) {
-            if Some(found.process) != current && !self.old.has(found.process) {
-                let _ = found.process.signal(Signal::USR1);
-                self.retire(found.process, found.generation);
+        for managed in find_ours(self.inspector.files()) {
+            if Some(managed.process) != current && !self.old.has(managed.process) {
+                let _ = managed.process.signal(Signal::USR1);
+                self.retire(managed.process, managed.generation);
             }
         }
         take_remains_of_daemons(current);
     }
 
-    /// Counts `process` among the old ones, for as long as its configuration allows.
+    /// Tracks `process` as an old process, which may drain until its `hard-stop-after` expires.
     pub(super) fn retire(&mut self, process: ProcessId, generation: u64) {
         let limit = adopt::hard_stop_after(self.inspector.files());
         self.old.add(process, generation, limit);
         self.old.look_after();
     }
 
+    /// Writes the applied state for `current`, whose configuration file is `text`, to `applied.json`.
     pub(super) fn note(
         &self,
         current: &Current,
         revision: Revision,
         text: &str,
     ) -> Result<(), ApplyError> {
-        let Some(known) = current.known.clone() else {
+        let Some(applied) = current.known.clone() else {
             return Ok(());
         };
         let state = AppliedState {
             version: AppliedState::VERSION,
             revision,
-            known,
+            known: applied,
             file_digest: Digest::of(text.as_bytes()),
             generation: current.generation,
             socket: current.socket.clone(),

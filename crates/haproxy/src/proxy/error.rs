@@ -1,4 +1,4 @@
-//! What can go wrong with one HAProxy, by what was being done.
+//! The errors of [`super::Proxy`], by operation.
 
 use std::time::Duration;
 
@@ -12,72 +12,65 @@ use crate::handover::HandoverError;
 use crate::process::{ServiceError, StartError};
 use crate::runtime::RuntimeError;
 
-/// Why a node has no HAProxy to drive. All but file errors are permanent: someone has to install or configure something.
+/// A failure to open a [`super::Proxy`]. Except for file errors, it persists until an operator installs or configures
+/// something.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// There is no HAProxy that can be used.
     #[error(transparent)]
     Binary(#[from] BinaryError),
-    /// The directories cannot be used.
     #[error(transparent)]
     Files(#[from] FileError),
-    /// How HAProxy is to be started cannot be.
+    /// The settings for the process mode are invalid.
     #[error("process = \"{mode}\": {fault}")]
     Process {
-        /// The mode.
         mode: &'static str,
-        /// What is wrong with its settings.
+        /// The problem with the settings.
         fault: String,
     },
-    /// The time to settle does not fit into the window in which packets may be dropped.
+    /// The `settle` time exceeds the period for which packets may be dropped.
     #[error("settle is {} ms, but the maximum is {} ms", asked.as_millis(), limit.as_millis())]
     SettleTooLong {
-        /// What was asked for.
         asked: Duration,
-        /// The most that can be had.
         limit: Duration,
     },
 }
 
-/// Why there is no plan: HAProxy runs but did not say what it runs. Transient.
+/// A transient failure to query the state of a running HAProxy.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to query HAProxy's runtime state")]
 pub struct PlanError(#[from] pub RuntimeError);
 
-/// Why HAProxy was not brought to a configuration. It runs what it ran before, and the file on disk says so.
+/// A failure to apply a configuration. HAProxy keeps its previous configuration, and so does the file on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// HAProxy refuses the configuration.
     #[error("HAProxy rejected the configuration: {0}")]
     Invalid(Findings),
-    /// HAProxy could not be asked about the configuration.
+    /// The validation could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),
-    /// HAProxy could not be asked what it runs.
+    /// The runtime state could not be queried.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// A file could not be read or written.
     #[error(transparent)]
     Files(#[from] FileError),
-    /// The new process did not start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The new process started and does not serve; it was ended.
+    /// The new process started but failed verification, and was stopped.
     #[error("the new HAProxy process was not serving and was stopped")]
     Verify(#[from] VerifyError),
-    /// HAProxy's program is not the one that it was when the agent started, and cannot be used.
+    /// The HAProxy binary has changed since the agent started and is no longer usable.
     #[error(transparent)]
     Binary(#[from] BinaryError),
-    /// The service did not take the configuration.
+    /// The service did not load the configuration.
     #[error(transparent)]
     Service(#[from] ServiceError),
-    /// The handover that was asked for cannot be had, or failed.
+    /// The requested handover strategy is unavailable or failed.
     #[error(transparent)]
     Handover(#[from] HandoverError),
 }
 
 impl ApplyError {
-    /// Whether the same configuration will fail again until someone changes something. The others may pass by themselves.
+    /// Returns whether retrying the same configuration is futile until an operator changes something.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Invalid(_) => true,
@@ -96,7 +89,7 @@ impl ApplyError {
 impl From<CheckError> for ApplyError {
     fn from(error: CheckError) -> Self {
         match error {
-            CheckError::Invalid(findings) => Self::Invalid(findings),
+            CheckError::Invalid(diagnostics) => Self::Invalid(diagnostics),
             CheckError::Tool(error) => Self::Tool(error),
         }
     }

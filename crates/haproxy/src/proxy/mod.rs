@@ -1,8 +1,8 @@
-//! One HAProxy as its agent drives it: find or adopt it, bring it to a configuration, look after it.
+//! Starts or adopts an HAProxy, applies configurations to it, and monitors it.
 //!
-//! [`Proxy`] has one owner and its methods take `&mut self`, so that there is one change at a time by construction.
-//! [`Inspector`] looks and never touches, so that a candidate can be checked and planned while a change is under way.
-//! It decides nothing about when: queueing, rate limits and retries are the agent's.
+//! [`Proxy`] has a single owner and takes `&mut self` for changes, which serializes them. [`Inspector`] is a shared
+//! handle that can validate and plan a candidate while a change is in progress. Queueing, rate limits and retries are
+//! left to the agent.
 
 mod adopt;
 mod apply;
@@ -71,18 +71,17 @@ use old::OldProcesses;
 use pending_removals::PendingRemovals;
 use restore::Restarts;
 
-/// How long the agent before this one may take to be gone.
+/// How long to wait for a previous agent to release the directory lock.
 const HOLD_DEADLINE: Duration = Duration::from_secs(3);
-/// Between two attempts to take hold of the directory.
 const HOLD_PAUSE: Duration = Duration::from_millis(20);
 
-/// The version whose `-D` returns before the configuration is in force.
+/// The version in which `haproxy -D` returns before the configuration is active.
 const EARLY: Version = Version::new(3, 1, 0);
 
-/// How long what [`Proxy::observe`] finds out about the machine is good for.
+/// How long [`Proxy::observe`] caches the result of a host scan.
 const LOOK_AROUND: Duration = Duration::from_secs(10);
 
-/// What was found out about the machine.
+/// The cached result of [`Proxy::scan_host`].
 #[derive(Debug)]
 struct LookedAround {
     at: Instant,
@@ -90,7 +89,7 @@ struct LookedAround {
     handover: String,
 }
 
-/// One HAProxy. Dropping it leaves HAProxy as it is.
+/// The exclusive handle to one HAProxy instance. Dropping it leaves HAProxy running.
 #[derive(Debug)]
 pub struct Proxy {
     inspector: Inspector,
@@ -100,33 +99,35 @@ pub struct Proxy {
     generation: u64,
     was_applied: bool,
     pending_removals: PendingRemovals,
-    /// Servers whose first health check has not passed yet.
+    /// New servers that have not passed a health check yet.
     newcomers: Newcomers,
-    /// Whether the process is known to be as its configuration has it. After a reload that is yet to be seen.
+    /// Whether the process is known to match the applied configuration. After a reload, this requires a full
+    /// comparison.
     is_as_applied: bool,
     drift: Vec<String>,
-    /// Whether what others ask of servers was looked at since the agent has come ([`Proxy::look_at_servers`]).
+    /// Whether manual server states have been imported since the agent started ([`Proxy::sync_manual_states`]).
     has_taken_over: bool,
-    /// Whether the agent before this one died in the middle of an apply.
+    /// Whether the previous agent died during an apply.
     was_cut_short: bool,
-    /// Whether an apply has begun that has not come to a good end.
+    /// Whether the last apply may have failed or been cancelled, so that cleanup is due.
     is_unfinished: bool,
     restarts: Restarts,
     ends: Ends,
     installed: Installed,
     looked_around: Option<LookedAround>,
-    /// Measures the apply that is under way.
+    /// Times the steps of the current apply. The step names are released metric labels.
     stopwatch: Stopwatch,
-    /// Keeps the agent of another directory away whose HAProxy this one has taken over.
+    /// The lock on the data directory from which the adopted HAProxy was started. It keeps other agents from managing
+    /// that process.
     _former: Option<std::fs::File>,
 }
 
 impl Proxy {
-    /// Finds HAProxy's program, takes hold of the directory, removes the firewall chain of a former run if there was one, and
-    /// adopts the process that an agent before us started, if it is still there.
+    /// Locates the HAProxy binary, locks the directory, removes leftover firewall rules, and adopts a process started
+    /// by a previous agent if it is still running.
     ///
     /// # Errors
-    /// When there is no HAProxy to use, or the directory cannot be used.
+    /// Fails if there is no usable HAProxy binary or the directory cannot be used.
     pub async fn open(settings: Settings) -> Result<Self, OpenError> {
         settings.validate()?;
         let binary = Binary::find(settings.binary.as_deref()).await?;
@@ -147,21 +148,21 @@ impl Proxy {
                 adopt::adopt(&files).await?
             }
         };
-        let usual = files.dir().join("certificates");
+        let default_dir = files.dir().join("certificates");
         let secrets_dir = settings.secrets_dir.as_deref().map(prepare::whole);
         let certificates = match secrets_dir {
-            Some(dir) => Certificates::open_instead_of(usual, &dir.join("certificates"))?,
-            None => Certificates::open(&usual)?,
+            Some(dir) => Certificates::open_instead_of(default_dir, &dir.join("certificates"))?,
+            None => Certificates::open(&default_dir)?,
         };
-        let (current, watched) = watch::channel(adopted.current);
-        let by_hand = ByHand::noted(adopted.by_hand);
+        let (current, current_rx) = watch::channel(adopted.current);
+        let manual_states = ByHand::noted(adopted.by_hand);
         let inspector = Inspector::new(
             settings,
             Some(binary.clone()),
             files,
             certificates,
-            by_hand,
-            watched,
+            manual_states,
+            current_rx,
         );
         let mut proxy = Self {
             inspector,
@@ -188,38 +189,36 @@ impl Proxy {
         Ok(proxy)
     }
 
-    /// A handle that looks and never touches; it stays valid while changes are under way.
+    /// Returns a shared handle that remains usable while a change is in progress.
     pub fn inspector(&self) -> Inspector {
         self.inspector.clone()
     }
 
-    /// HAProxy's program and version.
     pub fn binary(&self) -> &Binary {
         &self.binary
     }
 
-    /// The node that configurations are rendered for.
     pub fn node(&self) -> &NodeContext {
         self.inspector.node()
     }
 
-    /// As [`Inspector::render`].
+    /// Renders this node's configuration for `spec`.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Inspector::render`].
     pub fn render(&self, spec: &Spec) -> Result<Rendered, RenderError> {
         self.inspector.render(spec.clone())
     }
 
-    /// As [`Inspector::check`].
+    /// Validates `rendered` with HAProxy and returns its warnings.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Inspector::check`].
     pub async fn check(&self, rendered: &Rendered) -> Result<Vec<Finding>, CheckError> {
         self.inspector.check(rendered).await
     }
 
-    /// The revision that HAProxy was last brought to; none when it does not run, or nobody knows.
+    /// Returns the revision last applied, or `None` if HAProxy is not running or the revision is unknown.
     pub fn applied_revision(&self) -> Option<Revision> {
         let current = self.current.borrow();
         let alive = current
@@ -228,19 +227,21 @@ impl Proxy {
         alive.and_then(|current| current.revision)
     }
 
-    /// The process that serves, or did when it was last looked at; none when there was none.
+    /// Returns the most recent active process, which may have exited since.
     pub fn process(&self) -> Option<ProcessId> {
         let current = self.current.borrow();
         current.as_ref().map(|current| current.process)
     }
 
-    /// What the last apply found changed behind hafleet's back, a line each, for people. It was put right then.
+    /// Returns descriptions of the drift that the last apply detected and reverted.
     pub fn drift(&self) -> Vec<String> {
         self.drift.clone()
     }
 
-    /// Looks at HAProxy: whether it answers on its runtime socket and holds the sockets that it had when it began to serve.
-    /// Restarts nothing; old processes beyond the limit are ended.
+    /// Reports HAProxy's health: whether it responds on its runtime socket and still holds its listening sockets.
+    ///
+    /// This also advances slow starts, admits new servers and terminates overdue old processes. It never restarts
+    /// HAProxy.
     pub async fn observe(&mut self) -> DataPlane {
         self.inspector.old_stats().look().await;
         self.old.look_after();
@@ -268,7 +269,7 @@ impl Proxy {
         };
         if !current.process.is_alive() {
             if self.inspector.serves_otherwise(&current).is_some() {
-                // Clients have what they want; the next comparison puts hafleet's file back.
+                // Clients are being served. The next reconciliation restores hafleet's configuration.
                 report.health = DataPlaneHealth::Up;
             }
             return report;
@@ -283,7 +284,7 @@ impl Proxy {
                     report.installed = installed.filter(|installed| *installed != info.version);
                 }
                 report.version = Some(info.version);
-                // One that was installed over a later one has to read the file, too.
+                // If the binary was downgraded, the configuration must be valid for the older version too.
                 let versions = [&report.version, &report.installed].into_iter().flatten();
                 let oldest = versions.filter_map(|version| version.parse().ok()).min();
                 oldest
@@ -303,15 +304,15 @@ impl Proxy {
         report
     }
 
-    /// Takes note of it where the process that served has ended.
+    /// Records the exit of the active process, if it has exited.
     fn note_end(&mut self) {
         if let Some(process) = self.process().filter(|process| !process.is_alive()) {
             self.ends.add(process, process.take_remains());
         }
     }
 
-    /// Tells how the next reload would hand over, and ends processes of ours that nobody knows of. Both look at the whole
-    /// machine, so they are done now and then, and anew for another process.
+    /// Stops stray processes and returns a description of the next reload's handover. Both require a scan of the whole
+    /// host, so the scan is repeated only periodically or when the active process changes.
     async fn look_around(&mut self) -> String {
         let process = self.process();
         let is_recent =
@@ -329,13 +330,15 @@ impl Proxy {
         handover
     }
 
-    /// The processes that were told to finish and are still finishing, oldest first.
+    /// Returns the old processes that are still draining connections, oldest first.
     pub fn old_processes(&self) -> Vec<OldProcess> {
         self.old.list()
     }
 
-    /// Ends all processes that are ours: softly, and by force after `grace`. For demonstrations and tests; an agent that
-    /// stops leaves HAProxy running. What a service started is the service's to stop, and stays.
+    /// Soft-stops all of hafleet's HAProxy processes and kills those that remain after `grace`. Processes started by a
+    /// service are left running.
+    ///
+    /// This is meant for demos and tests. A stopping agent leaves HAProxy running.
     pub async fn stop(&mut self, grace: Duration) {
         if self.inspector.settings().process.is_service() {
             return;
@@ -354,51 +357,54 @@ impl Proxy {
     }
 }
 
-/// Takes hold of the directories. An agent that was killed a moment ago may still be on its way out.
+/// Locks the directories, retrying briefly because an agent that was just killed may still hold the lock.
 async fn take_hold(settings: &Settings) -> Result<files::Files, FileError> {
     let deadline = Instant::now() + HOLD_DEADLINE;
-    let keeps_links = settings.process.may_be_inside();
+    let keep_symlinks = settings.process.may_be_inside();
     loop {
         let (dir, runtime_dir) = (&settings.config_dir, &settings.runtime_dir);
-        let held = match keeps_links {
+        let result = match keep_symlinks {
             true => files::Files::hold(dir, runtime_dir, true),
             false => files::Files::open(dir, runtime_dir),
         };
-        match held {
+        match result {
             Err(FileError::InUse { .. }) if Instant::now() < deadline => {
                 tokio::time::sleep(HOLD_PAUSE).await;
             }
-            held => return held,
+            result => return result,
         }
     }
 }
 
 impl Inspector {
-    /// The id of the user whose process is at the other end of `stream`, from which nobody has read yet; none where the kernel
-    /// cannot tell. What an HAProxy holds is nobody's, since it speaks for its clients: that is looked at only for users who
-    /// `count`. It blocks, for some milliseconds where HAProxy has many connections.
-    pub fn local_user(&self, stream: &TcpStream, count: impl Fn(u32) -> bool) -> Option<u32> {
-        let found = far_end(stream)?;
-        if !count(found.user) {
-            return Some(found.user);
+    /// Returns the UID of the local process at the other end of `stream`, or `None` if the kernel cannot tell. The
+    /// stream must not have been read from yet.
+    ///
+    /// A connection made by an HAProxy also yields `None`, because HAProxy acts on behalf of its clients. This is
+    /// checked only for UIDs that satisfy `is_privileged`. The call blocks, for several milliseconds if HAProxy has
+    /// many connections.
+    pub fn local_user(&self, stream: &TcpStream, is_privileged: impl Fn(u32) -> bool) -> Option<u32> {
+        let peer = far_end(stream)?;
+        if !is_privileged(peer.user) {
+            return Some(peer.user);
         }
-        // Where we may not look at an HAProxy, it may be any socket of its user's.
-        let may_hold = |it: &ProcessId| {
-            holds(*it, found).unwrap_or_else(|| it.user() == Some(found.user) && !is_master(*it))
+        // If an HAProxy cannot be inspected, assume that it may own any socket of its user.
+        let may_hold = |process: &ProcessId| {
+            holds(*process, peer).unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
-        let is_haproxys = self.haproxies().iter().any(may_hold);
-        // HAProxy may have closed it just before it was looked at.
-        (!is_haproxys && far_end(stream) == Some(found)).then_some(found.user)
+        let is_from_haproxy = self.haproxies().iter().any(may_hold);
+        // HAProxy may have closed the socket just before it was inspected.
+        (!is_from_haproxy && far_end(stream) == Some(peer)).then_some(peer.user)
     }
 
-    /// The HAProxies of this machine, others than this node's too, and processes that finish.
+    /// Returns all HAProxy processes on this machine, including old processes and those of other nodes.
     fn haproxies(&self) -> Vec<ProcessId> {
-        let is_one = |it: &ProcessId| is_haproxy(*it) || started_with(*it).is_some();
-        let mut found: Vec<_> = all().filter(is_one).collect();
+        let is_any_haproxy = |process: &ProcessId| is_haproxy(*process) || started_with(*process).is_some();
+        let mut processes: Vec<_> = all().filter(is_any_haproxy).collect();
         if self.settings().process.is_service() {
-            // Whatever its program is called.
-            found.extend(self.service_processes());
+            // The service's binary may have any name.
+            processes.extend(self.service_processes());
         }
-        found
+        processes
     }
 }

@@ -1,5 +1,5 @@
-//! What a handover needs before anything is touched: what stands in the way of each strategy, the choice, the kernel's
-//! setting, and firewall rules that do nothing yet.
+//! Prepares a handover without affecting traffic: determines which strategies are available, chooses one, enables
+//! socket migration in the kernel, and installs inactive firewall rules.
 
 use hafleet_model::with_causes;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::handover::{
 use crate::process::{find_ours, listening};
 use crate::runtime::RuntimeSocket;
 
-/// A handover that can begin.
+/// A handover that is ready to start.
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) choice: Choice,
@@ -22,7 +22,7 @@ pub(super) struct Prepared {
 }
 
 impl Prepared {
-    /// Lets everything through again.
+    /// Stops holding or dropping new connections.
     pub(super) async fn close_window(&mut self) -> Result<(), FirewallError> {
         match &mut self.window {
             Some(window) => window.close().await,
@@ -32,8 +32,8 @@ impl Prepared {
 }
 
 impl Inspector {
-    /// What stands in the way of each strategy at a reload from what runs to the configuration `next`, or to one like
-    /// that which runs.
+    /// Determines the obstacle, if any, to each strategy for a reload to the configuration `next`. Without `next`, it
+    /// assumes a reload to the running configuration.
     pub(super) async fn situation(&self, next: Option<&str>) -> Situation {
         let settings = self.settings();
         let firewall = handover::firewall_obstacle(settings.firewall);
@@ -49,15 +49,15 @@ impl Inspector {
         if !settings.process.is_service() {
             return situation;
         }
-        let by_itself = || {
+        let service_obstacle = || {
             (settings.handover == HandoverChoice::Auto)
                 .then(|| "the service performs its own handover".to_owned())
         };
         Situation {
             passing: Some("HAProxy is started by the service, not by the agent".to_owned()),
             sharing: None,
-            holding: by_itself().or(situation.holding),
-            dropping: by_itself().or(situation.dropping),
+            holding: service_obstacle().or(situation.holding),
+            dropping: service_obstacle().or(situation.dropping),
             ..situation
         }
     }
@@ -66,11 +66,11 @@ impl Inspector {
         let Some(current) = self.alive() else {
             return Some("HAProxy is not running".to_owned());
         };
-        let answer = RuntimeSocket::new(&current.socket).info().await;
-        answer.err().map(|error| with_causes(&error))
+        let response = RuntimeSocket::new(&current.socket).info().await;
+        response.err().map(|error| with_causes(&error))
     }
 
-    /// How the next reload would hand over, in words for status.
+    /// Describes how the next reload would hand over, for the node's status.
     pub(super) async fn next_handover(&self) -> String {
         if self.alive().is_none() {
             return "not needed: HAProxy is not running".to_owned();
@@ -84,23 +84,24 @@ impl Inspector {
 }
 
 impl Proxy {
-    /// Chooses how `old` hands over to the configuration `next`, and prepares it. Where nobody asked for a strategy by
-    /// name, one that cannot be prepared is a reason to take the next best. `not_passing` is why sockets cannot be passed,
-    /// if that was tried.
+    /// Chooses and prepares the handover from `old` to the configuration `next`. In `auto` mode, a strategy that cannot
+    /// be prepared falls back to the next best.
+    ///
+    /// `passing_failure` is the reason why an earlier attempt to pass the sockets failed.
     pub(super) async fn prepare_handover(
         &self,
         old: &Current,
         next: &str,
-        not_passing: Option<String>,
+        passing_failure: Option<String>,
     ) -> Result<Prepared, HandoverError> {
-        let asked = self.inspector.settings().handover;
+        let requested = self.inspector.settings().handover;
         let mut situation = self.inspector.situation(Some(next)).await;
-        situation.passing = not_passing.or(situation.passing);
+        situation.passing = passing_failure.or(situation.passing);
         loop {
-            let choice = handover::choose(asked, &situation)?;
+            let choice = handover::choose(requested, &situation)?;
             match self.prepare(&choice, old).await {
                 Ok(window) => return Ok(Prepared { choice, window }),
-                Err(error) if asked == HandoverChoice::Auto => {
+                Err(error) if requested == HandoverChoice::Auto => {
                     let reason = with_causes(&error);
                     tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
                     match error {
@@ -133,7 +134,7 @@ impl Proxy {
         let chain = handover::chain_name(&self.node().id);
         let sockets = listening(old.process).unwrap_or_default();
         let sockets: Vec<_> = sockets.iter().map(|socket| socket.address).collect();
-        let mut refused = None;
+        let mut first_error = None;
         for kind in self.inspector.settings().firewall.candidates() {
             if let Err(error) = mark(self.inspector.files(), *kind) {
                 return Err(HandoverError::Mark(error));
@@ -147,22 +148,22 @@ impl Proxy {
                         reason,
                         "this firewall cannot hold or drop new connections"
                     );
-                    refused = refused.or(Some(error));
+                    first_error = first_error.or(Some(error));
                 }
             }
         }
-        let nothing = || FirewallError::Queue(std::io::ErrorKind::Unsupported.into());
-        Err(refused.unwrap_or_else(nothing).into())
+        let unsupported = || FirewallError::Queue(std::io::ErrorKind::Unsupported.into());
+        Err(first_error.unwrap_or_else(unsupported).into())
     }
 
-    /// Takes away what handovers have left in the firewall.
+    /// Removes the firewall rules left by handovers.
     pub(super) async fn sweep_firewall(&self) {
         let chain = handover::chain_name(&self.node().id);
         sweep_firewall(self.inspector.files(), &chain).await;
     }
 }
 
-/// Notes that `kind` may hold rules of ours from now on.
+/// Records in the marker file that the firewall `kind` may contain handover rules.
 fn mark(files: &Files, kind: FirewallChoice) -> Result<(), files::FileError> {
     let path = files.firewall_mark();
     let marked = files::read(&path)?.unwrap_or_default();
@@ -172,8 +173,8 @@ fn mark(files: &Files, kind: FirewallChoice) -> Result<(), files::FileError> {
     files::write(&path, &format!("{marked}{}\n", kind.as_str()))
 }
 
-/// Takes away what the mark tells of. It stays while something is left, as when another program holds the firewall's
-/// lock; what is left is not armed, and the next look goes on.
+/// Removes the rules from every firewall that the marker file lists. The marker is kept while rules remain, for example
+/// because another program holds the firewall's lock. Such rules are inactive, and the next call retries.
 pub(super) async fn sweep_firewall(files: &Files, chain: &str) {
     let path = files.firewall_mark();
     let Ok(Some(marked)) = files::read(&path) else {
@@ -187,9 +188,9 @@ pub(super) async fn sweep_firewall(files: &Files, chain: &str) {
         FirewallChoice::Nft,
     ];
     for kind in kinds {
-        // An empty mark is one of an earlier version, which knew only iptables.
-        let is_old = marked.trim().is_empty() && kind == FirewallChoice::Iptables;
-        if is_old || marked.lines().any(|line| line == kind.as_str()) {
+        // Older agents supported only iptables and wrote an empty marker.
+        let is_legacy = marked.trim().is_empty() && kind == FirewallChoice::Iptables;
+        if is_legacy || marked.lines().any(|line| line == kind.as_str()) {
             is_clean &= Firewall::remove(kind, chain).await;
         }
     }
@@ -202,16 +203,16 @@ pub(super) async fn sweep_firewall(files: &Files, chain: &str) {
     }
 }
 
-/// Where an agent died in the middle of a handover, one of two processes is about to be ended without one: what waits in its
-/// sockets goes to the other, if the kernel can be had for it.
-pub(super) fn spare_strays(files: &Files, asked: HandoverChoice) {
-    let may_migrate = matches!(asked, HandoverChoice::Auto | HandoverChoice::Migrate);
+/// Enables socket migration if an agent died during a handover. One of the two processes is about to be stopped without
+/// a handover, and migration moves its queued connections to the other.
+pub(super) fn spare_strays(files: &Files, requested: HandoverChoice) {
+    let may_migrate = matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate);
     if may_migrate && find_ours(files).len() > 1 {
         let _ = handover::enable_migration();
     }
 }
 
-/// Why a process of the configuration `text` cannot listen beside another on the same ports.
+/// Returns the reason why a process with the configuration `text` cannot share its ports with another process.
 pub(super) fn sharing_obstacle(text: &str) -> Option<String> {
     let is_forbidden = text
         .lines()
@@ -219,7 +220,7 @@ pub(super) fn sharing_obstacle(text: &str) -> Option<String> {
     is_forbidden.then(|| "the configuration has noreuseport".to_owned())
 }
 
-/// Where the configuration that `path` names is, in whole: processes are known by it.
+/// Canonicalizes the directory part of `path`. Processes are identified by the full path of their configuration.
 pub(super) fn whole(path: &Path) -> std::path::PathBuf {
     let dir = path.parent().and_then(|dir| dir.canonicalize().ok());
     match (dir, path.file_name()) {

@@ -1,5 +1,8 @@
-//! Replacing a process by a new one: start beside, verify, note, and only then let the old one finish (invariant I10). Where two
-//! cannot listen at once, the old one closes its sockets first, and comes back if the new one does not start.
+//! Reloads HAProxy by replacing its process.
+//!
+//! The new process is started, verified and recorded before the old one is soft-stopped (I10). If the two cannot listen
+//! at the same time, the old process closes its sockets first, and its configuration is restarted if the new process
+//! fails.
 
 use hafleet_model::with_causes;
 use std::path::{Path, PathBuf};
@@ -22,29 +25,30 @@ use crate::process::{Attempt, ProcessId, StartError, attempt};
 use crate::render::{Listener, Rendered};
 use crate::warming::Warming;
 
-/// How long an old process may take to close its listening sockets. It takes less than 1 ms unless the machine is starved.
+/// How long an old process may take to close its listening sockets. It needs less than 1 ms unless the machine is
+/// overloaded.
 pub(super) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a new process that failed may take to close its sockets softly, before it is killed.
+/// How long a failed new process may take to close its sockets before it is killed.
 const GIVE_UP_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What is to run next.
+/// The configuration and identity of the process that is about to start.
 #[derive(Debug)]
 pub(super) struct Next<'a> {
     pub(super) rendered: &'a Rendered,
-    /// What the new process will have been brought to.
+    /// The applied configuration to record for the new process.
     pub(super) known: Arc<Known>,
     pub(super) revision: Revision,
     pub(super) generation: u64,
     pub(super) socket: PathBuf,
-    /// The whole file.
+    /// The complete configuration file.
     pub(super) text: String,
-    /// What of it the process has to do without for now.
+    /// The binds that are currently unavailable and must be omitted.
     pub(super) obstacles: Obstacles,
 }
 
 impl Next<'_> {
-    /// The file that the process is started with.
+    /// Returns the configuration file without the unavailable binds.
     pub(super) fn possible(&self) -> String {
         self.obstacles.leave_out(&self.text)
     }
@@ -71,7 +75,8 @@ impl Next<'_> {
 }
 
 impl Proxy {
-    /// Starts a process for `rendered` and lets the one before it finish. Returns how it handed over.
+    /// Validates `rendered`, starts a process for it and soft-stops the previous one. Returns a description of the
+    /// handover.
     pub(super) async fn replace(
         &mut self,
         rendered: &Rendered,
@@ -79,7 +84,7 @@ impl Proxy {
     ) -> Result<Option<String>, ApplyError> {
         self.stopwatch.begin("check with HAProxy");
         self.inspector.check_once(rendered).await?;
-        let taken = self.taken(rendered)?;
+        let conflicts = self.taken(rendered)?;
         self.stopwatch.begin("prepare the handover");
         self.generation += 1;
         let socket = self.inspector.files().socket(self.generation);
@@ -90,17 +95,17 @@ impl Proxy {
             known: Arc::new(Known::of(rendered).having_read(self.inspector.files_read(rendered))),
             revision,
             generation: self.generation,
-            obstacles: without(&text, &taken),
+            obstacles: without(&text, &conflicts),
             text,
             socket,
         })
         .await
     }
 
-    /// Starts the process that `next` says, and lets the one before it finish.
+    /// Starts the process described by `next` and soft-stops the previous one.
     pub(super) async fn hand_over(&mut self, next: Next<'_>) -> Result<Option<String>, ApplyError> {
         let old = self.inspector.alive();
-        // What it has counted so far goes with it.
+        // Read the blocklist counters now, because they are lost with the old process.
         Blocker::new(self.inspector()).refused().await;
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
@@ -112,12 +117,12 @@ impl Proxy {
         replaced
     }
 
-    /// Packages are upgraded while agents run: the program may be another by now, or none.
+    /// Checks that the binary is still usable. A package upgrade can replace or remove it while the agent is running.
     pub(super) async fn look_at_binary(&self) -> Result<(), ApplyError> {
-        let known = self.binary();
-        let found = Binary::find(Some(&known.path)).await?;
-        if found.version != known.version {
-            let (from, to) = (known.version, found.version);
+        let original = self.binary();
+        let installed = Binary::find(Some(&original.path)).await?;
+        if installed.version != original.version {
+            let (from, to) = (original.version, installed.version);
             tracing::info!(%from, %to, "the HAProxy binary has changed; the new process uses the new version");
         }
         Ok(())
@@ -132,10 +137,10 @@ impl Proxy {
             Some(old) => Some(self.prepare_handover(old, &next.text, None).await?),
             None => None,
         };
-        let may_stop = prepared.as_ref().is_some_and(|prepared| {
-            let is_choosing = self.inspector.settings().handover == HandoverChoice::Auto;
+        let may_fall_back = prepared.as_ref().is_some_and(|prepared| {
+            let is_auto = self.inspector.settings().handover == HandoverChoice::Auto;
             let is_passing = prepared.choice.strategy == Strategy::PassFds;
-            is_choosing && is_passing && sharing_obstacle(&next.text).is_some()
+            is_auto && is_passing && sharing_obstacle(&next.text).is_some()
         });
         self.inspector.files().replace_config(&next.possible())?;
         let mut replaced = match (prepared, &old) {
@@ -144,12 +149,13 @@ impl Proxy {
             }
             (prepared, old) => self.replace_beside(next, prepared.zip(old.as_ref())).await,
         };
-        // Not every socket finds its place in the new process, and here none may be opened beside.
-        if let (Err(ApplyError::Start(StartError::Refused(words))), Some(old), true) =
-            (&replaced, &old, may_stop)
+        // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Stop the
+        // old process first.
+        if let (Err(ApplyError::Start(StartError::Refused(diagnostics))), Some(old), true) =
+            (&replaced, &old, may_fall_back)
         {
-            let why = format!("the new process did not accept the sockets: {words}");
-            replaced = match self.prepare_handover(old, &next.text, Some(why)).await {
+            let reason = format!("the new process did not accept the sockets: {diagnostics}");
+            replaced = match self.prepare_handover(old, &next.text, Some(reason)).await {
                 Ok(prepared) => self.replace_stopped(next, old, prepared).await,
                 Err(error) => Err(error.into()),
             };
@@ -160,35 +166,36 @@ impl Proxy {
         replaced
     }
 
-    /// The new process starts while the old one serves.
+    /// Starts the new process while the old one is still serving.
     async fn replace_beside(
         &mut self,
         next: &Next<'_>,
-        before: Option<(Prepared, &Current)>,
+        handover_from: Option<(Prepared, &Current)>,
     ) -> Result<Option<String>, ApplyError> {
-        let passing = before
+        let source_socket = handover_from
             .as_ref()
             .filter(|(prepared, _)| prepared.choice.strategy == Strategy::PassFds)
             .map(|(_, old)| old.socket.clone());
         self.stopwatch.begin("start the new process");
         let process = self
-            .start(next.rendered, next.generation, passing.as_deref())
+            .start(next.rendered, next.generation, source_socket.as_deref())
             .await?;
         self.stopwatch.begin("wait until it serves");
         self.verify(next, process).await?;
         self.stopwatch.begin("note what runs");
-        if let Some((_, old)) = &before {
-            // Before it is the old one: its clients are counted at every moment.
+        if let Some((_, old)) = &handover_from {
+            // Open the statistics session before the switch, so that the old process's clients are counted without a
+            // gap.
             self.inspector.old_stats().expect(old).await;
         }
         self.take_over(next, process).await?;
-        // From here on the new one serves, so that a failure is a remark.
-        let Some((mut prepared, old)) = before else {
+        // The new process is serving, so later failures are reported but do not fail the apply.
+        let Some((mut prepared, old)) = handover_from else {
             return Ok(None);
         };
         self.stopwatch.begin("have the old process close its ports");
         let settle = self.inspector.settings().settle;
-        let closed = handover::close_sockets(
+        let close_result = handover::close_sockets(
             old.process,
             prepared.window.as_mut(),
             settle,
@@ -196,13 +203,13 @@ impl Proxy {
             settle + ARMED + CLOSE_DEADLINE,
         )
         .await;
-        let shut = prepared.close_window().await;
+        let window_result = prepared.close_window().await;
         self.retire(old.process, old.generation);
-        Ok(Some(words(&prepared, old.process, closed, shut)))
+        Ok(Some(words(&prepared, old.process, close_result, window_result)))
     }
 
-    /// The old process closes its sockets, and then the new one starts. New connections wait meanwhile, if the strategy has
-    /// a way to make them.
+    /// Closes the old process's sockets and then starts the new process. New connections are delayed meanwhile if the
+    /// strategy supports it.
     async fn replace_stopped(
         &mut self,
         next: &Next<'_>,
@@ -212,16 +219,16 @@ impl Proxy {
         self.stopwatch.begin("have the old process close its ports");
         self.inspector.old_stats().expect(old).await;
         let settings = self.inspector.settings();
-        let longest = settings.settle + ARMED + CLOSE_DEADLINE + settings.start_timeout;
-        let closed = handover::close_sockets(
+        let max_window = settings.settle + ARMED + CLOSE_DEADLINE + settings.start_timeout;
+        let close_result = handover::close_sockets(
             old.process,
             prepared.window.as_mut(),
             settings.settle,
             CLOSE_DEADLINE,
-            longest,
+            max_window,
         )
         .await;
-        if let Err(error @ HandoverError::Signal { .. }) = closed {
+        if let Err(error @ HandoverError::Signal { .. }) = close_result {
             let _ = prepared.close_window().await;
             return Err(error.into());
         }
@@ -231,7 +238,7 @@ impl Proxy {
         if started.is_err() {
             self.bring_back(next, old).await;
         }
-        let shut = prepared.close_window().await;
+        let window_result = prepared.close_window().await;
         let process = started?;
         self.stopwatch.begin("wait until it serves");
         let served = match self.verify(next, process).await {
@@ -242,10 +249,10 @@ impl Proxy {
             self.bring_back(next, old).await;
             return Err(error);
         }
-        Ok(Some(words(&prepared, old.process, closed, shut)))
+        Ok(Some(words(&prepared, old.process, close_result, window_result)))
     }
 
-    /// Starts the last good configuration anew, whose process has closed its sockets.
+    /// Restarts the last good configuration after its process has closed its sockets.
     async fn bring_back(&mut self, next: &Next<'_>, old: &Current) {
         self.restore_file();
         let launched = self.start(next.rendered, old.generation, None);
@@ -265,28 +272,29 @@ impl Proxy {
         self.current.send_replace(current);
     }
 
-    /// The ports of `rendered` that the new process is to do without, since other programs have them. What HAProxy has already,
-    /// nobody has taken from it.
+    /// Returns the listeners of `rendered` that must be omitted because other programs use their ports. Ports that
+    /// HAProxy already holds are not checked.
     ///
     /// # Errors
-    /// Where nothing would be left to serve.
+    /// Fails if no listener would remain.
     fn taken(&self, rendered: &Rendered) -> Result<Vec<(Listener, String)>, StartError> {
         let held = self.current.borrow().clone();
         let held = held.map(|current| current.listeners).unwrap_or_default();
-        let taken = self.inspector.taken(rendered.listeners(), &held);
-        if taken.is_empty() || taken.len() < rendered.listeners().len() {
-            return Ok(taken);
+        let conflicts = self.inspector.taken(rendered.listeners(), &held);
+        if conflicts.is_empty() || conflicts.len() < rendered.listeners().len() {
+            return Ok(conflicts);
         }
-        let findings = self.inspector.taken_ports(rendered, &held);
-        Err(StartError::Refused(Findings(findings)))
+        let diagnostics = self.inspector.taken_ports(rendered, &held);
+        Err(StartError::Refused(Findings(diagnostics)))
     }
 
-    /// The processes that we or the service have started.
+    /// Returns the processes that the agent or the service has started.
     pub(super) fn ours(&self) -> Vec<ProcessId> {
         self.inspector.ours()
     }
 
-    /// Starts the process of `generation`, whose configuration `rendered` became; when it is there, it listens.
+    /// Starts the process of `generation` from the configuration file. On success, the process is listening. `rendered`
+    /// is used to map errors to spec paths.
     async fn start(
         &self,
         rendered: &Rendered,
@@ -303,22 +311,22 @@ impl Proxy {
             is_lenient: false,
             deadline: self.inspector.settings().start_timeout,
         });
-        let refused = |words: String| StartError::refused(&words, &config, rendered);
-        attempted.await?.map_err(refused)
+        let to_error = |output: String| StartError::refused(&output, &config, rendered);
+        attempted.await?.map_err(to_error)
     }
 
-    /// Waits until the process serves; one that does not is ended.
+    /// Waits until `process` is serving, and stops it if it fails to.
     async fn verify(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), VerifyError> {
-        let deadline = self.inspector.settings().verify_timeout;
-        let verified = verify::comes_to_serve(process, &next.socket, deadline, || ()).await;
+        let timeout = self.inspector.settings().verify_timeout;
+        let verified = verify::comes_to_serve(process, &next.socket, timeout, || ()).await;
         if verified.is_err() {
             self.give_up(process, next.generation).await;
         }
         verified
     }
 
-    /// Notes that `process` is the one that serves, before another is told to finish: whoever dies now leaves one that
-    /// serves. One that cannot be noted is ended.
+    /// Records `process` as active, or stops it if that fails. This precedes the soft stop of the old process, so a
+    /// process is still serving if the agent dies at any point.
     async fn take_over(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), ApplyError> {
         let current = next.current(process);
         if let Err(error) = self.note_whole(next, &current) {
@@ -329,7 +337,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Notes what runs, with the whole file: what it was started without is in it again when it can be had.
+    /// Persists the applied state with the complete configuration file, so that omitted binds can be restored once they
+    /// are available.
     pub(super) fn note_whole(&self, next: &Next<'_>, current: &Current) -> Result<(), ApplyError> {
         if !next.obstacles.is_empty() {
             self.inspector.files().put_config(&next.text)?;
@@ -337,39 +346,40 @@ impl Proxy {
         self.note(current, next.revision, &next.text)
     }
 
-    /// Ends a new process that is not wanted. Softly, since it may have accepted connections already.
+    /// Stops a failed new process. It tries a soft stop first, because the process may already have accepted
+    /// connections.
     async fn give_up(&mut self, process: ProcessId, generation: u64) {
-        let (none, at_once) = (None, Duration::ZERO);
-        let closed =
-            handover::close_sockets(process, none, at_once, GIVE_UP_DEADLINE, at_once).await;
-        if !matches!(closed, Ok(true)) {
+        let (no_window, no_delay) = (None, Duration::ZERO);
+        let close_result =
+            handover::close_sockets(process, no_window, no_delay, GIVE_UP_DEADLINE, no_delay).await;
+        if !matches!(close_result, Ok(true)) {
             let _ = process.signal(Signal::KILL);
         }
         self.retire(process, generation);
     }
 }
 
-/// The binds of `text` at the ports that are `taken`.
-fn without(text: &str, taken: &[(Listener, String)]) -> Obstacles {
+/// Returns the binds of `text` that use the ports in `conflicts`, and logs each one.
+fn without(text: &str, conflicts: &[(Listener, String)]) -> Obstacles {
     let mut obstacles = Obstacles::default();
-    if !taken.is_empty() {
-        add_binds(&mut obstacles, text, taken);
+    if !conflicts.is_empty() {
+        add_binds(&mut obstacles, text, conflicts);
     }
-    for words in obstacles.words() {
-        tracing::warn!("starting HAProxy without {words}");
+    for bind in obstacles.words() {
+        tracing::warn!("starting HAProxy without {bind}");
     }
     obstacles
 }
 
-/// How an old process handed over, with what went wrong at it.
+/// Describes a completed handover, including any errors during it.
 pub(super) fn words(
     prepared: &Prepared,
     old: ProcessId,
-    closed: Result<bool, HandoverError>,
-    shut: Result<(), FirewallError>,
+    close_result: Result<bool, HandoverError>,
+    window_result: Result<(), FirewallError>,
 ) -> String {
     let choice = prepared.choice.to_string();
-    match (closed, shut) {
+    match (close_result, window_result) {
         (Ok(true), Ok(())) => choice,
         (Ok(true), Err(error)) => format!("{choice}; but {}", with_causes(&error)),
         (Ok(false), _) => format!(

@@ -1,8 +1,8 @@
-//! Bringing back what HAProxy ran last, without anybody who would know what it should run now.
+//! Restarts HAProxy with its last configuration, without needing the fleet's spec.
 //!
-//! The notes and the configuration on disk are enough. What of it cannot be had at the moment is left out, so that clients of
-//! the rest are served: a port that another program has, an address that is not there yet, a certificate that is gone. It is
-//! said, and brought back when it can be.
+//! The applied state and the configuration on disk are sufficient. Unavailable parts are omitted so that the rest can
+//! serve: a port used by another program, an address that is not assigned yet, or a missing certificate. Omissions are
+//! reported, and are restored once they become available.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,37 +27,36 @@ use crate::render::{MAPS, Prelude, Rendered};
 use crate::runtime::{AdminState, RuntimeError, RuntimeSocket};
 use crate::warming::Warming;
 
-/// How often HAProxy may be refused for something that can be left out, until the rest is given up.
+/// The maximum number of start attempts, each of which omits more of the configuration.
 const MAX_ROUNDS: usize = 8;
-/// The pause after the first restart of an HAProxy that does not stay, doubled after each further one, and the longest.
+/// The backoff after the first restart. It doubles with each consecutive restart, up to [`MAX_BACKOFF`].
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// What was brought back.
+/// The result of restoring the last configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restart {
-    /// The spec's revision, if the notes tell it.
+    /// The spec's revision, if the applied state was readable.
     pub revision: Option<Revision>,
-    /// The process that serves.
+    /// The PID of the active process.
     pub pid: u32,
-    /// What it has to do without for now, and why, a line each.
+    /// The parts of the configuration that were omitted, each with the reason.
     pub left_out: Vec<String>,
-    /// How long it took.
     pub took: Duration,
 }
 
 impl Restart {
-    fn of(current: Current, begun: Instant) -> Self {
+    fn of(current: Current, started_at: Instant) -> Self {
         Self {
             revision: current.revision,
             pid: current.process.pid,
             left_out: current.left_out,
-            took: begun.elapsed(),
+            took: started_at.elapsed(),
         }
     }
 }
 
-/// When what ran last was last started, so that one that ends at once is not started all the time.
+/// Exponential backoff that prevents a crashing HAProxy from being restarted in a tight loop.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
     last: Option<Instant>,
@@ -65,15 +64,15 @@ pub(super) struct Restarts {
 }
 
 impl Restarts {
-    /// Whether the pause after the last attempt is over at `now`.
+    /// Returns whether the backoff after the last attempt has elapsed at `now`.
     fn may_begin(&self, now: Instant) -> bool {
         let doublings = self.in_a_row.saturating_sub(1).min(16);
-        let pause = FIRST_PAUSE.saturating_mul(1 << doublings);
+        let backoff = FIRST_PAUSE.saturating_mul(1 << doublings);
         self.since(now)
-            .is_none_or(|since| since >= pause.min(LONGEST_PAUSE))
+            .is_none_or(|since| since >= backoff.min(LONGEST_PAUSE))
     }
 
-    /// Counts an attempt at `now`. One long after the last is the first of others.
+    /// Records an attempt at `now`. An attempt long after the last one resets the backoff.
     fn begin(&mut self, now: Instant) {
         let is_first = self
             .since(now)
@@ -87,34 +86,34 @@ impl Restarts {
     }
 }
 
-/// What is to run again.
+/// The last configuration, as found on disk.
 struct Last {
     noted: Option<Box<AppliedState>>,
-    /// The file as it is.
+    /// The content of the configuration file.
     text: String,
     generation: u64,
 }
 
-/// A process with as much of a configuration as can be had.
+/// A process started with the available parts of a configuration.
 struct Started {
     process: ProcessId,
     left_out: Vec<String>,
-    /// What it was started with.
+    /// The configuration without the omitted parts.
     possible: String,
 }
 
 impl Proxy {
-    /// Starts what HAProxy ran last, if none runs. None when there was nothing to do: also where nothing has ever run, and where
-    /// the last attempt was a moment ago.
+    /// Starts HAProxy with its last configuration. Returns `None` if HAProxy is already running, has never run, or is
+    /// in restart backoff.
     ///
-    /// Not cancel-safe, as [`Self::carry_out`].
+    /// Like [`Self::execute`], this method is not cancel-safe.
     ///
     /// # Errors
-    /// When HAProxy does not start, or its files cannot be read.
+    /// Fails if HAProxy does not start or its files cannot be read.
     pub async fn restore_last(&mut self) -> Result<Option<Restart>, ApplyError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         self.note_end();
-        if self.inspector.alive().is_some() || !self.restarts.may_begin(begun) {
+        if self.inspector.alive().is_some() || !self.restarts.may_begin(started_at) {
             return Ok(None);
         }
         let last = self.current.borrow().clone();
@@ -125,26 +124,26 @@ impl Proxy {
         let Some(last) = self.last()? else {
             return Ok(None);
         };
-        self.restarts.begin(begun);
+        self.restarts.begin(started_at);
         let restored = match self.inspector.settings().process.is_service() {
             true => self.start_service(&last).await?,
             false => self.start_last(&last).await?,
         };
-        Ok(Some(Restart::of(restored, begun)))
+        Ok(Some(Restart::of(restored, started_at)))
     }
 
-    /// Where HAProxy was restored without a part of its configuration, and that can be had by now, has a process with all of it
-    /// take its place. None when there was nothing to do.
+    /// Reloads HAProxy with its complete configuration once the parts omitted at startup are available. Returns `None`
+    /// if there is nothing to do.
     ///
-    /// Not cancel-safe, as [`Self::carry_out`].
+    /// Like [`Self::execute`], this method is not cancel-safe.
     ///
     /// # Errors
-    /// When it cannot be had after all. What runs goes on.
+    /// Fails if the complete configuration still cannot be started. The running process is not affected.
     pub async fn complete_last(&mut self) -> Result<Option<Restart>, ApplyError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let alive = self.inspector.alive();
         let is_partial = alive.is_some_and(|alive| !alive.left_out.is_empty());
-        if !is_partial || !self.restarts.may_begin(begun) {
+        if !is_partial || !self.restarts.may_begin(started_at) {
             return Ok(None);
         }
         adopt::mend_file(self.inspector.files())?;
@@ -152,24 +151,25 @@ impl Proxy {
         let Some(last) = last.filter(|last| self.inspector.missing(&last.text).is_empty()) else {
             return Ok(None);
         };
-        self.restarts.begin(begun);
+        self.restarts.begin(started_at);
         let restored = self.complete(&last).await?;
-        Ok(Some(Restart::of(restored, begun)))
+        Ok(Some(Restart::of(restored, started_at)))
     }
 
-    /// Whether files are gone of the fleet's certificates that HAProxy had last, since they were in memory.
+    /// Returns whether any fleet certificate of the last configuration is missing on disk, as happens when they were
+    /// kept on a tmpfs.
     pub fn has_lost_certificates(&self) -> bool {
         let last = self.last().ok().flatten();
-        let noted = last.and_then(|last| last.noted);
-        noted.is_some_and(|noted| {
-            let mut files = noted.known.certificates.keys();
+        let recorded = last.and_then(|last| last.noted);
+        recorded.is_some_and(|recorded| {
+            let mut files = recorded.known.certificates.keys();
             files.any(|path| !Path::new(path).exists())
         })
     }
 
     fn last(&self) -> Result<Option<Last>, FileError> {
         let files = self.inspector.files();
-        let noted = match read_applied(files)? {
+        let recorded = match read_applied(files)? {
             Restored::Applied(state) => Some(state),
             Restored::Nothing => return Ok(None),
             Restored::Unreadable(_) => None,
@@ -177,18 +177,19 @@ impl Proxy {
         let Some(text) = files.read_config()? else {
             return Ok(None);
         };
-        let generation = match &noted {
-            Some(noted) => noted.generation,
+        let generation = match &recorded {
+            Some(recorded) => recorded.generation,
             None => generation_in(&text).unwrap_or(self.generation.max(1)),
         };
         Ok(Some(Last {
-            noted,
+            noted: recorded,
             text,
             generation,
         }))
     }
 
-    /// The file with what hafleet itself needs as it is now: directories may have been moved since it was written.
+    /// Returns the last configuration with its prelude and certificate paths updated, in case directories have moved
+    /// since it was written.
     fn refreshed(&self, last: &Last, generation: u64) -> Option<String> {
         let files = self.inspector.files();
         let (prelude, body) = Prelude::part(&last.text)?;
@@ -202,7 +203,7 @@ impl Proxy {
         let certificates = last
             .noted
             .iter()
-            .flat_map(|noted| noted.known.certificates.keys());
+            .flat_map(|recorded| recorded.known.certificates.keys());
         for path in certificates.filter(|path| !Path::new(path).exists()) {
             let moved = self.inspector.certificates().place_of(Path::new(path));
             if let Some(moved) = moved.filter(|moved| moved.exists()) {
@@ -218,25 +219,25 @@ impl Proxy {
         Some(format!("{prelude}{body}"))
     }
 
-    /// Starts it ourselves: as it would be written now, or else just as it is.
+    /// Starts HAProxy directly. It tries the configuration with updated paths first, and then the unmodified file.
     async fn start_last(&mut self, last: &Last) -> Result<Current, ApplyError> {
         let refreshed = self.refreshed(last, last.generation);
         let refreshed = refreshed.filter(|text| *text != last.text);
-        let mut refused = None;
+        let mut first_error = None;
         for text in refreshed.iter().chain([&last.text]) {
             match self.start_as_far_as_possible(last, text).await {
                 Ok(started) => return Ok(self.take_note(last, started, text).await),
-                Err(error) => refused = refused.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
         let files = self.inspector.files();
         if files.read_config()?.as_ref() != Some(&last.text) {
             files.put_config(&last.text)?;
         }
-        Err(refused.unwrap_or_else(|| nothing_to_start().into()))
+        Err(first_error.unwrap_or_else(|| nothing_to_start().into()))
     }
 
-    /// Starts a process with `text`, without what HAProxy blames.
+    /// Starts a process with `text`, retrying without the parts that HAProxy's errors point to.
     async fn start_as_far_as_possible(
         &self,
         last: &Last,
@@ -245,17 +246,17 @@ impl Proxy {
         let files = self.inspector.files();
         let (config, pid_file) = (files.config(), files.pid_file(last.generation));
         let mut obstacles = Obstacles::default();
-        // HAProxies of one user would share the port.
+        // Check for port conflicts first, because two HAProxy processes of the same user would silently share a port.
         self.inspector.add_taken(&mut obstacles, text);
         let mut unresolved = None;
-        let mut words = String::new();
+        let mut output = String::new();
         for _ in 0..MAX_ROUNDS {
-            let possible = obstacles.leave_out(text);
-            // Nothing is written where nothing differs: the disk may be full.
+            let startup_text = obstacles.leave_out(text);
+            // Avoid unnecessary writes, because the disk may be full.
             match files.read_config()? {
-                Some(there) if there == possible => {}
-                Some(there) if there == last.text => files.replace_config(&possible)?,
-                _ => files.put_config(&possible)?,
+                Some(on_disk) if on_disk == startup_text => {}
+                Some(on_disk) if on_disk == last.text => files.replace_config(&startup_text)?,
+                _ => files.put_config(&startup_text)?,
             }
             let started = attempt(Attempt {
                 binary: &self.binary().path,
@@ -265,34 +266,35 @@ impl Proxy {
                 is_lenient: unresolved.is_some(),
                 deadline: self.inspector.settings().start_timeout,
             });
-            words = match started.await? {
+            output = match started.await? {
                 Ok(process) => {
-                    if possible != text {
+                    if startup_text != text {
                         files.put_config(text)?;
                     }
-                    let left_out = obstacles.words().into_iter().chain(unresolved);
+                    let omitted = obstacles.words().into_iter().chain(unresolved);
                     return Ok(Started {
                         process,
-                        left_out: left_out.collect(),
-                        possible,
+                        left_out: omitted.collect(),
+                        possible: startup_text,
                     });
                 }
-                Err(words) => words,
+                Err(output) => output,
             };
-            if obstacles.add_blamed(text, &config, &words) {
+            if obstacles.add_blamed(text, &config, &output) {
                 continue;
             }
-            if unresolved.is_some() || !words.contains("could not resolve address") {
+            if unresolved.is_some() || !output.contains("could not resolve address") {
                 break;
             }
             unresolved = Some("servers whose names cannot be resolved".to_owned());
         }
         let rendered = Rendered::from_text(text, "");
-        Err(StartError::refused(&words, &config, &rendered).into())
+        Err(StartError::refused(&output, &config, &rendered).into())
     }
 
-    /// Has the service start it: as it is, since whoever boots the machine may be starting it just now, and only if that fails
-    /// without what stands in the way. HAProxy's words are not to be had here.
+    /// Starts HAProxy through the service. The complete configuration is tried first, because the init system may be
+    /// starting it at the same time. If that fails, unavailable parts are omitted. HAProxy's error output is not
+    /// available in this mode.
     async fn start_service(&mut self, last: &Last) -> Result<Current, ApplyError> {
         let files = self.inspector.files();
         let settings = self.inspector.settings();
@@ -304,7 +306,7 @@ impl Proxy {
             files.replace_config(&text)?;
         }
         if let Some(command) = settings.process.forgive() {
-            // One that has failed too often is not started otherwise; where it has not, there is nothing to forgive.
+            // A service that has failed too often does not start until it is reset. Otherwise the reset is harmless.
             let _ = call_service(&command, settings.start_timeout).await;
         }
         let mut process = self.have_taken(Ask::Start, &socket).await;
@@ -312,34 +314,34 @@ impl Proxy {
         if process.is_err() {
             obstacles = self.inspector.missing(&text);
         }
-        let possible = obstacles.leave_out(&text);
+        let startup_text = obstacles.leave_out(&text);
         if !obstacles.is_empty() {
-            files.replace_config(&possible)?;
+            files.replace_config(&startup_text)?;
             process = self.have_taken(Ask::Start, &socket).await;
             files.put_config(&text)?;
         }
         let started = Started {
             process: process?,
             left_out: obstacles.words(),
-            possible,
+            possible: startup_text,
         };
         Ok(self.take_note(last, started, &text).await)
     }
 
-    /// Has a process with all of it take the place of the one that serves a part.
+    /// Replaces the process that runs a partial configuration with one that runs all of it.
     async fn complete(&mut self, last: &Last) -> Result<Current, ApplyError> {
         self.generation += 1;
         let generation = self.generation;
         let text = self.refreshed(last, generation);
-        let (text, noted) = text.zip(last.noted.as_ref()).ok_or_else(nothing_to_start)?;
+        let (text, recorded) = text.zip(last.noted.as_ref()).ok_or_else(nothing_to_start)?;
         let body = Prelude::part(&text).map_or(text.as_str(), |(_, body)| body);
         let rendered = Rendered::from_text(body, "");
         let next = Next {
             rendered: &rendered,
             known: Arc::new(
-                Known::clone(&noted.known).having_read(self.inspector.files_read(&rendered)),
+                Known::clone(&recorded.known).having_read(self.inspector.files_read(&rendered)),
             ),
-            revision: noted.revision,
+            revision: recorded.revision,
             generation,
             socket: self.inspector.files().socket(generation),
             text: text.clone(),
@@ -352,19 +354,19 @@ impl Proxy {
         Ok(current)
     }
 
-    /// Notes the process, and asks of its servers again what was asked of the one before.
+    /// Records the restored process as active and reapplies the admin states of its servers.
     async fn take_note(&mut self, last: &Last, started: Started, text: &str) -> Current {
-        let noted = last.noted.as_ref();
-        let usual = || self.inspector.files().socket(last.generation);
-        let possible = Rendered::from_text(&started.possible, "");
-        let files = self.inspector.files_read(&possible);
-        let listeners = possible.listeners().to_vec();
+        let recorded = last.noted.as_ref();
+        let default_socket = || self.inspector.files().socket(last.generation);
+        let startup_text = Rendered::from_text(&started.possible, "");
+        let files = self.inspector.files_read(&startup_text);
+        let listeners = startup_text.listeners().to_vec();
         let current = Current {
             process: started.process,
             generation: last.generation,
-            socket: socket_in(text).unwrap_or_else(usual),
-            known: noted.map(|noted| Arc::new(Known::clone(&noted.known).having_read(files))),
-            revision: noted.map(|noted| noted.revision),
+            socket: socket_in(text).unwrap_or_else(default_socket),
+            known: recorded.map(|recorded| Arc::new(Known::clone(&recorded.known).having_read(files))),
+            revision: recorded.map(|recorded| recorded.revision),
             sockets: verify::sockets(started.process, &listeners),
             listeners: listeners.into(),
             warming: Warming::default(),
@@ -382,32 +384,33 @@ impl Proxy {
         current
     }
 
-    /// A drain has no word in the configuration, nor has a maintenance where a line is quoted.
+    /// Reapplies the recorded admin states. The configuration cannot express a drain, nor maintenance for a server line
+    /// that uses quoting.
     async fn ask_again(&self, current: &Current) {
-        let asked = current
+        let steps = current
             .known
             .as_deref()
             .map(states_asked)
             .unwrap_or_default();
-        if asked.is_empty() {
+        if steps.is_empty() {
             return;
         }
         let socket = RuntimeSocket::new(&current.socket);
-        if let Err(error) = tell(&socket, &asked).await {
+        if let Err(error) = tell(&socket, &steps).await {
             tracing::warn!(error = %with_causes(&error), "failed to restore admin states; drained or disabled servers may receive requests");
         }
     }
 }
 
-/// What was asked of servers other than to serve.
-fn states_asked(known: &Known) -> Vec<Step> {
-    let asked = known.admin.iter().filter_map(|(target, state)| {
+/// Returns the steps that restore all admin states other than `ready`.
+fn states_asked(applied: &Known) -> Vec<Step> {
+    let steps = applied.admin.iter().filter_map(|(target, state)| {
         let (backend, server) = target.split_once('/')?;
         let target = Target::new(backend, server);
         let state = *state;
         (state != AdminState::Ready).then_some(Step::SetState { target, state })
     });
-    asked.collect()
+    steps.collect()
 }
 
 async fn tell(socket: &RuntimeSocket, steps: &[Step]) -> Result<(), RuntimeError> {
@@ -420,18 +423,18 @@ async fn tell(socket: &RuntimeSocket, steps: &[Step]) -> Result<(), RuntimeError
     Ok(())
 }
 
-/// Somebody has removed the configuration, or put another in its place, since it was looked at.
+/// Returns the error for a configuration file that was removed or replaced externally since it was inspected.
 fn nothing_to_start() -> StartError {
     let message = "the configuration file was changed outside hafleet";
     StartError::Refused(Finding::new("", message).into())
 }
 
-/// The runtime socket that `text` names.
+/// Returns the runtime socket in the prelude of `text`.
 fn socket_in(text: &str) -> Option<std::path::PathBuf> {
     Prelude::value(Prelude::part(text)?.0, "stats socket")
 }
 
-/// The generation of the process for which `text` was written.
+/// Returns the generation of the process for which `text` was written.
 fn generation_in(text: &str) -> Option<u64> {
     let socket = socket_in(text)?;
     let name = socket.file_name()?.to_str()?;
@@ -444,20 +447,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_does_not_stay_is_started_less_and_less_often() {
-        let begun = Instant::now();
+    fn repeated_restarts_back_off_exponentially() {
+        let started_at = Instant::now();
         let mut restarts = Restarts::default();
-        let mut begin = |second| {
-            let now = begun + Duration::from_secs(second);
-            let may_begin = restarts.may_begin(now);
-            if may_begin {
+        let mut try_start = |second| {
+            let now = started_at + Duration::from_secs(second);
+            let is_ready = restarts.may_begin(now);
+            if is_ready {
                 restarts.begin(now);
             }
-            may_begin
+            is_ready
         };
-        let starts: Vec<_> = (0..600).filter(|second| begin(*second)).collect();
+        let starts: Vec<_> = (0..600).filter(|second| try_start(*second)).collect();
         assert_eq!(starts[..7], [0, 1, 3, 7, 15, 31, 63]);
         assert!(starts.len() < 20, "{starts:?}");
-        assert!(begin(2_000) && begin(2_001), "a long uptime resets the backoff");
+        assert!(try_start(2_000) && try_start(2_001), "a long uptime resets the backoff");
     }
 }

@@ -1,4 +1,4 @@
-//! Changing a process that goes on running.
+//! Applies a plan to the running process through the Runtime API.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,16 +17,15 @@ use crate::plan::{self, Known, Plan, Step, Target};
 use crate::render::{GIVEN_DIR, Rendered};
 use crate::runtime::{AdminState, Command, Patterns, RuntimeError, RuntimeSocket, Session};
 
-/// How long a command may take to have its effect.
+/// How long an accepted command may take to have an effect.
 const EFFECT_DEADLINE: Duration = Duration::from_secs(1);
 const EFFECT_PAUSE: Duration = Duration::from_millis(10);
 
 impl Proxy {
-    /// Carries out a plan that keeps the process. Returns the plan that was carried out, or one to reload where HAProxy
-    /// would not have it.
+    /// Executes a plan that needs no reload. Returns that plan, or a reload plan if a step failed.
     ///
-    /// The file is written before HAProxy is told, so that whoever dies in between leaves a file that the notes do not
-    /// speak of, and that is taken back.
+    /// The file is written before the commands are sent. If the agent dies in between, the file does not match the
+    /// applied state, and the next agent restores the previous file.
     pub(super) async fn apply_softly(
         &mut self,
         rendered: &Rendered,
@@ -44,16 +43,16 @@ impl Proxy {
             self.inspector.check_once(rendered).await?;
             self.stopwatch.begin("write the configuration");
         }
-        let mut pending = self.lay_out(rendered)?;
+        let mut unsynced = self.lay_out(rendered)?;
         if !is_on_disk {
             let files = self.inspector.files();
-            files.replace_config_soon(&text, &mut pending)?;
+            files.replace_config_soon(&text, &mut unsynced)?;
         }
         self.stopwatch.begin("tell the running process");
-        let told = self.run_steps(&current, rendered, &plan.steps).await;
+        let result = self.run_steps(&current, rendered, &plan.steps).await;
         self.stopwatch.begin("note what runs");
-        pending.sync()?;
-        if let Err(error) = told {
+        unsynced.sync()?;
+        if let Err(error) = result {
             if !is_on_disk {
                 self.restore_file();
             }
@@ -63,32 +62,33 @@ impl Proxy {
                 ..Plan::whole(Change::Reload, reason)
             });
         }
-        let mut known = brought_to(&current, rendered);
+        let mut applied = brought_to(&current, rendered);
         for step in &plan.steps {
             if let Step::EditFile { name, .. } = step {
-                Arc::make_mut(&mut known).files.read_again(name);
+                Arc::make_mut(&mut applied).files.read_again(name);
             }
         }
         let leaving = &self.pending_removals.backends;
-        if known.leaving_backends != *leaving {
-            Arc::make_mut(&mut known)
+        if applied.leaving_backends != *leaving {
+            Arc::make_mut(&mut applied)
                 .leaving_backends
                 .clone_from(leaving);
         }
-        let noted = Current {
-            known: Some(known),
+        let updated = Current {
+            known: Some(applied),
             revision: Some(revision),
             warming: current.warming.towards(rendered),
             ..current.clone()
         };
-        if noted.known != current.known || noted.revision != current.revision || !is_on_disk {
-            self.note(&noted, revision, &text)?;
+        if updated.known != current.known || updated.revision != current.revision || !is_on_disk {
+            self.note(&updated, revision, &text)?;
         }
-        self.current.send_replace(Some(noted));
+        self.current.send_replace(Some(updated));
         Ok(plan)
     }
 
-    /// Runs the commands. Where one of them takes its time, HAProxy is asked whether it is as it should be by now.
+    /// Runs the commands for `steps`. If any of them takes effect asynchronously, polls HAProxy until it has reached
+    /// the desired state.
     pub(super) async fn run_steps(
         &mut self,
         current: &Current,
@@ -100,29 +100,29 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        let newcomers = newcomers::waiting(&mut session, steps, &self.pending_removals).await?;
-        let (mut leaving, mut backends) = (Vec::new(), BTreeSet::new());
+        let pending_servers = newcomers::waiting(&mut session, steps, &self.pending_removals).await?;
+        let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::new());
         let root = self.inspector.files().maps_root();
         for step in steps {
             if let Step::SetState { target, state } = step
                 && *state == AdminState::Ready
-                && newcomers.contains(target)
+                && pending_servers.contains(target)
             {
                 newcomers::hold_back(&mut session, target).await?;
             }
             run_step(&socket, &mut session, step, &root).await?;
             match step {
-                Step::RemoveServer(target) => leaving.push(target.clone()),
-                Step::RemoveBackend(name) => drop(backends.insert(name.clone())),
+                Step::RemoveServer(target) => removed_servers.push(target.clone()),
+                Step::RemoveBackend(name) => drop(removed_backends.insert(name.clone())),
                 _ => {}
             }
         }
-        self.newcomers.expect(newcomers);
-        let patience = |target: &Target| rendered.patience(target.backend());
+        self.newcomers.expect(pending_servers);
+        let drain_timeout = |target: &Target| rendered.patience(target.backend());
         self.pending_removals
-            .remove(&mut session, leaving, patience)
+            .remove(&mut session, removed_servers, drain_timeout)
             .await?;
-        self.pending_removals.backends = socket.delete_backends(backends).await?;
+        self.pending_removals.backends = socket.delete_backends(removed_backends).await?;
         if steps.iter().all(Step::is_immediate) {
             return Ok(());
         }
@@ -133,15 +133,16 @@ impl Proxy {
         let deadline = Instant::now() + EFFECT_DEADLINE;
         while let Some(command) = self.undone(&after, rendered, steps).await? {
             if Instant::now() >= deadline {
-                let words = "the command was accepted but had no effect".to_owned();
-                return Err(RuntimeError::Refused { command, words });
+                let message = "the command was accepted but had no effect".to_owned();
+                return Err(RuntimeError::Refused { command, words: message });
             }
             tokio::time::sleep(EFFECT_PAUSE).await;
         }
         Ok(())
     }
 
-    /// What is still to be done to a process that was brought `after` to `rendered` by `steps`, if anything.
+    /// Describes the first change that has not taken effect yet, if any. `after` is the process with `steps` recorded
+    /// as applied.
     async fn undone(
         &self,
         after: &Current,
@@ -153,15 +154,15 @@ impl Proxy {
             _ => None,
         });
         let replaced: Vec<_> = replaced.collect();
-        let after = running::read(after, rendered, self.inspector.files(), &replaced).await?;
-        let left = plan::plan(Some(&after), rendered);
-        let mut undone = left.steps.iter().filter(|step| match step {
+        let runtime_state = running::read(after, rendered, self.inspector.files(), &replaced).await?;
+        let remaining = plan::plan(Some(&runtime_state), rendered);
+        let mut outstanding = remaining.steps.iter().filter(|step| match step {
             Step::RemoveServer(target) => !self.pending_removals.has(target),
             _ => true,
         });
-        Ok(match (undone.next(), left.change) {
+        Ok(match (outstanding.next(), remaining.change) {
             (Some(step), _) => Some(step.to_string()),
-            (None, Change::Reload) => Some(left.reason),
+            (None, Change::Reload) => Some(remaining.reason),
             (None, _) => None,
         })
     }
@@ -169,43 +170,44 @@ impl Proxy {
 
 fn brought_to(current: &Current, rendered: &Rendered) -> Arc<Known> {
     Arc::new(match &current.known {
-        Some(known) => known.brought_to(rendered),
+        Some(applied) => applied.brought_to(rendered),
         None => Known::of(rendered),
     })
 }
 
-/// Whether HAProxy would accept the file without being asked: where it differs from the one that runs in nothing but
-/// values that HAProxy itself accepts one by one, and in servers of forms, and checked in a way, that it has accepted in the same place or in a
-/// backend that is like it. This
-/// spares a runtime change the time of `haproxy -c`, which reads everything.
+/// Returns whether `rendered` is known to be valid, which saves a runtime change the cost of `haproxy -c`.
+///
+/// That is the case if it differs from the running configuration only in values that the Runtime API validates
+/// individually, and in servers whose form and health check HAProxy has already accepted in the same or an equivalent
+/// backend.
 pub(super) fn is_sure_to_pass(current: &Current, rendered: &Rendered) -> bool {
-    current.known.as_ref().is_some_and(|known| {
-        plan::difference(known, rendered).is_none()
-            && plan::are_accepted(known, rendered)
+    current.known.as_ref().is_some_and(|applied| {
+        plan::difference(applied, rendered).is_none()
+            && plan::are_accepted(applied, rendered)
             && rendered.backends().iter().all(|backend| {
-                let is_new = !known.servers.has_backend(&backend.name);
-                is_new || known.checks.get(&backend.name) == backend.check.as_ref()
+                let is_new = !applied.servers.has_backend(&backend.name);
+                is_new || applied.checks.get(&backend.name) == backend.check.as_ref()
             })
-            && known.has_options_of(rendered)
+            && applied.has_options_of(rendered)
             && rendered.given().iter().all(|file| {
-                // Of others, the signature tells.
-                let is_as_read = known.given.get(file.name()) == Some(&file.digest());
-                file.usage().is_none() || file.is_sure() || is_as_read
+                // Changes to other files are covered by the reload signature.
+                let is_unchanged = applied.given.get(file.name()) == Some(&file.digest());
+                file.usage().is_none() || file.is_sure() || is_unchanged
             })
             && rendered.backends().iter().all(|backend| {
                 let mut forms = backend.forms();
                 forms.all(|form| {
                     let mut others = rendered.backends().iter();
-                    known.servers.has_form(&backend.name, form)
+                    applied.servers.has_form(&backend.name, form)
                         || others.any(|other| {
-                            known.servers.has_form(&other.name, form) && other.is_like(backend)
+                            applied.servers.has_form(&other.name, form) && other.is_like(backend)
                         })
                 })
             })
     })
 }
 
-/// Runs a step in a process that has loaded what stands beside its configuration from below `root`.
+/// Runs one step in a process whose auxiliary files were loaded from below `root`.
 async fn run_step(
     socket: &RuntimeSocket,
     session: &mut Session,
@@ -231,14 +233,14 @@ async fn run_step(
             .await;
     }
     if let Step::EditFile { name, edit } = step {
-        let place = Path::new(GIVEN_DIR).join(name);
-        let Some(found) = socket.patterns(root, &place).await? else {
+        let relative_path = Path::new(GIVEN_DIR).join(name);
+        let Some(patterns) = socket.patterns(root, &relative_path).await? else {
             return Err(RuntimeError::Refused {
                 command: step.to_string(),
                 words: "the file is not loaded".to_owned(),
             });
         };
-        return socket.edit(&found, edit).await;
+        return socket.edit(&patterns, edit).await;
     }
     for command in commands(&spelled_out(socket, root, step).await?)? {
         session.tell(&command).await?;
@@ -246,7 +248,7 @@ async fn run_step(
     Ok(())
 }
 
-/// The commands of a step, in their order.
+/// Returns the commands of `step`, in order.
 pub(super) fn commands(step: &Step) -> Result<Vec<Command>, RuntimeError> {
     let mut commands = vec![step.command()];
     if let Step::AddServer {

@@ -1,8 +1,8 @@
-//! A HAProxy that a service starts: the configuration is checked and written, the service is asked to take it, and the
-//! outcome is learned from the new process itself.
+//! Reloads an HAProxy that a service manages. The agent validates and writes the configuration, triggers the reload,
+//! and confirms the outcome with the new process.
 //!
-//! Each generation has a runtime socket of its own, so that whoever answers there runs the new configuration. That is all
-//! that counts: a reload that fails inside a master (SIGUSR2) ends in success for everyone who sent the signal.
+//! Each generation has its own runtime socket, so a process that responds there runs the new configuration. This is the
+//! only reliable signal, because a reload by SIGUSR2 appears successful to the sender even if it fails in the master.
 
 use hafleet_kit::file;
 use hafleet_model::with_causes;
@@ -26,13 +26,13 @@ use crate::process::{
 };
 use crate::runtime::RuntimeSocket;
 
-/// How long a master or a process may take to answer while it is waited for.
+/// The timeout for each query while polling a master or worker.
 const ANSWER: Duration = Duration::from_millis(500);
 
-/// The most that is read of a master's answer, in bytes; a line for each process.
+/// The maximum size of a master's reply in bytes. The reply has one line per process.
 const MAX_REPLY: u64 = 64 * 1024;
 
-/// What a service is asked for.
+/// A request to the service manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ask {
     Start,
@@ -40,7 +40,7 @@ pub(super) enum Ask {
 }
 
 impl Proxy {
-    /// Has the service take the new configuration. Returns how it handed over.
+    /// Starts or reloads the service with the new configuration. Returns a description of the handover.
     pub(super) async fn replace_by_service(
         &mut self,
         next: &Next<'_>,
@@ -54,12 +54,12 @@ impl Proxy {
             None => None,
         };
         self.inspector.files().replace_config(&next.possible())?;
-        let mut opened = Ok(());
+        let mut open_result = Ok(());
         if let (Some(prepared), Some(old)) = (&mut prepared, &old) {
-            opened = self.open_window(prepared, old).await;
+            open_result = self.open_window(prepared, old).await;
         }
         let settings = self.inspector.settings();
-        let ask = match self.inspector.service_processes().is_empty() {
+        let action = match self.inspector.service_processes().is_empty() {
             true => Ask::Start,
             false => Ask::Reload,
         };
@@ -67,20 +67,21 @@ impl Proxy {
             settings.handover,
             HandoverChoice::Auto | HandoverChoice::Migrate
         );
-        if old.is_none() && ask == Ask::Reload && may_migrate {
-            // An HAProxy that is taken over: how its service hands over is not known, and what would be lost is not.
+        if old.is_none() && action == Ask::Reload && may_migrate {
+            // This HAProxy is being taken over and the service's handover method is unknown, so protect its queued
+            // connections.
             let _ = handover::enable_migration();
         }
         self.stopwatch.begin("have the service reload");
         if let Some(old) = &old {
             self.inspector.old_stats().expect(old).await;
         }
-        let taken = self.have_taken(ask, &next.socket).await;
-        let mut shut = Ok(());
+        let started = self.have_taken(action, &next.socket).await;
+        let mut close_result = Ok(());
         if let Some(prepared) = &mut prepared {
-            shut = prepared.close_window().await;
+            close_result = prepared.close_window().await;
         }
-        let process = match taken {
+        let process = match started {
             Ok(process) => process,
             Err(error) => {
                 self.restore_file();
@@ -102,11 +103,11 @@ impl Proxy {
             &prepared,
             old.process,
             Ok(true),
-            opened.and(shut),
+            open_result.and(close_result),
         )))
     }
 
-    /// Makes first packets wait or go astray while the service works, if that is how it is to hand over.
+    /// Holds or drops SYN packets during the service's reload, if the strategy requires it.
     async fn open_window(
         &self,
         prepared: &mut Prepared,
@@ -116,19 +117,19 @@ impl Proxy {
             return Ok(());
         };
         let settings = self.inspector.settings();
-        let longest = ARMED + CLOSE_DEADLINE + settings.start_timeout + settings.verify_timeout;
-        window.open(longest).await?;
+        let max_window = ARMED + CLOSE_DEADLINE + settings.start_timeout + settings.verify_timeout;
+        window.open(max_window).await?;
         let sockets = listening(old.process).unwrap_or_default();
-        let places: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
-        tokio::time::sleep(settle_time(&places, settings.settle)).await;
+        let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
+        tokio::time::sleep(settle_time(&addresses, settings.settle)).await;
         Ok(())
     }
 
-    /// Asks the service, and says how.
-    async fn ask_service(&self, ask: Ask) -> Result<String, ServiceError> {
+    /// Starts or reloads the service, and returns a description of the command used.
+    async fn ask_service(&self, action: Ask) -> Result<String, ServiceError> {
         let settings = self.inspector.settings();
-        let words = match (ask, &settings.process) {
-            // Whoever has started it does so again.
+        let command = match (action, &settings.process) {
+            // In this mode, an external supervisor restarts HAProxy.
             (Ask::Start, ProcessMode::Signal) => return Ok(String::new()),
             (Ask::Reload, ProcessMode::Signal) => {
                 tell_master(&self.inspector.service_processes())?;
@@ -137,33 +138,33 @@ impl Proxy {
             (Ask::Start, process) => process.start(),
             (Ask::Reload, process) => process.reload(),
         };
-        call_service(&words, settings.start_timeout).await?;
-        Ok(words.join(" "))
+        call_service(&command, settings.start_timeout).await?;
+        Ok(command.join(" "))
     }
 
-    /// Asks the service, and waits until a process answers on `socket`, which the configuration names.
+    /// Triggers `action` and waits until a process responds on `socket`, the runtime socket of the new configuration.
     pub(super) async fn have_taken(
         &self,
-        ask: Ask,
+        action: Ask,
         socket: &Path,
     ) -> Result<ProcessId, ServiceError> {
         let settings = self.inspector.settings();
         let failed_before = self.failed_reloads().await.unwrap_or(0);
-        let command = self.ask_service(ask).await?;
-        let begun = tokio::time::Instant::now();
-        let end = begun + settings.verify_timeout;
+        let command = self.ask_service(action).await?;
+        let started_at = tokio::time::Instant::now();
+        let deadline = started_at + settings.verify_timeout;
         loop {
             if let Some(process) = self.inspector.answering(socket).await {
                 return Ok(process);
             }
             let failed = self.failed_reloads().await;
             let has_failed = failed.is_some_and(|failed| failed > failed_before);
-            if has_failed || tokio::time::Instant::now() >= end {
+            if has_failed || tokio::time::Instant::now() >= deadline {
                 let master = match failed {
                     Some(count) => format!("; the master reports {count} failed reloads"),
                     None => String::new(),
                 };
-                let waited = begun.elapsed();
+                let waited = started_at.elapsed();
                 if command.is_empty() {
                     return Err(ServiceError::NotStarted { waited });
                 }
@@ -177,19 +178,19 @@ impl Proxy {
         }
     }
 
-    /// Verifies and notes the process that took the new configuration.
+    /// Verifies the process that loaded the new configuration, and records it as active.
     async fn accept(&mut self, next: &Next<'_>, process: ProcessId) -> Result<(), ApplyError> {
-        let deadline = self.inspector.settings().verify_timeout;
-        // While a container's master starts itself anew, the link can come to lead through an old process, which then ends.
+        let timeout = self.inspector.settings().verify_timeout;
+        // While a container's master re-executes itself, the link may point through an old process that then exits.
         let link = || self.inspector.link(&next.socket);
-        verify::comes_to_serve(process, &next.socket, deadline, link).await?;
+        verify::comes_to_serve(process, &next.socket, timeout, link).await?;
         let current = next.current(process);
         self.note_whole(next, &current)?;
         self.current.send_replace(Some(current));
         Ok(())
     }
 
-    /// Has the service take the last good configuration again.
+    /// Restores the last good configuration and reloads the service with it.
     async fn take_back(&mut self, old: Option<&Current>) {
         self.restore_file();
         let Some(old) = old else {
@@ -200,10 +201,10 @@ impl Proxy {
             tracing::error!(error = %with_causes(&error), "failed to reload the service with the last good configuration");
             return;
         }
-        let end = tokio::time::Instant::now() + settings.verify_timeout;
-        while tokio::time::Instant::now() < end {
-            let found = self.inspector.answering(&old.socket).await;
-            if found.is_some_and(|process| process != old.process) {
+        let deadline = tokio::time::Instant::now() + settings.verify_timeout;
+        while tokio::time::Instant::now() < deadline {
+            let responder = self.inspector.answering(&old.socket).await;
+            if responder.is_some_and(|process| process != old.process) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -211,8 +212,8 @@ impl Proxy {
         self.find_again().await;
     }
 
-    /// In a service, HAProxy may be restarted or reloaded by others: whoever answers on the socket of the configuration on
-    /// disk, and was started with it, is the one that serves.
+    /// Detects an external restart or reload of the service. The active process is the one that was started with the
+    /// configuration on disk and responds on its runtime socket.
     pub(super) async fn find_again(&mut self) {
         if !self.inspector.settings().process.is_service() {
             return;
@@ -237,16 +238,17 @@ impl Proxy {
         self.current.send_replace(Some(current.goes_on_as(process)));
     }
 
-    /// How many reloads the master has seen fail since the last that did not (`show proc`); none where it is not asked.
+    /// Returns the number of failed reloads since the last successful one (`show proc`), or `None` if the master CLI is
+    /// unavailable.
     async fn failed_reloads(&self) -> Option<u32> {
         let path = self.inspector.settings().master_socket.as_ref()?;
-        let asked = tokio::time::timeout(ANSWER, ask_master(path)).await;
-        failed_reloads(&asked.ok()?.ok()?)
+        let reply = tokio::time::timeout(ANSWER, ask_master(path)).await;
+        failed_reloads(&reply.ok()?.ok()?)
     }
 }
 
 impl Inspector {
-    /// The processes of the service: master, workers, and old ones.
+    /// Returns the service's processes: the master and its current and old workers.
     pub(super) fn service_processes(&self) -> Vec<ProcessId> {
         let may_be_inside = self.settings().process.may_be_inside();
         let binary = self.binary();
@@ -255,30 +257,30 @@ impl Inspector {
         })
     }
 
-    /// The service's HAProxy, where that is in a container: it has other files than this machine.
+    /// Returns the service's HAProxy if it runs in a container, with its own file system.
     fn inside(&self) -> Option<ProcessId> {
         let may_be_inside = self.settings().process.may_be_inside();
         let processes = may_be_inside.then(|| self.service_processes());
-        // The first is the master, which has the container's root.
+        // The first process is the master, whose root is the container's root.
         let mut processes = processes?.into_iter();
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))
     }
 
-    /// The process that serves where `current` did, with a file that somebody else has put in the place of hafleet's; none where
-    /// none does.
+    /// Returns the process, if any, that has taken over the listeners of `current` with a configuration that was
+    /// written externally.
     pub(super) fn serves_otherwise(&self, current: &Current) -> Option<ProcessId> {
         if !self.settings().process.is_service() || current.sockets.is_empty() {
             return None;
         }
         let mut others = self.service_processes().into_iter();
         others.find(|process| {
-            let listens = listening_inside(process.pid);
+            let addresses = listening_inside(process.pid);
             let mut sockets = current.sockets.iter();
-            *process != current.process && sockets.all(|socket| listens.contains(&socket.address))
+            *process != current.process && sockets.all(|socket| addresses.contains(&socket.address))
         })
     }
 
-    /// Where this process finds what HAProxy has at `path`.
+    /// Translates `path` in HAProxy's file system to a path that this process can open.
     pub(super) fn seen(&self, path: &Path) -> PathBuf {
         match self.inside() {
             Some(process) => process.sees(path),
@@ -286,38 +288,39 @@ impl Inspector {
         }
     }
 
-    /// Whether HAProxy listens in another network than this process can look at.
+    /// Returns whether HAProxy runs in a different network namespace.
     pub(super) fn is_in_another_network(&self) -> bool {
         self.inside().is_some_and(|process| !process.shares("net"))
     }
 
-    /// Has this machine find a container's runtime socket under the name that it has there. The container may be another since.
+    /// Links `socket` on the host to the runtime socket inside the container. The link is refreshed because the
+    /// container may have been replaced.
     fn link(&self, socket: &Path) {
         let Some(process) = self.inside() else {
             return;
         };
-        let there = process.sees(socket);
-        if std::fs::read_link(socket).is_ok_and(|leads| leads == there) {
+        let target = process.sees(socket);
+        if std::fs::read_link(socket).is_ok_and(|existing| existing == target) {
             return;
         }
         let _ = file::remove(socket);
-        if let Err(error) = file::point_to(&there, socket) {
+        if let Err(error) = file::point_to(&target, socket) {
             tracing::warn!(%error, path = %socket.display(), "failed to link to HAProxy's runtime socket in its container");
         }
     }
 
-    /// Who answers on `socket`, if it was started with our configuration.
+    /// Returns the process that responds on `socket`, if it was started with hafleet's configuration.
     async fn answering(&self, socket: &std::path::Path) -> Option<ProcessId> {
         self.link(socket);
-        let asked = RuntimeSocket::new(socket).with_deadline(ANSWER);
-        let info = asked.info().await.ok().filter(|info| !info.is_stopping)?;
-        let ours = self.service_processes();
-        ours.into_iter()
+        let client = RuntimeSocket::new(socket).with_deadline(ANSWER);
+        let info = client.info().await.ok().filter(|info| !info.is_stopping)?;
+        let processes = self.service_processes();
+        processes.into_iter()
             .find(|process| process.own_id() == info.pid)
     }
 }
 
-/// `show proc`. Unlike a process, a master answers until the client has said that it asks no more.
+/// Runs `show proc`. Unlike a worker, the master keeps the connection open until the client shuts down its write side.
 async fn ask_master(path: &Path) -> io::Result<String> {
     let mut stream = UnixStream::connect(path).await?;
     stream.write_all(b"show proc\n").await?;
@@ -327,10 +330,10 @@ async fn ask_master(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&reply).into_owned())
 }
 
-/// Refuses listeners on addresses that are not this machine's. A start that fails at them pauses the process that serves
-/// for about 2 s where a service uses `-sf`.
+/// Rejects listeners on addresses that this machine does not have. If the service uses `-sf`, a failed bind pauses the
+/// active process for about 2 s.
 fn refuse_foreign_addresses(next: &Next<'_>) -> Result<(), StartError> {
-    let findings = next.rendered.listeners().iter().filter_map(|listener| {
+    let diagnostics = next.rendered.listeners().iter().filter_map(|listener| {
         let address = listener.address?;
         let error = std::net::TcpListener::bind((address, 0)).err()?;
         let path = next
@@ -340,14 +343,14 @@ fn refuse_foreign_addresses(next: &Next<'_>) -> Result<(), StartError> {
         let message = format!("cannot listen on {address}: {error}");
         Some(Finding::new(path, message))
     });
-    let findings: Vec<_> = findings.collect();
-    if findings.is_empty() {
+    let diagnostics: Vec<_> = diagnostics.collect();
+    if diagnostics.is_empty() {
         return Ok(());
     }
-    Err(StartError::Refused(Findings(findings)))
+    Err(StartError::Refused(Findings(diagnostics)))
 }
 
-/// The number in `[failed: 1]` of the master's line (Management Guide, section 9.4.1); 0 where there is none.
+/// Parses `[failed: N]` in the master's line (Management Guide, section 9.4.1). A line without it means 0.
 fn failed_reloads(reply: &str) -> Option<u32> {
     let mut lines = reply.lines();
     let master = lines.find(|line| line.split_whitespace().nth(1) == Some("master"))?;
@@ -362,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_masters_failures_are_read() {
+    fn parses_failed_reload_count() {
         let reply = "#<PID>          <type>          <reloads>       <uptime>        <version>\n\
                      1162            master          5 [failed: 1]   0d00h02m07s     2.6.12\n\
                      # workers\n1271            worker          1               0d00h00m00s     2.6.12\n";

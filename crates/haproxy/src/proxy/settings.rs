@@ -1,4 +1,4 @@
-//! What an agent is told about its HAProxy.
+//! The agent's settings for its HAProxy.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,45 +11,47 @@ use crate::handover::{FirewallChoice, HandoverChoice, MAX_SETTLE};
 use crate::process::ProcessMode;
 use crate::sandbox::Sandbox;
 
-/// The settings of one HAProxy.
+/// The settings of one HAProxy instance.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// HAProxy's program; `haproxy` in `PATH` if absent.
+    /// The path of the HAProxy binary. Defaults to `haproxy` in `PATH`.
     pub binary: Option<PathBuf>,
-    /// Where the configuration and the notes on it are kept (`haproxy.cfg`, `applied.json`); survives restarts of the machine.
+    /// The directory for `haproxy.cfg` and `applied.json`. It must survive reboots.
     pub config_dir: PathBuf,
-    /// In which directory the one with the fleet's certificates and their keys is made (`certificates`);
-    /// [`Self::config_dir`] if absent.
+    /// The parent of the `certificates` directory, which holds the fleet's certificates and keys. Defaults to
+    /// [`Self::config_dir`].
     pub secrets_dir: Option<PathBuf>,
-    /// Where runtime sockets are; a short path, since the system allows about 70 characters.
+    /// The directory for runtime sockets. The system limits its path to about 70 characters.
     pub runtime_dir: PathBuf,
-    /// Who starts HAProxy.
+    /// Whether the agent or a service starts HAProxy.
     pub process: ProcessMode,
-    /// Where a service reads its configuration; `haproxy.cfg` in [`Self::config_dir`] if absent.
+    /// The file from which a service reads its configuration. Defaults to `haproxy.cfg` in [`Self::config_dir`].
     pub config_file: Option<PathBuf>,
-    /// Where a service's master can be asked why a reload failed (`haproxy -S`), if it can.
+    /// The service's master CLI socket (`haproxy -S`), used to detect failed reloads.
     pub master_socket: Option<PathBuf>,
-    /// How reloads hand over.
+    /// The handover strategy for reloads.
     pub handover: HandoverChoice,
-    /// Which firewall is used where first packets are dropped or held.
+    /// The firewall used by strategies that drop or hold SYN packets.
     pub firewall: FirewallChoice,
-    /// How long handshakes under way get at least before the old process closes its sockets, where first packets are
-    /// dropped or held; at most 1.5 s. It is longer, up to 0.5 s, where the kernel knows of slower clients.
+    /// The minimum time for handshakes in progress to complete before the old process closes its sockets, when SYN
+    /// packets are dropped or held. The maximum is 1.5 s. The wait is extended, up to 0.5 s, if the kernel reports
+    /// slower clients.
     pub settle: Duration,
-    /// How long a check or a start may take. One backend of 20,000 servers takes about 6 s.
+    /// The timeout for a validation or a start. A backend with 20,000 servers takes about 6 s.
     pub start_timeout: Duration,
-    /// How long a new process may take until it answers and accepts connections.
+    /// How long a new process may take to respond and accept connections.
     pub verify_timeout: Duration,
-    /// The node that configurations are rendered for.
+    /// The node for which configurations are rendered.
     pub node: NodeContext,
-    /// Where templates are expanded and configurations checked.
+    /// The sandbox for template expansion and validation.
     pub sandbox: Sandbox,
-    /// What no configuration may name: the agent's own files and directories. Those above may be below them.
+    /// The agent's own files and directories, which a configuration must not refer to. They may contain the directories
+    /// configured above.
     pub hidden: Vec<PathBuf>,
 }
 
 impl Settings {
-    /// Settings with the defaults for all but the places, the node and the sandbox: 50 ms to settle, 60 s to start, 10 s to verify.
+    /// Creates settings with the default timings: 50 ms to settle, 60 s to start and 10 s to verify.
     pub fn new(
         node: NodeContext,
         config_dir: impl Into<PathBuf>,
@@ -75,10 +77,10 @@ impl Settings {
         }
     }
 
-    /// Looks for settings that no machine could serve, without touching anything.
+    /// Checks for settings that are invalid on any machine. It has no side effects.
     ///
     /// # Errors
-    /// The first that is found.
+    /// Returns the first problem found.
     pub fn validate(&self) -> Result<(), OpenError> {
         files::check_runtime_dir(&self.runtime_dir)?;
         if let Some(fault) = self.process.fault() {

@@ -1,4 +1,4 @@
-//! What of a configuration the machine cannot have, such as ports that other programs listen on.
+//! Detects the parts of a configuration that are unavailable on this machine, such as ports that other programs use.
 
 use std::fs;
 use std::net::TcpListener;
@@ -13,64 +13,67 @@ use crate::process::{ProcessId, find_ours, strangers};
 use crate::render::{CertificateList, Listener, MAPS, Prelude, Rendered};
 
 impl Inspector {
-    /// The processes that we or the service have started. The one that serves may be from another directory.
+    /// Returns the processes that the agent or the service has started. The active process is included even if it was
+    /// started from another directory.
     pub(super) fn ours(&self) -> Vec<ProcessId> {
         if self.settings().process.is_service() {
             return self.service_processes();
         }
-        let found = find_ours(self.files())
+        let started = find_ours(self.files())
             .into_iter()
-            .map(|found| found.process);
+            .map(|managed| managed.process);
         let serving = self.serving();
         let serving = serving.borrow().as_ref().map(|current| current.process);
-        found.chain(serving).collect()
+        started.chain(serving).collect()
     }
 
-    /// The ports that `wanted` binds and `before` does not, and that another program of this machine has, with their places in the
-    /// spec. The kernel would refuse most of them; but another HAProxy of the same user shares its ports (`SO_REUSEPORT`), and each
-    /// would get a part of the connections.
-    pub fn taken_ports(&self, wanted: &Rendered, before: &[Listener]) -> Vec<Finding> {
-        let taken = self.taken(wanted.listeners(), before).into_iter();
-        let findings = taken.map(|(listener, words)| {
-            let path = wanted.origin_of_listener(&listener);
-            Finding::new(path.unwrap_or_default(), words)
+    /// Returns a diagnostic for each port that `desired` binds, `existing` does not, and another local program uses.
+    ///
+    /// The kernel would reject most of these binds. However, another HAProxy of the same user would share the port
+    /// (`SO_REUSEPORT`) and receive some of the connections.
+    pub fn taken_ports(&self, desired: &Rendered, existing: &[Listener]) -> Vec<Finding> {
+        let conflicts = self.taken(desired.listeners(), existing).into_iter();
+        let diagnostics = conflicts.map(|(listener, message)| {
+            let path = desired.origin_of_listener(&listener);
+            Finding::new(path.unwrap_or_default(), message)
         });
-        let mut findings: Vec<_> = findings.collect();
-        findings.dedup();
-        findings
+        let mut diagnostics: Vec<_> = diagnostics.collect();
+        diagnostics.dedup();
+        diagnostics
     }
 
-    /// Those of `wanted` that are not in `before` and that another program has, and which.
+    /// Returns the listeners of `desired` that are not in `existing` and whose port another program uses, each with a
+    /// message naming that program.
     pub(super) fn taken(
         &self,
-        wanted: &[Listener],
-        before: &[Listener],
+        desired: &[Listener],
+        existing: &[Listener],
     ) -> Vec<(Listener, String)> {
         let is_new =
-            |listener: &&Listener| !before.iter().any(|known| known.is_same_place(listener));
-        let mut new = wanted.iter().filter(is_new).peekable();
+            |listener: &&Listener| !existing.iter().any(|other| other.is_same_place(listener));
+        let mut new = desired.iter().filter(is_new).peekable();
         if new.peek().is_none() || self.is_in_another_network() {
             return Vec::new();
         }
-        let strangers = strangers(&self.ours());
+        let foreign_sockets = strangers(&self.ours());
         let new: Vec<Listener> = new.copied().collect();
-        let taken = new.iter().filter_map(|listener| {
-            let mut strangers = strangers.iter();
-            let stranger = strangers.find(|stranger| {
-                let mut alike = new.iter().filter(|other| is_one_bind(other, listener));
-                alike.any(|other| other.overlaps(stranger.address))
+        let conflicts = new.iter().filter_map(|listener| {
+            let mut foreign_sockets = foreign_sockets.iter();
+            let foreign = foreign_sockets.find(|foreign| {
+                let mut related = new.iter().filter(|other| is_one_bind(other, listener));
+                related.any(|other| other.overlaps(foreign.address))
             })?;
-            let words = format!("port {} is taken by {}", listener.port, stranger.name());
-            Some((*listener, words))
+            let message = format!("port {} is taken by {}", listener.port, foreign.name());
+            Some((*listener, message))
         });
-        taken.collect()
+        conflicts.collect()
     }
 
-    /// What of `text` this machine cannot have now, as far as that can be told without HAProxy.
+    /// Returns the binds of `text` that are currently unavailable, as far as can be determined without HAProxy.
     pub(super) fn missing(&self, text: &str) -> Obstacles {
         let mut obstacles = Obstacles::default();
         if self.settings().process.may_be_inside() {
-            // What a container has, this machine cannot tell.
+            // The host cannot tell what is available inside a container.
             return obstacles;
         }
         self.add_taken(&mut obstacles, text);
@@ -83,33 +86,34 @@ impl Inspector {
         obstacles
     }
 
-    /// Adds the binds of `text` whose port another program has.
+    /// Adds the binds of `text` whose port another program uses.
     pub(super) fn add_taken(&self, obstacles: &mut Obstacles, text: &str) {
-        let wanted = Rendered::from_text(text, "");
-        let taken = self.taken(wanted.listeners(), &[]);
-        add_binds(obstacles, text, &taken);
+        let desired = Rendered::from_text(text, "");
+        let conflicts = self.taken(desired.listeners(), &[]);
+        add_binds(obstacles, text, &conflicts);
     }
 
-    /// Whether nothing of what `current` was started without can be had by now.
+    /// Returns whether everything that `current` omitted at startup is still unavailable.
     pub(super) fn still_lacks(&self, current: &Current) -> bool {
         let Ok(Some(text)) = self.files().read_config() else {
             return false;
         };
-        let missing = self.missing(&text).words();
-        // Who has a port may be another process of the same program.
-        let place = |words: &str| words.split_once(": ").map(|(place, _)| place.to_owned());
-        let mut left_out = current.left_out.iter();
-        left_out.all(|known| missing.iter().any(|now| place(now) == place(known)))
+        let unavailable = self.missing(&text).words();
+        // Compare only the bind, because the reason contains a PID that may change.
+        let bind = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
+        let mut omitted = current.left_out.iter();
+        omitted.all(|recorded| unavailable.iter().any(|found_now| bind(found_now) == bind(recorded)))
     }
 
-    /// What HAProxy has to do without for now, and why, a line each.
+    /// Returns the parts of the configuration that the active process omits, each with the reason.
     pub fn left_out(&self) -> Vec<String> {
         self.alive()
             .map_or_else(Vec::new, |current| current.left_out)
     }
 }
 
-/// The file `path` of a bind if it is not there; of a list of certificates in the directory `maps`, the first of them that is not.
+/// Returns a bind's file `path` if it is missing. For a certificate list in the directory `maps`, returns its first
+/// missing certificate.
 fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
     let is_missing = |path: &&Path| path.is_absolute() && !path.exists();
     let list = path.strip_prefix(format!("${{{MAPS}}}")).ok();
@@ -122,21 +126,22 @@ fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
     missing.map(Path::to_owned)
 }
 
-/// Adds the binds of `text` at ports that are `taken`, and by whom.
-pub(super) fn add_binds(obstacles: &mut Obstacles, text: &str, taken: &[(Listener, String)]) {
+/// Adds the binds of `text` that use the ports in `conflicts`, with the conflict as the reason.
+pub(super) fn add_binds(obstacles: &mut Obstacles, text: &str, conflicts: &[(Listener, String)]) {
     obstacles.add(text, |listener| {
-        let mut taken = taken.iter();
-        let (_, words) = taken.find(|(known, _)| known.is_same_place(listener))?;
-        Some(words.clone())
+        let mut conflicts = conflicts.iter();
+        let (_, message) = conflicts.find(|(conflicting, _)| conflicting.is_same_place(listener))?;
+        Some(message.clone())
     });
 }
 
-/// Whether one cannot be had without the other: all addresses are those of both families, and one alone is not what was asked for.
-fn is_one_bind(one: &Listener, other: &Listener) -> bool {
-    let is_any = |listener: &Listener| {
+/// Returns whether two listeners must be treated as one bind. A wildcard bind covers both address families and is not
+/// started with only one.
+fn is_one_bind(first: &Listener, second: &Listener) -> bool {
+    let is_wildcard = |listener: &Listener| {
         listener
             .address
             .is_none_or(|address| address.is_unspecified())
     };
-    one == other || (one.port == other.port && is_any(one) && is_any(other))
+    first == second || (first.port == second.port && is_wildcard(first) && is_wildcard(second))
 }

@@ -1,9 +1,10 @@
-//! Whether a process serves: it answers on its runtime socket as itself, and the kernel has the sockets listening that it had
-//! when it began to.
+//! Verifies that a process is serving: it responds on its runtime socket with its own PID, and its original sockets are
+//! still listening.
 //!
-//! Nobody connects to the ports of the traffic: a server behind `mode tcp` would see each connection, and a frontend at its
-//! limit would look dead. Nor is the configuration's text asked where a process listens: a proxy may be disabled, an address
-//! may be another node's just now. HAProxy itself starts only with all of its listeners.
+//! The check never connects to a traffic port, because a server behind `mode tcp` would see each probe and a frontend
+//! at its limit would appear dead. It does not derive the expected sockets from the configuration either, because a
+//! proxy may be disabled or an address may currently belong to another node. HAProxy starts only if it can bind all of
+//! its listeners.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,39 +15,32 @@ use crate::process::{ListeningSocket, ProcessId, first_closed, listening_or};
 use crate::render::Listener;
 use crate::runtime::{Info, RuntimeError, RuntimeSocket};
 
-/// Why a process does not serve.
+/// The reason why a process is not serving.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// It ended.
     #[error("process {0} exited")]
     Ended(u32),
-    /// It does not answer.
     #[error("process {pid} does not respond on its runtime socket")]
     Silent {
-        /// The process.
         pid: u32,
-        /// What was tried.
         source: RuntimeError,
     },
-    /// Another process answers on its socket.
+    /// A different process responds on the runtime socket.
     #[error("process {found} responds on the runtime socket of process {expected}")]
     Another {
-        /// Who should answer.
         expected: u32,
-        /// Who does.
         found: u32,
     },
-    /// A listener of its is closed or disabled.
+    /// A listener was closed or disabled.
     #[error("process {pid} is no longer listening on {address}")]
     Closed {
-        /// The process.
         pid: u32,
-        /// Where it listened.
         address: SocketAddr,
     },
 }
 
-/// The sockets on which `process` listens, which has just begun to serve; `listeners` is what its configuration's text tells.
+/// Returns the listening sockets of `process`, which has just started serving. The configured `listeners` are the
+/// fallback if the process cannot be inspected.
 pub(super) fn sockets(process: ProcessId, listeners: &[Listener]) -> Arc<[ListeningSocket]> {
     listening_or(process, |address| {
         let mut listeners = listeners.iter();
@@ -55,7 +49,7 @@ pub(super) fn sockets(process: ProcessId, listeners: &[Listener]) -> Arc<[Listen
     .into()
 }
 
-/// Looks once whether `process` serves, which had `sockets` when it began to.
+/// Checks once that `process` responds on `socket` and that `sockets` are still listening.
 pub(super) async fn serves(
     process: ProcessId,
     socket: &Path,
@@ -79,20 +73,20 @@ pub(super) async fn serves(
     }
 }
 
-/// Looks until `process` serves, or `deadline` has passed; then the last obstacle is the error. `find_socket` comes before
-/// each further look.
+/// Polls until `process` is serving, and returns the last error if `timeout` expires. `find_socket` is called before
+/// each retry.
 pub(super) async fn comes_to_serve(
     process: ProcessId,
     socket: &Path,
-    deadline: Duration,
+    timeout: Duration,
     find_socket: impl Fn(),
 ) -> Result<(), VerifyError> {
-    let end = tokio::time::Instant::now() + deadline;
+    let deadline = tokio::time::Instant::now() + timeout;
     loop {
         match serves(process, socket, &[]).await {
             Ok(_) => return Ok(()),
             Err(error @ VerifyError::Ended(_)) => return Err(error),
-            Err(error) if tokio::time::Instant::now() >= end => return Err(error),
+            Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
         find_socket();
