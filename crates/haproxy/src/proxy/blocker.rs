@@ -21,7 +21,7 @@ use crate::runtime::{Patterns, RuntimeError, RuntimeSocket};
 pub enum BlockError {
     /// No line of the configuration asks who is blocked.
     #[error(
-        "no line of its configuration refuses blocked clients: add `{}` to your frontends, before other rules",
+        "the configuration has no rule that rejects blocked clients; add `{}` to your frontends, before other rules",
         crate::render::REFUSAL_OF_BLOCKED[0]
     )]
     NotAsked,
@@ -161,7 +161,7 @@ impl Blocker {
         match counted {
             Ok(Some((process, counted))) => tally.note(process, counted),
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "blocked clients could not be counted"),
+            Err(error) => tracing::debug!(%error, "failed to read the blocklist counters"),
         }
         (tally.total(), tally.since)
     }

@@ -66,7 +66,7 @@ impl Proxy {
                 by_hand.0.lock().retain(|target, _| {
                     let is_back = states.get_target(target).is_some_and(is_in_service);
                     if is_back {
-                        tracing::info!(server = target, "somebody has put it back into service");
+                        tracing::info!(server = target, "server was put back into service manually");
                     }
                     !is_back
                 });
@@ -87,7 +87,8 @@ impl Proxy {
                 tracing::warn!(
                     server = target,
                     state,
-                    "somebody has taken it out of service, and it stays so: `hafleet server ready` puts it back"
+                    "server was taken out of service manually and keeps that state; run `hafleet \
+                     server ready` to restore it"
                 );
             }
         }

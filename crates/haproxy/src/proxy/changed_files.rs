@@ -64,15 +64,15 @@ impl Inspector {
             return ChangedFiles::Lists(steps);
         }
         match self.check(rendered).await {
-            Ok(_) => ChangedFiles::Usable(format!("changed on this node: {names}")),
+            Ok(_) => ChangedFiles::Usable(format!("files changed on this node: {names}")),
             Err(error @ CheckError::Invalid(_)) => {
                 let error = with_causes(&error);
                 tracing::error!(
                     files = names,
                     error,
-                    "HAProxy refuses files that were changed, and goes on with those before them"
+                    "HAProxy rejected changed files and keeps their previous content"
                 );
-                let words = format!("HAProxy refuses what was changed in {names}: {error}");
+                let words = format!("HAProxy rejected the changes to {names}: {error}");
                 self.refused().keep(changed, words.clone());
                 ChangedFiles::Refused(words)
             }

@@ -36,7 +36,7 @@ impl Ends {
         self.last = Some(process);
         self.how = how;
         let how = how.map(|how| how.to_string());
-        tracing::error!(pid = process.pid, how, "HAProxy has ended");
+        tracing::error!(pid = process.pid, how, "HAProxy exited unexpectedly");
         self.add_at(Instant::now(), SystemTime::now());
     }
 
@@ -82,11 +82,11 @@ mod tests {
         };
         assert_eq!(end(0), (None, None, None));
         assert_eq!(end(70), (None, None, None));
-        assert_eq!(end(80), (None, None, None), "the first is long past");
+        assert_eq!(end(80), (None, None, None), "the first exit is outside the window");
         assert_eq!(end(90), (Some(3), Some(3), None));
         assert_eq!(end(100), (Some(4), Some(4), None));
         assert_eq!(ends.repeated_at(at(100)).unwrap().since_ms, 70 * 60_000);
         ends.add_at(at(400), time);
-        assert_eq!(ends.repeated_at(at(400)), None, "they are forgotten");
+        assert_eq!(ends.repeated_at(at(400)), None, "old exits are forgotten");
     }
 }

@@ -461,7 +461,7 @@ impl Inspector {
             !current.process.is_alive() && self.serves_otherwise(current).is_some()
         };
         if current.as_ref().is_some_and(is_replaced) {
-            let reason = "somebody else has written HAProxy's file, and HAProxy has read it";
+            let reason = "HAProxy has loaded a configuration file that was changed outside hafleet";
             return Ok(Plan::whole(Change::Reload, reason));
         }
         let Some(current) = current.filter(|current| current.process.is_alive()) else {
@@ -489,7 +489,7 @@ impl Inspector {
                     ..running
                 },
                 Err(RuntimeError::Unreachable { .. }) => {
-                    let reason = "HAProxy's runtime socket cannot be reached";
+                    let reason = "HAProxy's runtime socket is unreachable";
                     return Ok(Plan::whole(Change::Reload, reason));
                 }
                 Err(error) => return Err(error.into()),
@@ -505,7 +505,7 @@ impl Inspector {
         let known = known.unwrap_or_else(|| Arc::new(Known::of(rendered)));
         Ok(match self.newer_files(&known, rendered).await {
             ChangedFiles::Nothing => plan,
-            ChangedFiles::Lists(steps) => plan.and(steps, "lists were changed on this node"),
+            ChangedFiles::Lists(steps) => plan.and(steps, "list files changed on this node"),
             ChangedFiles::Usable(reason) => Plan::whole(Change::Reload, reason),
             ChangedFiles::Refused(reason) => Plan {
                 reason: format!("{}; {reason}", plan.reason),

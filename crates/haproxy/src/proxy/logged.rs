@@ -90,7 +90,7 @@ impl Follower {
         while self.process.is_alive() {
             match self.listen().await {
                 Ok(()) => return,
-                Err(error) => tracing::debug!(%error, "HAProxy broke off what it logs"),
+                Err(error) => tracing::debug!(%error, "HAProxy's log stream was interrupted"),
             }
             sleep(PAUSE).await;
         }

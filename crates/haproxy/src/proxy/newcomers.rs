@@ -189,7 +189,7 @@ impl Proxy {
         let socket = RuntimeSocket::new(&current.socket);
         if let Err(error) = self.admit(&socket, due).await {
             // HAProxy has them up by itself, later.
-            tracing::warn!(error = %with_causes(&error), "new servers wait for further checks");
+            tracing::warn!(error = %with_causes(&error), "failed to mark new servers as up; they wait for further health checks");
         }
     }
 

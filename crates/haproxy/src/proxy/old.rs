@@ -57,7 +57,7 @@ impl OldProcesses {
             let count = self.all.len();
             tracing::warn!(
                 count,
-                "many old processes finish their connections; `hard_stop_after` says how long they may"
+                "many old processes are draining connections; `hard_stop_after` limits their lifetime"
             );
         }
     }
@@ -78,7 +78,7 @@ impl OldProcesses {
             tracing::warn!(
                 pid,
                 ?signal,
-                "an old process runs beyond hard-stop-after: ending it"
+                "terminating an old process that has exceeded hard-stop-after"
             );
             let _ = old.process.signal(signal);
         }

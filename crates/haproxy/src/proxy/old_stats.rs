@@ -54,7 +54,7 @@ impl OldStats {
         }
         match open(current).await {
             Ok(session) => asked.sessions.push((process, session)),
-            Err(error) => tracing::debug!(%error, "an old process will not tell its last figures"),
+            Err(error) => tracing::debug!(%error, "cannot collect the final statistics of an old process"),
         }
     }
 

@@ -40,7 +40,7 @@ impl PendingRemovals {
             for target in left {
                 let since = *self.since.entry(target.clone()).or_insert(begun);
                 if since.elapsed() > patience(&target) {
-                    tracing::warn!(%target, "ending the connections of a server that was removed");
+                    tracing::warn!(%target, "closing the remaining connections of a removed server");
                     let end = ["shutdown", "sessions", "server", &target.to_string()];
                     session.tell(&command(&end)?).await?;
                 }
