@@ -1,8 +1,8 @@
-//! Clients that HAProxy refuses, changed while it runs and beside all other changes: neither a reload that is under way nor a spec
-//! that HAProxy refuses holds them up.
+//! Applies the blocklist to the running HAProxy, independently of all other changes. Neither a reload in progress nor a
+//! rejected spec delays it.
 //!
-//! Who is blocked stands in a map that each configuration names, and not in the configuration. The running process is told first, then
-//! the file is written, with which each process starts after it.
+//! The blocklist is a map that every configuration refers to. The running process is updated first, and then the file
+//! from which later processes load it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -16,38 +16,39 @@ use crate::process::ProcessId;
 use crate::render::BLOCKS;
 use crate::runtime::{Patterns, RuntimeError, RuntimeSocket};
 
-/// Why clients are not refused as they should be.
+/// A failure to apply the blocklist.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
-    /// No line of the configuration asks who is blocked.
+    /// The configuration has no rule that consults the blocklist.
     #[error(
         "the configuration has no rule that rejects blocked clients; add `{}` to your frontends, before other rules",
         crate::render::REFUSAL_OF_BLOCKED[0]
     )]
     NotAsked,
-    /// HAProxy refuses, or does not answer.
+    /// HAProxy rejected the update or did not respond.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The file cannot be written: the next process would not know them.
+    /// The map file could not be written, so the next process would load an outdated blocklist.
     #[error(transparent)]
     File(#[from] FileError),
 }
 
-/// How many requests and connections of blocked clients were refused, by their networks.
+/// The number of rejected requests and connections per blocked CIDR.
 pub type Refused = BTreeMap<Network, u64>;
 
-/// Blocks clients of one HAProxy. Cheap to clone; all of one HAProxy are one.
+/// Manages the blocklist of one HAProxy. It is cheap to clone, and all instances for the same HAProxy share their
+/// state.
 #[derive(Debug, Clone)]
 pub struct Blocker(Inspector);
 
-/// What was counted, over the processes that came one after the other.
+/// Rejection counts accumulated across reloads.
 #[derive(Debug)]
 pub(super) struct Tally {
     since: SystemTime,
     process: Option<ProcessId>,
-    /// By the process that serves, when it was last asked.
+    /// The latest counts of the active process.
     now: Refused,
-    /// By those before it.
+    /// The sum of the counts of all earlier processes.
     before: Refused,
 }
 
@@ -63,15 +64,15 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Takes in what `process` has counted.
-    fn note(&mut self, process: ProcessId, counted: Refused) {
+    /// Records the latest `counts` of `process`.
+    fn note(&mut self, process: ProcessId, counts: Refused) {
         if self.process != Some(process) {
             self.process = Some(process);
             for (network, count) in std::mem::take(&mut self.now) {
                 *self.before.entry(network).or_default() += count;
             }
         }
-        self.now = counted;
+        self.now = counts;
     }
 
     fn total(&self) -> Refused {
@@ -84,46 +85,45 @@ impl Tally {
 }
 
 impl Blocker {
-    /// For the HAProxy that `inspector` looks at.
     pub fn new(inspector: Inspector) -> Self {
         Self(inspector)
     }
 
-    /// The process that serves, or did last; none where none did.
+    /// Returns the most recent active process, which may have exited since.
     pub fn process(&self) -> Option<ProcessId> {
         let serving = self.0.serving();
         serving.borrow().as_ref().map(|current| current.process)
     }
 
-    /// Ends when another process serves than `known`.
-    pub async fn replaced(&self, known: Option<ProcessId>) {
+    /// Waits until a process other than `last_seen` is active.
+    pub async fn replaced(&self, last_seen: Option<ProcessId>) {
         let mut serving = self.0.serving();
-        let other = serving.wait_for(|current| {
+        let changed = serving.wait_for(|current| {
             let process = current.as_ref().map(|current| current.process);
-            process.is_some() && process != known
+            process.is_some() && process != last_seen
         });
-        if other.await.is_err() {
+        if changed.await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Has HAProxy refuse the clients of `networks` and of no others, from their next request on, and each process that starts
-    /// after it.
+    /// Replaces the blocklist with `networks`. It takes effect with a client's next request, and also applies to future
+    /// processes.
     ///
     /// # Errors
-    /// Why it does not, or why the next process would not.
+    /// Fails if the running process or the map file could not be updated.
     pub async fn block(&self, networks: &BTreeSet<Network>) -> Result<(), BlockError> {
         let lines = networks
             .iter()
             .map(|network| format!("{network} {network}\n"));
         let text: String = lines.collect();
-        let told = self.tell(&text).await;
+        let runtime_result = self.tell(&text).await;
         self.0.files().write_blocks(&text)?;
-        told
+        runtime_result
     }
 
-    /// Brings the map of the process that serves to `wanted`. Where none does, there is nothing to do.
-    async fn tell(&self, wanted: &str) -> Result<(), BlockError> {
+    /// Updates the active process's blocklist map to `desired`. Does nothing if HAProxy is not running.
+    async fn tell(&self, desired: &str) -> Result<(), BlockError> {
         let Some(current) = self.0.alive() else {
             return Ok(());
         };
@@ -132,13 +132,13 @@ impl Blocker {
         let mut maps = socket.maps().await?.into_iter();
         let map = maps.find(|map| map.path.starts_with(&root) && map.path.ends_with(BLOCKS));
         let Some(map) = map else {
-            return match wanted {
+            return match desired {
                 "" => Ok(()),
                 _ => Err(BlockError::NotAsked),
             };
         };
         let entries = socket.map(map.id).await?.into_iter();
-        let found: String = entries
+        let actual: String = entries
             .map(|(key, value)| format!("{key} {value}\n"))
             .collect();
         let usage = Usage {
@@ -147,19 +147,19 @@ impl Blocker {
             keys: Accepts::Networks,
             values: Accepts::Text,
         };
-        if let Some(edit) = Edit::between(&found, &wanted.into(), usage) {
+        if let Some(edit) = Edit::between(&actual, &desired.into(), usage) {
             socket.edit(&Patterns::of_map(map.id), &edit).await?;
         }
         Ok(())
     }
 
-    /// How many requests and connections each blocked network was refused, and since when they are counted. HAProxy is asked, and what it
-    /// said before counts where it does not answer.
+    /// Returns the rejection counts and the time at which counting started. If HAProxy does not respond, the last known
+    /// counts are returned.
     pub async fn refused(&self) -> (Refused, SystemTime) {
-        let counted = self.count().await;
+        let counts = self.count().await;
         let mut tally = self.0.shared.blocked.lock();
-        match counted {
-            Ok(Some((process, counted))) => tally.note(process, counted),
+        match counts {
+            Ok(Some((process, counts))) => tally.note(process, counts),
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "failed to read the blocklist counters"),
         }
@@ -180,15 +180,15 @@ impl Blocker {
             return Ok(None);
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let mut refused = Refused::new();
-        let used = socket.used_tables().await?;
-        for table in tables.into_iter().filter(|table| used.contains(table)) {
+        let mut counts = Refused::new();
+        let non_empty = socket.used_tables().await?;
+        for table in tables.into_iter().filter(|table| non_empty.contains(table)) {
             for (key, count) in socket.connections_counted(&table).await? {
                 if let Ok(network) = key.parse() {
-                    *refused.entry(network).or_default() += count;
+                    *counts.entry(network).or_default() += count;
                 }
             }
         }
-        Ok(Some((current.process, refused)))
+        Ok(Some((current.process, counts)))
     }
 }

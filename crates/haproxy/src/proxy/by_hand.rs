@@ -1,7 +1,7 @@
-//! Servers that somebody had taken out of service before the agent took HAProxy over: they stay out of it.
+//! Preserves the state of servers that an operator took out of service before the agent took over HAProxy.
 //!
-//! While an agent runs, what is changed behind its back is put right. At a takeover it was not there, and cannot know what
-//! somebody had in mind who took a server out of service: that ends when somebody says so, to HAProxy or to hafleet.
+//! A running agent reverts external changes as drift. At a takeover, however, it cannot know why a server was drained
+//! or disabled. The server therefore keeps its state until an operator changes it through HAProxy or hafleet.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::render::{Prelude, Rendered, servers_in_text};
 use crate::runtime::{AdminState, RuntimeSocket, ServerState, ServersState, Ways, answering};
 use crate::text;
 
-/// In which state each of them is. Cheap to clone; all clones are one.
+/// The manually set admin state of each such server. It is cheap to clone, and clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct ByHand(Arc<Mutex<BTreeMap<String, AdminState>>>);
 
@@ -26,24 +26,24 @@ impl ByHand {
         Self(Arc::new(Mutex::new(servers)))
     }
 
-    /// The servers, by `BACKEND/SERVER`.
+    /// Returns the states by `BACKEND/SERVER`.
     pub fn servers(&self) -> BTreeMap<String, AdminState> {
         self.0.lock().clone()
     }
 
-    /// Adds servers that somebody has taken out of service, as it was learned elsewhere than from HAProxy's sockets.
+    /// Adds manual states that were discovered by other means than the runtime socket.
     pub fn add(&self, servers: BTreeMap<String, AdminState>) {
         self.0.lock().extend(servers);
     }
 
-    /// Forgets the server `name` of `backend`: somebody has asked something else of it.
+    /// Forgets the server `name` of `backend`, because an operator has requested a new state for it.
     pub fn release(&self, backend: &str, name: &str) {
         self.0
             .lock()
             .remove(&Target::new(backend, name).to_string());
     }
 
-    /// Has `rendered` leave them as they are.
+    /// Overrides the admin states in `rendered` with the manual states.
     pub(super) fn ask(&self, rendered: &mut Rendered) {
         for (target, admin) in self.servers() {
             if let Some((backend, server)) = target.split_once('/') {
@@ -54,35 +54,35 @@ impl ByHand {
 }
 
 impl Proxy {
-    /// Looks at what others ask of servers, for whoever is about to render: at a takeover, which servers they have taken out
-    /// of service; later, which of those they have put back.
+    /// Updates the manual states, and should be called before rendering. During a takeover it imports the servers that
+    /// are out of service. Afterwards it forgets those that were put back into service externally.
     pub async fn look_at_servers(&mut self) {
-        let by_hand = self.inspector.by_hand().clone();
+        let manual_states = self.inspector.by_hand().clone();
         if self.has_taken_over {
-            if by_hand.0.lock().is_empty() {
+            if manual_states.0.lock().is_empty() {
                 return;
             }
             if let Some(states) = self.states().await {
-                by_hand.0.lock().retain(|target, _| {
-                    let is_back = states.get_target(target).is_some_and(is_in_service);
-                    if is_back {
+                manual_states.0.lock().retain(|target, _| {
+                    let is_ready = states.get_target(target).is_some_and(is_in_service);
+                    if is_ready {
                         tracing::info!(server = target, "server was put back into service manually");
                     }
-                    !is_back
+                    !is_ready
                 });
             }
             return;
         }
-        let found = match self.inspector.alive() {
+        let imported = match self.inspector.alive() {
             Some(current) => self.found_in(&current).await,
             None if self.was_applied => BTreeMap::new(),
             None => self.found_at_others().await,
         };
-        // Until the first apply there is no takeover, and they may change their minds.
+        // The takeover is not complete until the first apply, and operators may still change states before then.
         self.has_taken_over = self.was_applied;
-        let mut all = by_hand.0.lock();
-        for (target, admin) in found {
-            if all.insert(target.clone(), admin) != Some(admin) {
+        let mut states_by_server = manual_states.0.lock();
+        for (target, admin) in imported {
+            if states_by_server.insert(target.clone(), admin) != Some(admin) {
                 let state = admin.as_str();
                 tracing::warn!(
                     server = target,
@@ -94,44 +94,43 @@ impl Proxy {
         }
     }
 
-    /// What was applied has servers of its own: those that it does not have, or that its text takes out of service, are no
-    /// one's doing any more.
+    /// Forgets the manual states of servers that `rendered` does not contain or disables itself.
     pub(super) fn keep_by_hand(&mut self, rendered: &Rendered) {
         self.has_taken_over = true;
-        let by_hand = self.inspector.by_hand();
-        by_hand.0.lock().retain(|target, _| {
-            let is_it =
+        let manual_states = self.inspector.by_hand();
+        manual_states.0.lock().retain(|target, _| {
+            let is_target =
                 |backend: &str, name: &str| Target::new(backend, name).to_string() == *target;
-            let mut written = rendered.written().iter();
+            let mut raw_servers = rendered.written().iter();
             rendered
                 .servers()
-                .any(|server| is_it(&server.backend, &server.name))
-                || written.any(|server| {
-                    is_it(&server.backend, &server.name) && server.own == AdminState::Ready
+                .any(|server| is_target(&server.backend, &server.name))
+                || raw_servers.any(|server| {
+                    is_target(&server.backend, &server.name) && server.own == AdminState::Ready
                 })
         });
     }
 
-    /// Servers out of service in an HAProxy of ours that nobody asked for through hafleet.
+    /// Returns the servers of a managed HAProxy that were taken out of service externally.
     async fn found_in(&self, current: &Current) -> BTreeMap<String, AdminState> {
-        // What an apply that was cut short has done to servers is no one's wish.
+        // After an interrupted apply, the states may be hafleet's own doing.
         let Some(states) = self.states().await.filter(|_| !self.was_cut_short) else {
             return BTreeMap::new();
         };
-        let Some(known) = &current.known else {
+        let Some(applied) = &current.known else {
             return out_of_service(states.iter());
         };
-        let others = states.iter().filter(|state| {
+        let external = states.iter().filter(|state| {
             let target = Target::new(&state.backend, &state.name).to_string();
-            known.may_have(&state.backend, &state.name)
-                && known.admin.get(&target) != Some(&state.admin())
+            applied.may_have(&state.backend, &state.name)
+                && applied.admin.get(&target) != Some(&state.admin())
                 && !state.is_disabled_in_text()
         });
-        out_of_service(others)
+        out_of_service(external)
     }
 
-    /// Servers out of service in an HAProxy that is not hafleet's yet: as it says itself, if it runs, or else as its
-    /// configuration and the state that it begins with have them.
+    /// Returns the out-of-service servers of an HAProxy that hafleet does not manage yet. If it cannot be queried, they
+    /// are read from its configuration and server state files.
     async fn found_at_others(&self) -> BTreeMap<String, AdminState> {
         if let Some((_, socket)) = self.theirs().await
             && let Ok(states) = socket.servers_state().await
@@ -141,9 +140,9 @@ impl Proxy {
         let Some(config) = self.their_config() else {
             return BTreeMap::new();
         };
-        let written = servers_in_text(&config).into_iter();
-        let written = written.filter(|server| server.own != AdminState::Ready);
-        let mut found: BTreeMap<_, _> = written
+        let raw_servers = servers_in_text(&config).into_iter();
+        let raw_servers = raw_servers.filter(|server| server.own != AdminState::Ready);
+        let mut manual_states: BTreeMap<_, _> = raw_servers
             .map(|server| {
                 let target = Target::new(&server.backend, &server.name);
                 (target.to_string(), server.own)
@@ -152,29 +151,30 @@ impl Proxy {
         for path in state_files(&config) {
             let text = files::read(&path).ok().flatten().unwrap_or_default();
             if let Ok(states) = ServersState::parse(&text) {
-                found.extend(out_of_service(states.iter()));
+                manual_states.extend(out_of_service(states.iter()));
             }
         }
-        found
+        manual_states
     }
 
-    /// The configuration of an HAProxy that is not hafleet's yet, where the service has its own.
+    /// Returns the service's existing configuration, which hafleet does not manage yet.
     fn their_config(&self) -> Option<String> {
         let config = self.inspector.files().read_config().ok().flatten();
         config.filter(|_| self.inspector.settings().process.is_service())
     }
 
-    /// The same with the runtime socket on which it answers, if it runs and has one.
+    /// Returns the configuration and a responsive runtime socket of the unmanaged HAProxy, if it is running and has
+    /// one.
     pub(super) async fn theirs(&self) -> Option<(String, RuntimeSocket)> {
         let config = self.their_config().filter(|_| !self.ours().is_empty())?;
-        let ways = Ways {
+        let locator = Ways {
             master: self.inspector.settings().master_socket.as_deref(),
             is_near: !self.inspector.is_in_another_network(),
             seen: |path: &Path| self.inspector.seen(path),
         };
-        // Without those of hafleet's own.
+        // Skip the sockets in hafleet's prelude.
         let body = Prelude::part(&config).map_or(config.as_str(), |(_, body)| body);
-        let socket = answering(ways.of(body)).await?;
+        let socket = answering(locator.of(body)).await?;
         Some((config, socket))
     }
 
@@ -192,15 +192,15 @@ fn is_in_service(state: &ServerState) -> bool {
 fn out_of_service<'a>(
     states: impl Iterator<Item = &'a ServerState>,
 ) -> BTreeMap<String, AdminState> {
-    let out = states.filter(|state| !is_in_service(state));
-    out.map(|state| {
+    let disabled = states.filter(|state| !is_in_service(state));
+    disabled.map(|state| {
         let target = Target::new(&state.backend, &state.name);
         (target.to_string(), state.admin())
     })
     .collect()
 }
 
-/// The paths of `server-state-file` in `config`, without that of hafleet's own.
+/// Returns the `server-state-file` paths in `config`, except for hafleet's own.
 fn state_files(config: &str) -> Vec<PathBuf> {
     let body = Prelude::part(config).map_or(config, |(_, body)| body);
     let paths = body

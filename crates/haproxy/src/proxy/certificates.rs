@@ -1,4 +1,4 @@
-//! Newer certificates for a process that is not brought to a newer configuration.
+//! Updates the certificates of the running process without applying a new configuration.
 
 use std::sync::Arc;
 
@@ -7,38 +7,40 @@ use crate::plan::Known;
 use crate::runtime::RuntimeSocket;
 
 impl Proxy {
-    /// Has the running process serve the newest of the fleet's certificates that it has loaded, whatever configuration
-    /// it runs. [`Self::apply`] does this too; this is for when that cannot be: a spec that HAProxy refuses must not
-    /// keep a certificate in service until it has expired. Returns the names of those that were replaced.
+    /// Replaces the loaded fleet certificates with their newest versions, and returns the names of those replaced.
+    ///
+    /// [`Self::apply`] does this too. This method is for when an apply is impossible, so that a rejected spec cannot
+    /// keep a certificate in service until it expires.
     ///
     /// # Errors
-    /// When HAProxy does not answer or refuses one, or the notes cannot be written. Those before it are replaced.
+    /// Fails if HAProxy does not respond or rejects a certificate, or if the applied state cannot be written.
+    /// Certificates replaced before the error remain in effect.
     pub async fn refresh_certificates(&mut self) -> Result<Vec<String>, ApplyError> {
         let current = self.current.borrow().clone();
         let Some(mut current) = current.filter(|current| current.process.is_alive()) else {
             return Ok(Vec::new());
         };
-        let (Some(known), Some(revision)) = (&current.known, current.revision) else {
+        let (Some(applied), Some(revision)) = (&current.known, current.revision) else {
             return Ok(Vec::new());
         };
-        let mut known = Known::clone(known);
+        let mut applied = Known::clone(applied);
         let held = self.inspector.certificates().held();
         let socket = RuntimeSocket::new(&current.socket);
         let mut names = Vec::new();
         for certificate in held.iter() {
-            let noted = known.certificates.get_mut(certificate.path());
-            let Some(noted) = noted.filter(|noted| **noted != certificate.digest()) else {
+            let applied_digest = applied.certificates.get_mut(certificate.path());
+            let Some(applied_digest) = applied_digest.filter(|applied_digest| **applied_digest != certificate.digest()) else {
                 continue;
             };
             let replaced = socket.replace_certificate(certificate.path(), certificate.pem());
             replaced.await.map_err(PlanError::from)?;
-            *noted = certificate.digest();
+            *applied_digest = certificate.digest();
             names.push(certificate.name().to_string());
         }
         if names.is_empty() {
             return Ok(names);
         }
-        current.known = Some(Arc::new(known));
+        current.known = Some(Arc::new(applied));
         if let Some(text) = self.inspector.files().read_config()? {
             self.note(&current, revision, &text)?;
         }

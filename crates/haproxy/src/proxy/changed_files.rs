@@ -1,4 +1,4 @@
-//! Following the files on the node that a configuration names: a renewed certificate, a longer list.
+//! Reacts to changes in local files that the configuration refers to, such as a renewed certificate or an edited list.
 
 use std::fs;
 use std::sync::Arc;
@@ -15,50 +15,50 @@ use crate::plan::{Known, Step};
 use crate::render::Rendered;
 use crate::text::{FileKind, NamedFile, named_files};
 
-/// What the files are now that a process has read.
+/// The changes to the external files that a process has loaded.
 #[derive(Debug)]
 pub(super) enum ChangedFiles {
-    /// As they were.
     Nothing,
-    /// Lists of networks, which the running process can be told.
+    /// Only CIDR lists have changed, and these steps update them at runtime.
     Lists(Vec<Step>),
-    /// Others, and why a new process is needed, for people.
+    /// Other files have changed and are valid. The string is the user-facing reason for the reload.
     Usable(String),
-    /// Others that HAProxy refuses, and how, for people. What runs goes on with those that it has read.
+    /// HAProxy rejects the changed files, with this user-facing message. The running process keeps the old content.
     Refused(String),
 }
 
-/// The newest files that HAProxy has refused, and its words: they are not tried again and again.
+/// The file versions that HAProxy last rejected, with the error message. They are cached to avoid validating them
+/// repeatedly.
 #[derive(Debug, Default)]
 pub(super) struct Refused(Mutex<Option<(FilesRead, String)>>);
 
 impl Refused {
     fn words_on(&self, files: &FilesRead) -> Option<String> {
-        let refused = self.0.lock();
-        let (last, words) = refused.as_ref()?;
-        (last == files).then(|| words.clone())
+        let rejected = self.0.lock();
+        let (last, message) = rejected.as_ref()?;
+        (last == files).then(|| message.clone())
     }
 
-    fn keep(&self, files: FilesRead, words: String) {
-        *self.0.lock() = Some((files, words));
+    fn keep(&self, files: FilesRead, message: String) {
+        *self.0.lock() = Some((files, message));
     }
 }
 
 impl Inspector {
-    /// What a process reads that starts now with `rendered`.
+    /// Fingerprints the external files that a process would load for `rendered`.
     pub(super) fn files_read(&self, rendered: &Rendered) -> FilesRead {
         FilesRead::now(rendered, self.certificates().dir())
     }
 
-    /// Whether files that were read for `rendered` are others by now, and HAProxy would have them.
-    pub(super) async fn newer_files(&self, known: &Known, rendered: &Rendered) -> ChangedFiles {
-        let changed = known.files.changed();
+    /// Checks whether external files have changed since they were loaded, and whether HAProxy accepts them.
+    pub(super) async fn newer_files(&self, applied: &Known, rendered: &Rendered) -> ChangedFiles {
+        let changed = applied.files.changed();
         if changed.is_empty() {
             return ChangedFiles::Nothing;
         }
         let names = changed.names();
-        if let Some(words) = self.refused().words_on(&changed) {
-            return ChangedFiles::Refused(words);
+        if let Some(message) = self.refused().words_on(&changed) {
+            return ChangedFiles::Refused(message);
         }
         if let Some(steps) = lists(&changed, rendered) {
             return ChangedFiles::Lists(steps);
@@ -72,17 +72,17 @@ impl Inspector {
                     error,
                     "HAProxy rejected changed files and keeps their previous content"
                 );
-                let words = format!("HAProxy rejected the changes to {names}: {error}");
-                self.refused().keep(changed, words.clone());
-                ChangedFiles::Refused(words)
+                let message = format!("HAProxy rejected the changes to {names}: {error}");
+                self.refused().keep(changed, message.clone());
+                ChangedFiles::Refused(message)
             }
-            // It is asked again when the configuration is applied.
+            // The validation is repeated at the next apply.
             Err(CheckError::Tool(_)) => ChangedFiles::Nothing,
         }
     }
 }
 
-/// What brings the running process to the `changed` files, where all of them are lists of networks that HAProxy takes in any case.
+/// Returns the steps that update the `changed` files at runtime, provided that all are CIDR lists known to be valid.
 fn lists(changed: &FilesRead, rendered: &Rendered) -> Option<Vec<Step>> {
     let text = rendered.frame();
     let usage = |file: &NamedFile<'_>| {
@@ -92,16 +92,16 @@ fn lists(changed: &FilesRead, rendered: &Rendered) -> Option<Vec<Step>> {
         Some(usage).filter(|usage| is_list && usage.keys == Accepts::Networks)
     };
     let step = |name: String| {
-        let named = named_files(text).into_iter();
-        let usages = named
+        let references = named_files(text).into_iter();
+        let usages = references
             .filter(|file| file.name == name)
             .map(|file| usage(&file));
         let usages: Option<Vec<_>> = usages.collect();
         let usage = *usages?.first()?;
         let content: Arc<str> = fs::read_to_string(&name).ok()?.into();
-        let is_sure = usage.is_sure_of(&content);
+        let is_valid = usage.is_sure_of(&content);
         let edit = Edit::Whole(content);
-        is_sure.then_some(Step::EditFile { name, edit })
+        is_valid.then_some(Step::EditFile { name, edit })
     };
     changed.paths().map(step).collect()
 }

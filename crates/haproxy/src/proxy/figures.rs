@@ -1,4 +1,4 @@
-//! What clients have of HAProxy in all of its processes, over reloads.
+//! Aggregates traffic counters over all HAProxy processes, across reloads.
 
 use std::collections::BTreeMap;
 
@@ -7,33 +7,33 @@ use hafleet_statistics::Figures;
 use super::OldProcess;
 use crate::process::ProcessId;
 
-/// What clients have of a node's HAProxy.
+/// The client traffic of a node's HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeFigures {
-    /// Of all processes. Requests and errors are counted from the first question on, and only grow: processes that have ended are in
-    /// them.
+    /// The totals over all processes. Requests and errors are counted from the first query and never decrease, because
+    /// they include processes that have exited.
     pub all: Figures,
-    /// The connections to each process that finishes, by its process id. They are among those of all.
+    /// The open connections of each old process, by PID. They are included in `total`.
     pub old: BTreeMap<u32, u64>,
-    /// Whether any process serves.
+    /// Whether there is an active process.
     pub serves: bool,
 }
 
 impl NodeFigures {
-    /// The connections to processes that finish.
+    /// Returns the number of connections to old processes.
     pub fn old_connections(&self) -> u64 {
         self.old.values().sum()
     }
 
-    /// The connections to the process that serves.
+    /// Returns the number of connections to the active process.
     pub fn serving_connections(&self) -> u64 {
         self.all.connections.saturating_sub(self.old_connections())
     }
 
-    /// Adds processes that were told to finish before anybody asked, of which no more than their connections is known.
+    /// Adds old processes that were stopped before the first query, for which only the connection count is known.
     #[must_use]
-    pub fn with(mut self, known: &[OldProcess]) -> Self {
-        for process in known {
+    pub fn with(mut self, processes: &[OldProcess]) -> Self {
+        for process in processes {
             self.old.entry(process.pid).or_insert_with(|| {
                 let connections = u64::from(process.connections);
                 self.all.connections += connections;
@@ -44,44 +44,44 @@ impl NodeFigures {
     }
 }
 
-/// What processes have counted, of which each began at 0.
+/// Combines per-process counters, each of which starts at 0, into monotonic totals.
 #[derive(Debug, Default)]
 pub(super) struct Counted {
     last: BTreeMap<ProcessId, Figures>,
-    /// By those that have ended.
+    /// The sum over processes that have exited.
     ended: Figures,
-    /// By all when they were asked first.
+    /// The totals at the first query, which are subtracted from later results.
     before: Option<Figures>,
 }
 
 impl Counted {
-    /// Takes in what a process counted until its end.
-    pub(super) fn end(&mut self, process: ProcessId, figures: Figures) {
-        self.last.insert(process, figures);
+    /// Records the final counters of a process that is about to exit.
+    pub(super) fn end(&mut self, process: ProcessId, counters: Figures) {
+        self.last.insert(process, counters);
     }
 
-    /// Takes in what all processes say that there are, and sums up.
-    pub(super) fn sum(&mut self, now: BTreeMap<ProcessId, Figures>) -> Figures {
+    /// Records the `current` counters of all live processes and returns the totals.
+    pub(super) fn sum(&mut self, current: BTreeMap<ProcessId, Figures>) -> Figures {
         for (process, last) in std::mem::take(&mut self.last) {
-            // Somebody may have set its counters back (`clear counters all`).
-            if now
+            // The counters may have been reset with `clear counters all`.
+            if current
                 .get(&process)
-                .is_none_or(|now| now.requests < last.requests)
+                .is_none_or(|current| current.requests < last.requests)
             {
                 self.ended.requests += last.requests;
                 self.ended.errors += last.errors;
             }
         }
-        let mut all = self.ended;
-        for figures in now.values() {
-            all.add(*figures);
+        let mut total = self.ended;
+        for counters in current.values() {
+            total.add(*counters);
         }
-        self.last = now;
-        let before = *self.before.get_or_insert(all);
+        self.last = current;
+        let baseline = *self.before.get_or_insert(total);
         Figures {
-            requests: all.requests.saturating_sub(before.requests),
-            errors: all.errors.saturating_sub(before.errors),
-            ..all
+            requests: total.requests.saturating_sub(baseline.requests),
+            errors: total.errors.saturating_sub(baseline.errors),
+            ..total
         }
     }
 }
@@ -104,49 +104,49 @@ mod tests {
     }
 
     #[test]
-    fn counts_only_grow_whatever_becomes_of_processes() {
-        let mut counted = Counted::default();
-        let mut sum = |now: &[(u32, Figures)]| {
-            let now = now.iter().map(|(pid, figures)| (process(*pid), *figures));
-            let all = counted.sum(now.collect());
-            (all.connections, all.requests, all.errors)
+    fn totals_are_monotonic_across_processes() {
+        let mut accumulator = Counted::default();
+        let mut sum = |current: &[(u32, Figures)]| {
+            let current = current.iter().map(|(pid, counters)| (process(*pid), *counters));
+            let total = accumulator.sum(current.collect());
+            (total.connections, total.requests, total.errors)
         };
-        // It served before anybody asked.
+        // The process served requests before the first query.
         assert_eq!(sum(&[(7, said(3, 1_000, 50))]), (3, 0, 0));
         assert_eq!(sum(&[(7, said(3, 1_010, 51))]), (3, 10, 1));
-        // A reload: 7 finishes.
+        // A reload: process 7 drains.
         let both = [(7, said(2, 1_012, 51)), (8, said(1, 5, 0))];
         assert_eq!(sum(&both), (3, 17, 1));
         assert_eq!(sum(&[(8, said(1, 6, 0))]), (1, 18, 1));
-        // 8 dies, and 9 follows.
+        // Process 8 crashes and process 9 replaces it.
         assert_eq!(sum(&[]), (0, 18, 1));
         assert_eq!(sum(&[(9, said(0, 2, 2))]), (0, 20, 3));
         assert_eq!(sum(&[(9, said(0, 1, 0))]), (0, 21, 3));
     }
 
     #[test]
-    fn what_a_process_counted_last_is_not_lost() {
-        let mut counted = Counted::default();
-        counted.sum(BTreeMap::new());
-        counted.sum([(process(7), said(1, 10, 0))].into());
-        counted.end(process(7), said(0, 12, 1));
-        let all = counted.sum([(process(8), said(0, 1, 0))].into());
-        assert_eq!((all.connections, all.requests, all.errors), (0, 13, 1));
+    fn final_counters_are_included() {
+        let mut accumulator = Counted::default();
+        accumulator.sum(BTreeMap::new());
+        accumulator.sum([(process(7), said(1, 10, 0))].into());
+        accumulator.end(process(7), said(0, 12, 1));
+        let total = accumulator.sum([(process(8), said(0, 1, 0))].into());
+        assert_eq!((total.connections, total.requests, total.errors), (0, 13, 1));
     }
 
     #[test]
-    fn each_process_that_finishes_is_known_once() {
+    fn old_processes_are_counted_once() {
         let old = |pid, connections| OldProcess {
             pid,
             age: std::time::Duration::ZERO,
             connections,
         };
-        let figures = NodeFigures {
+        let traffic = NodeFigures {
             all: said(5, 0, 0),
             old: [(7, 2)].into(),
             serves: true,
         };
-        let figures = figures.with(&[old(7, 4), old(6, 3)]);
-        assert_eq!((figures.all.connections, figures.old_connections()), (8, 5));
+        let traffic = traffic.with(&[old(7, 4), old(6, 3)]);
+        assert_eq!((traffic.all.connections, traffic.old_connections()), (8, 5));
     }
 }

@@ -1,4 +1,5 @@
-//! Looking without touching: render, check and plan, also while a change is under way.
+//! Renders, validates and plans configurations without changing HAProxy. These operations can run while a change is in
+//! progress.
 
 mod counts;
 mod words;
@@ -41,29 +42,29 @@ use crate::{plan, render};
 
 pub use words::ProcessWords;
 
-/// How long a configuration that HAProxy has found valid is started without asking again.
+/// How long a successful validation is reused before a start.
 const STILL_VALID: Duration = Duration::from_secs(5);
 
-/// A view of one HAProxy. Cheap to clone; it holds on to the directory but changes nothing.
+/// A shared handle for inspecting one HAProxy. It is cheap to clone and keeps the directory locked, but never changes
+/// the configuration.
 #[derive(Debug, Clone)]
 pub struct Inspector {
     pub(super) shared: Arc<Shared>,
     current: watch::Receiver<Option<Current>>,
 }
 
-/// A configuration that HAProxy has found valid.
+/// A successful validation by HAProxy.
 #[derive(Debug)]
 struct Passed {
     digest: Digest,
     at: Instant,
-    /// What is to be known of it.
     warnings: Vec<Finding>,
 }
 
 #[derive(Debug)]
 pub(super) struct Shared {
     settings: Settings,
-    /// None of a node that runs no HAProxy.
+    /// `None` on a node without HAProxy.
     binary: Option<Binary>,
     files: Files,
     machine: Mutex<Machine>,
@@ -72,16 +73,17 @@ pub(super) struct Shared {
     by_hand: ByHand,
     old_stats: OldStats,
     refused: Refused,
-    /// The requests of clients who are blocked.
+    /// The rejection counts of blocked clients.
     pub(super) blocked: Mutex<Tally>,
-    /// What HAProxy has found valid last.
+    /// The most recent successful validation.
     passed: Mutex<Option<Passed>>,
     last: Mutex<Option<Arc<Last>>>,
-    /// The process that was last brought to a configuration, and that configuration.
+    /// The process and configuration of the last apply.
     pub(super) applied: Mutex<Option<(ProcessId, Rendered)>>,
 }
 
-/// What was rendered last, and of what: a leader renders the same spec to check it and to run it.
+/// The last rendering and its inputs. It is cached because a leader renders each spec twice: to validate it and to
+/// apply it.
 #[derive(Debug)]
 struct Last {
     spec: Spec,
@@ -96,7 +98,7 @@ impl Inspector {
         binary: Option<Binary>,
         files: Files,
         certificates: Certificates,
-        by_hand: ByHand,
+        manual_states: ByHand,
         current: watch::Receiver<Option<Current>>,
     ) -> Self {
         let version = binary.as_ref().map(|binary| binary.version);
@@ -107,7 +109,7 @@ impl Inspector {
             files,
             machine: Mutex::new(Machine::new(families(), version)),
             certificates,
-            by_hand,
+            by_hand: manual_states,
             old_stats: OldStats::default(),
             refused: Refused::default(),
             blocked: Mutex::default(),
@@ -129,60 +131,59 @@ impl Inspector {
         &self.shared.files
     }
 
-    /// The fleet's certificates that this node holds.
+    /// Returns the fleet's certificates stored on this node.
     pub fn certificates(&self) -> &Certificates {
         &self.shared.certificates
     }
 
-    /// That of a node without HAProxy: it renders as for the newest version, and cannot ask.
+    /// Creates an inspector for a node without HAProxy. It renders for the newest version and cannot validate.
     ///
     /// # Errors
-    /// When the directory cannot be used.
+    /// Fails if the directory cannot be used.
     pub async fn without_haproxy(settings: Settings) -> Result<Self, OpenError> {
         let files = super::take_hold(&settings).await?;
         let certificates = Certificates::open(files.dir())?;
-        let (_, nothing_runs) = watch::channel(None);
-        let by_hand = ByHand::default();
+        let (_, no_process) = watch::channel(None);
+        let manual_states = ByHand::default();
         Ok(Self::new(
             settings,
             None,
             files,
             certificates,
-            by_hand,
-            nothing_runs,
+            manual_states,
+            no_process,
         ))
     }
 
-    /// What configurations depend on besides the spec and the node. It changes when HAProxy is upgraded.
+    /// Returns the properties of this machine that affect rendering. They change when HAProxy is upgraded.
     pub fn machine(&self) -> Machine {
         *self.shared.machine.lock()
     }
 
-    /// Has configurations be for `version` from now on.
+    /// Sets the HAProxy version for which configurations are rendered.
     pub(super) fn suit(&self, version: Version) {
         let mut machine = self.shared.machine.lock();
         *machine = Machine::new(machine.families, Some(version));
     }
 
-    /// HAProxy's program and version; none on a node that runs none.
+    /// Returns the HAProxy binary, or `None` on a node without HAProxy.
     pub(super) fn binary(&self) -> Option<&Binary> {
         self.shared.binary.as_ref()
     }
 
-    /// HAProxy's program; none on a node that runs none.
+    /// Returns the path of the HAProxy binary, or `None` on a node without HAProxy.
     pub fn program(&self) -> Option<&Path> {
         self.binary().map(|binary| binary.path.as_path())
     }
 
-    /// The node that configurations are rendered for.
     pub fn node(&self) -> &NodeContext {
         &self.shared.settings.node
     }
 
-    /// The configuration of this node for `spec`.
+    /// Renders this node's configuration for `spec`.
     ///
     /// # Errors
-    /// What cannot be rendered, and where in the spec it is.
+    /// Returns diagnostics for the parts of the spec that cannot be rendered.
     pub fn render(&self, mut spec: Spec) -> Result<Rendered, RenderError> {
         let certificates = &self.shared.certificates;
         let held = certificates.held_for(&spec.certificates, &self.node().certificate_dir);
@@ -191,10 +192,10 @@ impl Inspector {
         }
         let machine = self.machine();
         let last = self.shared.last.lock().clone();
-        let same = last.as_ref().filter(|last| {
+        let cached = last.as_ref().filter(|last| {
             last.machine == machine && last.held.is_rendered_as(&held) && last.spec == spec
         });
-        let rendered = match same {
+        let rendered = match cached {
             Some(last) if Arc::ptr_eq(&last.held, &held) => Ok(last.rendered.clone()),
             Some(last) => Ok(last.rendered.with_certificates(&held)),
             None => render::render_with(
@@ -206,7 +207,7 @@ impl Inspector {
                 last.as_ref().map(|last| &last.rendered),
             ),
         };
-        if let (None, Ok(rendered)) = (same, &rendered) {
+        if let (None, Ok(rendered)) = (cached, &rendered) {
             let last = Last {
                 spec,
                 machine,
@@ -227,13 +228,13 @@ impl Inspector {
         })
     }
 
-    /// The servers that somebody else had taken out of service when the agent took HAProxy over, and that stay so.
+    /// Returns the servers that were out of service when the agent took over HAProxy and that keep their state.
     pub fn by_hand(&self) -> &ByHand {
         &self.shared.by_hand
     }
 
-    /// The whole file that `rendered` would become, with its maps as comments, with the runtime socket of the process that runs now; the next
-    /// generation's differs in that one path.
+    /// Returns the complete file for `rendered`, with its maps as comments. It uses the active process's runtime
+    /// socket; the next generation's file differs only in that path.
     pub fn preview(&self, rendered: &Rendered) -> String {
         let current = self
             .current
@@ -247,30 +248,30 @@ impl Inspector {
         }
     }
 
-    /// Asks HAProxy whether `rendered` is valid; its warnings, if it is.
+    /// Validates `rendered` with HAProxy and returns its warnings.
     ///
     /// # Errors
-    /// HAProxy's words at the spec paths that they are about, when it is not; or when HAProxy could not be asked.
+    /// Returns HAProxy's errors, mapped to spec paths, or an error if HAProxy could not be run.
     pub async fn check(&self, rendered: &Rendered) -> Result<Vec<Finding>, CheckError> {
         self.check_for(rendered, Standing::MayApply).await
     }
 
-    /// The same of what somebody of `standing` proposes.
+    /// Like [`Self::check`], for a spec proposed by a caller with `permission`.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Self::check`].
     pub async fn check_for(
         &self,
         rendered: &Rendered,
-        standing: Standing,
+        permission: Standing,
     ) -> Result<Vec<Finding>, CheckError> {
         let start = self.start_of_service(rendered);
         let (socket, certificates) = self.places();
         let checker = self.checker(&socket, &certificates)?;
-        let mut warnings = checker.check_with(rendered, standing, &start).await?;
+        let mut warnings = checker.check_with(rendered, permission, &start).await?;
         warnings.extend(rendered.left_to_agent());
         warnings.extend(rendered.unheard_issuers());
-        if standing == Standing::MayApply {
+        if permission == Standing::MayApply {
             *self.shared.passed.lock() = Some(Passed {
                 digest: rendered.digest(),
                 at: Instant::now(),
@@ -280,11 +281,11 @@ impl Inspector {
         Ok(warnings)
     }
 
-    /// Which ways the requests of `tests` take, in their order; of one that cannot be made, why. HAProxy decides, apart from the one
-    /// that serves.
+    /// Returns the route that each request in `tests` takes, or the reason why the request cannot be made. A separate
+    /// HAProxy process evaluates the requests.
     ///
     /// # Errors
-    /// When HAProxy does not take the configuration, or could not be asked.
+    /// Fails if HAProxy rejects the configuration or cannot be run.
     pub async fn ways(
         &self,
         subject: Subject<'_>,
@@ -295,13 +296,13 @@ impl Inspector {
         checker.ways(subject, tests).await
     }
 
-    /// The runtime socket that a configuration names while it is checked, and where certificates are.
+    /// Returns the runtime socket path and the certificate directories to use for validation.
     fn places(&self) -> (PathBuf, [PathBuf; 2]) {
         let certificates = [
             PathBuf::from(&self.shared.settings.node.certificate_dir),
             self.shared.certificates.dir().to_owned(),
         ];
-        // Checking binds nothing, so any generation's socket will do.
+        // Validation binds no sockets, so any generation will do.
         (self.shared.files.socket(0), certificates)
     }
 
@@ -322,35 +323,35 @@ impl Inspector {
         })
     }
 
-    /// How the service starts its HAProxy, where `rendered` may depend on it. Of the variables, those are left out that are about the
-    /// service itself, or HAProxy's own.
+    /// Returns the directories and environment with which the service starts HAProxy, if `rendered` may depend on them.
+    /// Variables that belong to the service manager or to HAProxy itself are excluded.
     fn start_of_service(&self, rendered: &Rendered) -> Start {
         if !self.settings().process.is_service() || !rendered.has_verbatim() {
             return Start::default();
         }
         let processes = self.service_processes();
         let first = processes.first().filter(|_| rendered.body().contains('$'));
-        let all = first.map(|process| process.environment());
-        let is_theirs = |name: &OsStr| {
+        let environment = first.map(|process| process.environment());
+        let is_user_defined = |name: &OsStr| {
             let name = name.to_string_lossy();
-            // What the linker reads (ld.so(8)) would be loaded by what starts the check, too, with the agent's rights.
-            let is_linkers = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
-            let others = ["NOTIFY_SOCKET", "PATH"];
-            !is_linkers && !name.starts_with("HAPROXY_") && !others.contains(&&*name)
+            // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
+            // which runs with the agent's privileges.
+            let is_linker_variable = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
+            let reserved = ["NOTIFY_SOCKET", "PATH"];
+            !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
         };
-        let all = all.unwrap_or_default().into_iter();
+        let environment = environment.unwrap_or_default().into_iter();
         Start {
-            variables: all.filter(|(name, _)| is_theirs(name)).collect(),
+            variables: environment.filter(|(name, _)| is_user_defined(name)).collect(),
             directory: start_dir(&processes),
             config_dir: processes.first().and_then(|process| config_dir(*process)),
         }
     }
 
-    /// The same of what is about to run. HAProxy is not asked twice within moments: on the leader it has read the
-    /// configuration when the spec was written.
+    /// Validates `rendered` unless it passed validation moments ago, as it has on the leader when the spec was written.
     pub(super) async fn check_once(&self, rendered: &Rendered) -> Result<(), CheckError> {
-        let is_fresh = |passed: &Passed| {
-            passed.digest == rendered.digest() && passed.at.elapsed() < STILL_VALID
+        let is_fresh = |validation: &Passed| {
+            validation.digest == rendered.digest() && validation.at.elapsed() < STILL_VALID
         };
         let has_passed = self.shared.passed.lock().as_ref().is_some_and(is_fresh);
         match has_passed {
@@ -359,30 +360,30 @@ impl Inspector {
         }
     }
 
-    /// What HAProxy has warned of last, where it would accept `rendered` without being asked; none where it has to be asked.
+    /// Returns the warnings of the last validation if `rendered` is known to be valid, or `None` if it has to be
+    /// validated.
     ///
-    /// It need not be where `rendered` differs from what runs in nothing but servers with addresses, of forms that HAProxy
-    /// has accepted in the same place. Whether a host name resolves only a check tells.
+    /// A configuration is known to be valid if it differs from the running one only in servers with IP addresses and
+    /// with forms that HAProxy has already accepted. Only a validation shows whether a host name resolves.
     pub fn known_warnings(&self, rendered: &Rendered) -> Option<Vec<Finding>> {
         let current = self.alive()?;
         let has_addresses = || rendered.servers().all(|server| server.address.is_some());
         let is_accepted = is_sure_to_pass(&current, rendered) && has_addresses();
-        let passed = self.shared.passed.lock();
-        let warnings = passed.as_ref().map(|passed| passed.warnings.clone());
+        let validation = self.shared.passed.lock();
+        let warnings = validation.as_ref().map(|validation| validation.warnings.clone());
         warnings.filter(|_| is_accepted)
     }
 
-    /// Which newer files HAProxy would not have.
     pub(super) fn refused(&self) -> &Refused {
         &self.shared.refused
     }
 
-    /// Where templates are expanded and configurations checked.
+    /// Returns the sandbox for template expansion and validation.
     pub fn sandbox(&self) -> &Sandbox {
         &self.shared.settings.sandbox
     }
 
-    /// What goes before `rendered` in the file of a process whose runtime socket is `socket`.
+    /// Returns the lines that precede `rendered` in the file of a process whose runtime socket is `socket`.
     pub(super) fn prelude(
         &self,
         rendered: &Rendered,
@@ -393,7 +394,7 @@ impl Inspector {
         Ok(self.suited(prelude, rendered.frame()))
     }
 
-    /// `prelude` with what depends on the body, the machine and its HAProxy.
+    /// Adds to `prelude` the settings that depend on `body`, the machine and the HAProxy version.
     pub(super) fn suited(&self, prelude: Prelude, body: &str) -> Prelude {
         let prelude = match self.shared.means.becomes(body) {
             Becomes::Account { account, has_group } => {
@@ -407,7 +408,7 @@ impl Inspector {
         }
     }
 
-    /// As whom the process runs that serves, and why as root, if it does; none where none runs.
+    /// Returns the user of the active process, or `None` if HAProxy is not running.
     pub fn process_user(&self) -> Option<ProcessUser> {
         let process = self.alive()?.process;
         let text = self.shared.files.read_config().ok().flatten();
@@ -416,21 +417,21 @@ impl Inspector {
         self.shared.means.user_of(process, body)
     }
 
-    /// Asks HAProxy whether it could serve `pem`, which nobody holds yet.
+    /// Validates `pem`, a certificate that is not stored yet, with HAProxy.
     ///
     /// # Errors
-    /// HAProxy's words, when it could not; or when HAProxy could not be asked.
+    /// Returns HAProxy's errors, or an error if HAProxy could not be run.
     pub async fn check_certificate(&self, pem: &Confidential) -> Result<(), CheckError> {
-        let laid_out = self.shared.certificates.lay_out(pem);
-        let file = laid_out.map_err(|source| ToolError::Write {
+        let written = self.shared.certificates.lay_out(pem);
+        let file = written.map_err(|source| ToolError::Write {
             dir: self.shared.files.dir().to_owned(),
             source,
         })?;
         let path = file.path().display().to_string();
-        let word = quote_word(&path).unwrap_or_default();
+        let quoted_path = quote_word(&path).unwrap_or_default();
         let text = format!(
             "listen check\n    mode tcp\n    timeout client 1s\n    timeout server 1s\n    timeout connect 1s\n    \
-             bind 127.0.0.1:1 ssl crt {word}\n    server none 127.0.0.1:1\n"
+             bind 127.0.0.1:1 ssl crt {quoted_path}\n    server none 127.0.0.1:1\n"
         );
         let spec = Spec {
             haproxy_cfg: Some(text),
@@ -441,20 +442,20 @@ impl Inspector {
             .map_err(|error| CheckError::Invalid(error.0))?;
         let checked = self.check(&rendered).await.map(|_| ());
         checked.map_err(|error| match error {
-            CheckError::Invalid(findings) => {
-                let findings = findings.0.into_iter().map(|finding| {
-                    Finding::new("", finding.message.replace(&path, "the certificate"))
+            CheckError::Invalid(diagnostics) => {
+                let diagnostics = diagnostics.0.into_iter().map(|diagnostic| {
+                    Finding::new("", diagnostic.message.replace(&path, "the certificate"))
                 });
-                CheckError::Invalid(Findings(findings.collect()))
+                CheckError::Invalid(Findings(diagnostics.collect()))
             }
             error @ CheckError::Tool(_) => error,
         })
     }
 
-    /// The least that brings HAProxy to `rendered` from what it runs, which it is asked.
+    /// Queries HAProxy's runtime state and plans the least disruptive change to `rendered`.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn plan(&self, rendered: &Rendered) -> Result<Plan, PlanError> {
         let current = self.current.borrow().clone();
         let is_replaced = |current: &Current| {
@@ -477,10 +478,10 @@ impl Inspector {
             );
             return Ok(Plan::whole(Change::Reload, reason));
         }
-        let is_like = current.known.as_ref().is_some_and(|known| {
-            known.digest == rendered.digest() || plan::difference(known, rendered).is_none()
+        let may_avoid_reload = current.known.as_ref().is_some_and(|applied| {
+            applied.digest == rendered.digest() || plan::difference(applied, rendered).is_none()
         });
-        let running = if is_like {
+        let running = if may_avoid_reload {
             let files = &self.shared.files;
             let certificates = running::certificates_to_ask(rendered, current.known.as_deref());
             match running::read(&current, rendered, files, &certificates).await {
@@ -501,9 +502,9 @@ impl Inspector {
         if plan.change >= Change::Reload {
             return Ok(plan);
         }
-        let known = running.applied;
-        let known = known.unwrap_or_else(|| Arc::new(Known::of(rendered)));
-        Ok(match self.newer_files(&known, rendered).await {
+        let applied = running.applied;
+        let applied = applied.unwrap_or_else(|| Arc::new(Known::of(rendered)));
+        Ok(match self.newer_files(&applied, rendered).await {
             ChangedFiles::Nothing => plan,
             ChangedFiles::Lists(steps) => plan.and(steps, "list files changed on this node"),
             ChangedFiles::Usable(reason) => Plan::whole(Change::Reload, reason),
@@ -514,7 +515,7 @@ impl Inspector {
         })
     }
 
-    /// The process that serves, as it changes.
+    /// Returns a receiver that tracks the active process.
     pub(super) fn serving(&self) -> watch::Receiver<Option<Current>> {
         self.current.clone()
     }
@@ -523,21 +524,21 @@ impl Inspector {
         &self.shared.old_stats
     }
 
-    /// The files that came with the configuration that `process` was last brought to, if this agent did it.
+    /// Returns the attached files of the configuration that this agent last applied to `process`.
     fn given_to(&self, process: ProcessId) -> Vec<GivenFile> {
         let applied = self.shared.applied.lock();
-        let applied = applied.as_ref().filter(|(known, _)| *known == process);
+        let applied = applied.as_ref().filter(|(applied_to, _)| *applied_to == process);
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.given().to_vec())
     }
 
-    /// The process that serves, while it is alive.
+    /// Returns the active process if it is alive.
     pub(super) fn alive(&self) -> Option<Current> {
         let current = self.current.borrow().clone();
         current.filter(|current| current.process.is_alive())
     }
 }
 
-/// Whether the kernel has IPv6: opening a socket tells, binding it to all addresses is what a wildcard bind does.
+/// Detects whether the kernel supports IPv6 by attempting the same bind as a wildcard listener.
 fn families() -> Families {
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)) {
         Ok(_) => Families::Both,
@@ -545,12 +546,14 @@ fn families() -> Families {
     }
 }
 
-/// The first version with `close-spread-time` (Configuration Manual 2.6, section 3.1).
+/// The first version that supports `close-spread-time` (Configuration Manual 2.6, section 3.1).
 const CLOSE_SPREAD_TIME: Version = Version::new(2, 6, 0);
 
-/// Takes out of `spec` what `version` does not know and can do without. A fleet has one spec, and while it is upgraded nodes of two
-/// versions; all that does more than make things smoother is HAProxy's to refuse. This stands before rendering, which says what the spec
-/// says and asks no machine.
+/// Removes optional settings that `version` does not support from `spec`.
+///
+/// During an upgrade, nodes with different versions share one spec. Only settings that merely smooth operation are
+/// dropped; HAProxy rejects any other unsupported setting. This is a separate step so that rendering stays faithful to
+/// the spec.
 fn fit(spec: &mut Spec, version: Version) {
     if version < CLOSE_SPREAD_TIME {
         spec.global.close_spread_time = None;
@@ -564,15 +567,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_version_does_without() {
+    fn old_version_omits_close_spread_time() {
         let spec = load("version: 1\nglobal: {close_spread_time: 10s}\n");
         let spec = spec.unwrap().spec;
-        let given = |version: &str| {
+        let is_kept = |version: &str| {
             let mut spec = spec.clone();
             fit(&mut spec, version.parse().unwrap());
             spec.global.close_spread_time.is_some()
         };
-        assert!(!given("2.4.22") && !given("2.5.14"));
-        assert!(given("2.6.0") && given("3.0.1"));
+        assert!(!is_kept("2.4.22") && !is_kept("2.5.14"));
+        assert!(is_kept("2.6.0") && is_kept("3.0.1"));
     }
 }

@@ -1,6 +1,8 @@
-//! What HAProxy logs for its agent: into the memory that each process has for events, which its runtime socket tells. So nobody else
-//! reads it or adds to it, whatever user HAProxy has become and in whatever `chroot` it is, and an agent that comes back finds what
-//! was logged without it. (Management Guide, section 9.3, `show events`.)
+//! Streams HAProxy's log from its in-memory ring buffer through the runtime socket (`show events`; Management Guide,
+//! section 9.3).
+//!
+//! No other program can read or write this log, and it works with any user and `chroot`. A restarted agent also
+//! receives the lines logged in its absence.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,37 +18,38 @@ use super::Inspector;
 use super::adopt::Current;
 use crate::process::{ProcessId, connections};
 
-/// Between two looks whether a process has more to say, and before one is asked anew that broke off.
+/// The interval between idle checks, and the delay before reconnecting.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Tells all that is there and all that comes. By default HAProxy would end it when nothing came for some seconds.
+/// The command that dumps the buffer and then follows it. The CLI timeout is raised because HAProxy would otherwise
+/// close an idle connection within seconds.
 const FOLLOW: &[u8] = b"set timeout cli 1d;show events buf0 -w\n";
 
-/// Something that was logged.
+/// One line of HAProxy's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Logged {
-    /// When, in HAProxy's words, which are as long each time.
+    /// The timestamp in HAProxy's fixed-width format, which can be compared as a string.
     pub at: String,
-    /// The line.
     pub line: String,
 }
 
 impl Logged {
-    /// Reads `<6>2026-12-22T05:27:04.364777+00:00 LINE`.
-    fn read(told: &[u8]) -> Option<Self> {
-        let told = String::from_utf8_lossy(told);
-        let (at, line) = told.trim_end().split_once(' ')?;
+    /// Parses `<6>2026-12-22T05:27:04.364777+00:00 LINE`.
+    fn read(raw: &[u8]) -> Option<Self> {
+        let raw = String::from_utf8_lossy(raw);
+        let (prefix, line) = raw.trim_end().split_once(' ')?;
         Some(Self {
-            at: at.split_once('>')?.1.to_owned(),
+            at: prefix.split_once('>')?.1.to_owned(),
             line: line.to_owned(),
         })
     }
 }
 
 impl Inspector {
-    /// Sends `lines` what HAProxy logs to `ring@buf0`, and has logged since `last`, the time of a line that somebody had before. Also
-    /// old processes are heard until their last client has gone: each lives some seconds longer for it, since it keeps connections to
-    /// servers that nobody uses. Ends when nobody takes the lines, or HAProxy is looked after no more.
+    /// Sends HAProxy's `ring@buf0` log to `lines`, starting after the timestamp `last`.
+    ///
+    /// Old processes are followed until their last client disconnects. This keeps each one alive a few seconds longer,
+    /// because it retains idle server connections. Returns when the receiver or the [`super::Proxy`] is dropped.
     pub async fn follow_logs(&self, mut last: String, lines: mpsc::Sender<Logged>) {
         let mut serving = self.serving();
         let mut followed = None;
@@ -59,7 +62,7 @@ impl Inspector {
                     process: current.process,
                     socket: current.socket,
                     serving: self.serving(),
-                    // Of one that comes later, nobody has had anything.
+                    // Only the first process can have lines that were already delivered.
                     last: std::mem::take(&mut last),
                     lines: lines.clone(),
                 };
@@ -74,13 +77,12 @@ impl Inspector {
     }
 }
 
-/// Hears one process.
+/// Follows the log of one process.
 struct Follower {
     process: ProcessId,
-    /// Its runtime socket.
     socket: PathBuf,
     serving: watch::Receiver<Option<Current>>,
-    /// When the line was logged that was sent last.
+    /// The timestamp of the last line delivered.
     last: String,
     lines: mpsc::Sender<Logged>,
 }
@@ -96,29 +98,29 @@ impl Follower {
         }
     }
 
-    /// Sends on what the process says, until it has served its last client or nobody listens.
+    /// Forwards log lines until the process has served its last client or the receiver is dropped.
     async fn listen(&mut self) -> io::Result<()> {
         let mut stream = UnixStream::connect(&self.socket).await?;
         stream.write_all(FOLLOW).await?;
         let mut stream = BufReader::new(stream);
-        let mut told = Vec::new();
-        let mut looks = interval_at(Instant::now() + PAUSE, PAUSE);
-        let mut is_quiet = false;
-        // At first it tells what it has told before. Later on times say nothing: threads do not write in their order, and a clock may
-        // be set back.
-        let mut is_known = !self.last.is_empty();
+        let mut buffer = Vec::new();
+        let mut idle_checks = interval_at(Instant::now() + PAUSE, PAUSE);
+        let mut is_idle = false;
+        // HAProxy first replays lines that may already have been delivered. Timestamps are compared only during the
+        // replay, because threads log out of order and the clock can be set back.
+        let mut is_replaying = !self.last.is_empty();
         loop {
             tokio::select! {
-                read = stream.read_until(b'\n', &mut told) => {
+                read = stream.read_until(b'\n', &mut buffer) => {
                     if read? == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
-                    let logged = Logged::read(&told);
-                    told.clear();
-                    is_quiet = false;
+                    let logged = Logged::read(&buffer);
+                    buffer.clear();
+                    is_idle = false;
                     let Some(logged) = logged else { continue };
-                    is_known &= logged.at <= self.last;
-                    if is_known {
+                    is_replaying &= logged.at <= self.last;
+                    if is_replaying {
                         continue;
                     }
                     self.last.clone_from(&logged.at);
@@ -126,13 +128,13 @@ impl Follower {
                         return Ok(());
                     }
                 }
-                _ = looks.tick() => {
-                    is_known = false;
-                    // It would not end while somebody listens.
-                    if is_quiet && self.is_done() {
+                _ = idle_checks.tick() => {
+                    is_replaying = false;
+                    // An old process does not exit while this connection is open.
+                    if is_idle && self.is_done() {
                         return Ok(());
                     }
-                    is_quiet = true;
+                    is_idle = true;
                 }
             }
         }
@@ -155,8 +157,8 @@ mod tests {
 
     use super::*;
 
-    /// What is sent on of `told` where somebody has had the lines up to `last`.
-    async fn heard(last: &str, told: &[u8]) -> Vec<String> {
+    /// Returns the lines forwarded from `output` when lines up to the timestamp `last` were already delivered.
+    async fn heard(last: &str, output: &[u8]) -> Vec<String> {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -168,36 +170,36 @@ mod tests {
             last: last.to_owned(),
             lines,
         };
-        let tell = async {
+        let serve = async {
             let (mut haproxy, _) = listener.accept().await.unwrap();
             haproxy.read_exact(&mut [0; FOLLOW.len()]).await.unwrap();
-            haproxy.write_all(told).await.unwrap();
+            haproxy.write_all(output).await.unwrap();
         };
-        let (ended, ()) = tokio::join!(follower.listen(), tell);
-        assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        let (result, ()) = tokio::join!(follower.listen(), serve);
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         drop(follower);
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while let Some(logged) = logged.recv().await {
-            heard.push(logged.line);
+            received.push(logged.line);
         }
-        heard
+        received
     }
 
     #[tokio::test]
-    async fn only_what_was_heard_before_is_left_out() {
-        let told = b"\n<6>05:01 a\n<6>05:02 b\n<6>05:04 c\n<6>05:04 d\n<6>05:03 e\n";
-        assert_eq!(heard("", told).await, ["a", "b", "c", "d", "e"]);
-        assert_eq!(heard("05:02", told).await, ["c", "d", "e"]);
+    async fn skips_only_already_delivered_lines() {
+        let output = b"\n<6>05:01 a\n<6>05:02 b\n<6>05:04 c\n<6>05:04 d\n<6>05:03 e\n";
+        assert_eq!(heard("", output).await, ["a", "b", "c", "d", "e"]);
+        assert_eq!(heard("05:02", output).await, ["c", "d", "e"]);
     }
 
     #[test]
-    fn a_line_has_its_time() {
-        let told = b"<6>2026-12-22T05:27:04.364777+00:00 {\"a\":\"b c\"}\n";
-        let logged = Logged::read(told).unwrap();
-        assert_eq!(logged.at, "2026-12-22T05:27:04.364777+00:00");
-        assert_eq!(logged.line, "{\"a\":\"b c\"}");
-        for other in [&b"\n"[..], b"No such event sink\n", b"<6>x\n"] {
-            assert_eq!(Logged::read(other), None);
+    fn parses_timestamp_and_line() {
+        let raw = b"<6>2026-12-22T05:27:04.364777+00:00 {\"a\":\"b c\"}\n";
+        let event = Logged::read(raw).unwrap();
+        assert_eq!(event.at, "2026-12-22T05:27:04.364777+00:00");
+        assert_eq!(event.line, "{\"a\":\"b c\"}");
+        for invalid in [&b"\n"[..], b"No such event sink\n", b"<6>x\n"] {
+            assert_eq!(Logged::read(invalid), None);
         }
     }
 }

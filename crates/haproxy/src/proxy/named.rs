@@ -1,4 +1,4 @@
-//! Where a service's HAProxy finds the files that its configuration names.
+//! Resolves the file paths in a configuration as the service's HAProxy would.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,8 @@ use crate::process::{ProcessId, shares_our_processes};
 use crate::serving::{configs, is_master};
 
 impl Inspector {
-    /// The files that the haproxy.cfg `text` names, where this node's HAProxy reads them.
+    /// Returns the files that the configuration `text` refers to, with the paths from which this node's HAProxy reads
+    /// them.
     pub fn files_named_in(&self, text: &str) -> Vec<FoundFile> {
         let processes = match self.settings().process.is_service() {
             true => self.service_processes(),
@@ -31,8 +32,8 @@ impl Inspector {
     }
 }
 
-/// The directory in which a service starts its HAProxy, whose processes these are. Without a master nobody knows: a process that
-/// serves may be in another directory by now. A container's is its own.
+/// Returns the directory in which the service starts HAProxy, taken from the master among `processes`. A worker is no
+/// guide, because it may have changed directory. A master in a container is ignored.
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
     let master = masters.find(|process| shares_our_processes(**process));
@@ -40,10 +41,10 @@ pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     directory.filter(|directory| directory.is_dir())
 }
 
-/// The directory of the configuration of `process`, by the name that it was told at its start.
+/// Returns the directory of the configuration named on the command line of `process`.
 pub(super) fn config_dir(process: ProcessId) -> Option<PathBuf> {
-    let named = configs(&process.command_line());
-    let path = process.resolves(Path::new(named.first()?));
+    let config_paths = configs(&process.command_line());
+    let path = process.resolves(Path::new(config_paths.first()?));
     match path.is_dir() {
         true => Some(path),
         false => path.parent().map(Path::to_owned),

@@ -1,9 +1,10 @@
-//! Servers that are new: they get clients once a health check of them has passed.
+//! Withholds traffic from new servers until they have passed one health check.
 //!
-//! HAProxy takes a server for up that it has not asked yet, and has one that is down wait for `rise` checks. So a new one is
-//! marked down, and marked up when one check has passed. Should the agent die meanwhile, HAProxy has it up after `rise`.
+//! HAProxy considers an unchecked server up, and requires `rise` successful checks of a server that is down. The agent
+//! therefore marks a new server down, and marks it up after the first successful check. If the agent dies meanwhile,
+//! HAProxy brings the server up after `rise` checks.
 //!
-//! Where no other server of its backend takes requests, a new one does so at once: nobody else would answer.
+//! If no other server of the backend can take requests, a new server gets traffic immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -17,17 +18,17 @@ use super::runtime_apply::commands;
 use crate::plan::{Step, Target};
 use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
-/// One that has waited for long is looked at after so much of that time again: with many servers, each look holds HAProxy up.
+/// The polling interval is the time already waited divided by this number. Polling backs off because each poll blocks
+/// HAProxy if there are many servers.
 const PART_OF_WAIT: u32 = 10;
 
-/// Those that wait for their first check to pass.
+/// The new servers that have not passed a health check yet.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers(BTreeMap<Target, Waiting>);
 
 #[derive(Debug, Clone, Copy)]
 struct Waiting {
     since: Instant,
-    /// When it was last looked at.
     seen: Instant,
 }
 
@@ -39,29 +40,29 @@ impl Waiting {
 }
 
 impl Newcomers {
-    /// Has `targets` wait.
+    /// Starts tracking `targets`.
     pub(super) fn expect(&mut self, targets: impl IntoIterator<Item = Target>) {
         let now = Instant::now();
-        let waiting = Waiting {
+        let timer = Waiting {
             since: now,
             seen: now,
         };
         self.0
-            .extend(targets.into_iter().map(|target| (target, waiting)));
+            .extend(targets.into_iter().map(|target| (target, timer)));
     }
 
-    /// The backends of those that are to be looked at.
+    /// Returns the backends that are due for a poll, and records the poll.
     fn due(&mut self, now: Instant) -> BTreeSet<String> {
-        let due = self.0.iter_mut().filter(|(_, waiting)| waiting.is_due(now));
-        due.map(|(target, waiting)| {
-            waiting.seen = now;
+        let due = self.0.iter_mut().filter(|(_, timer)| timer.is_due(now));
+        due.map(|(target, timer)| {
+            timer.seen = now;
             target.backend().to_owned()
         })
         .collect()
     }
 
-    /// Takes in what HAProxy says of the servers of `backend`, and returns those that have passed a check. They, and those that
-    /// wait for nothing any more, are forgotten.
+    /// Processes the statistics of `backend`'s servers and returns those that have passed a check. These, and servers
+    /// that are no longer pending, are removed.
     fn see(&mut self, backend: &str, servers: &Statistics) -> Vec<Target> {
         let mut passed = Vec::new();
         self.0.retain(|target, _| {
@@ -83,13 +84,13 @@ impl Newcomers {
     }
 }
 
-/// What HAProxy says of one that waits.
+/// The progress of a pending server, derived from its status.
 enum Sight {
-    /// No check has passed.
+    /// No check has passed yet.
     Waits,
-    /// One has, and HAProxy wants more.
+    /// One check has passed, but not yet `rise` checks.
     HasPassed,
-    /// HAProxy has it up, or somebody has taken it out of service.
+    /// The server is up, or an operator has taken it out of service.
     IsDecided,
 }
 
@@ -105,8 +106,8 @@ impl Sight {
     }
 }
 
-/// The servers that `steps` add and that are to wait for their first check: those with one, in backends of which more servers take
-/// requests than the steps take away from clients. Those whose removal is `pending` take none already.
+/// Returns the servers added by `steps` that must wait for their first check: those that have a check and whose backend
+/// keeps at least one other serving server. Servers whose removal is `pending` are already out of service.
 pub(super) async fn waiting(
     session: &mut Session,
     steps: &[Step],
@@ -135,22 +136,22 @@ pub(super) async fn waiting(
             *lost.entry(target.backend()).or_default() += 1;
         }
     }
-    let rows = Command::masked("show stat -1", RowKind::Backend.mask());
-    let page = read(&session.ask(&rows).await?, &rows)?;
-    let serves = |backend: &str| {
-        let taking = page.backend(backend).map_or(0, |row| {
+    let command = Command::masked("show stat -1", RowKind::Backend.mask());
+    let page = read(&session.ask(&command).await?, &command)?;
+    let keeps_serving = |backend: &str| {
+        let active_count = page.backend(backend).map_or(0, |row| {
             let count = |column| row.number(column).unwrap_or_default();
             count("act") + count("bck")
         });
-        taking > lost.get(backend).copied().unwrap_or_default()
+        active_count > lost.get(backend).copied().unwrap_or_default()
     };
-    let waiting = checked
+    let held = checked
         .into_iter()
-        .filter(|target| serves(target.backend()));
-    Ok(waiting.cloned().collect())
+        .filter(|target| keeps_serving(target.backend()));
+    Ok(held.cloned().collect())
 }
 
-/// The server that gets no requests any more after `step`.
+/// Returns the server that `step` takes out of service, if any.
 fn taken_away(step: &Step) -> Option<&Target> {
     match step {
         Step::RemoveServer(target) | Step::SetWeight { target, weight: 0 } => Some(target),
@@ -159,7 +160,8 @@ fn taken_away(step: &Step) -> Option<&Target> {
     }
 }
 
-/// Has `target`, which is in maintenance, be down until a check has passed. It drains meanwhile, or it would be up for a moment.
+/// Marks `target`, which is in maintenance, as down until a check passes. It is drained first, because it would
+/// otherwise be up briefly.
 pub(super) async fn hold_back(session: &mut Session, target: &Target) -> Result<(), RuntimeError> {
     let drain = Step::SetState {
         target: target.clone(),
@@ -177,7 +179,7 @@ pub(super) async fn hold_back(session: &mut Session, target: &Target) -> Result<
 }
 
 impl Proxy {
-    /// Has new servers take requests of which a check has passed since the last look.
+    /// Marks pending servers as up if they have passed a check since the last poll.
     pub(super) async fn admit_newcomers(&mut self) {
         let due = self.newcomers.due(Instant::now());
         if due.is_empty() {
@@ -188,7 +190,7 @@ impl Proxy {
         };
         let socket = RuntimeSocket::new(&current.socket);
         if let Err(error) = self.admit(&socket, due).await {
-            // HAProxy has them up by itself, later.
+            // HAProxy marks them up itself after `rise` checks.
             tracing::warn!(error = %with_causes(&error), "failed to mark new servers as up; they wait for further health checks");
         }
     }
@@ -230,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_has_passed_a_check_is_let_in_once() {
+    fn server_is_admitted_once_after_first_check() {
         let page = |status: &str| {
             let rows = format!(
                 "# pxname,svname,status,type,\napp,new,{status},2,\napp,old,UP,2,\nother,new,DOWN 1/3,2,\n"
@@ -238,35 +240,35 @@ mod tests {
             Statistics::parse(&rows).unwrap()
         };
         let new = Target::new("app", "new");
-        let mut newcomers = Newcomers::default();
-        newcomers.expect([new.clone()]);
+        let mut pending = Newcomers::default();
+        pending.expect([new.clone()]);
         for status in ["DOWN", "DRAIN"] {
-            assert_eq!(newcomers.see("app", &page(status)), []);
+            assert_eq!(pending.see("app", &page(status)), []);
         }
         assert_eq!(
-            newcomers.see("app", &page("DOWN 1/3")),
+            pending.see("app", &page("DOWN 1/3")),
             std::slice::from_ref(&new)
         );
-        assert_eq!(newcomers.see("app", &page("DOWN 1/3")), []);
+        assert_eq!(pending.see("app", &page("DOWN 1/3")), []);
         for status in ["UP", "MAINT"] {
-            newcomers.expect([new.clone()]);
-            assert_eq!(newcomers.see("app", &page(status)), []);
-            assert!(newcomers.0.is_empty(), "{status}");
+            pending.expect([new.clone()]);
+            assert_eq!(pending.see("app", &page(status)), []);
+            assert!(pending.0.is_empty(), "{status}");
         }
     }
 
     #[test]
-    fn one_that_waits_for_long_is_looked_at_less_often() {
-        let begun = Instant::now();
-        let mut newcomers = Newcomers::default();
-        newcomers.expect([Target::new("app", "new")]);
-        let looks = |newcomers: &mut Newcomers, seconds: std::ops::Range<u64>| {
-            let at = |second| begun + Duration::from_secs(second);
+    fn polling_backs_off() {
+        let started_at = Instant::now();
+        let mut pending = Newcomers::default();
+        pending.expect([Target::new("app", "new")]);
+        let count_polls = |pending: &mut Newcomers, seconds: std::ops::Range<u64>| {
+            let at = |second| started_at + Duration::from_secs(second);
             seconds
-                .filter(|second| !newcomers.due(at(*second)).is_empty())
+                .filter(|second| !pending.due(at(*second)).is_empty())
                 .count()
         };
-        assert_eq!(looks(&mut newcomers, 1..11), 10);
-        assert!(looks(&mut newcomers, 11..3_600) < 70);
+        assert_eq!(count_polls(&mut pending, 1..11), 10);
+        assert!(count_polls(&mut pending, 11..3_600) < 70);
     }
 }

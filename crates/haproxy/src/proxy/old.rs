@@ -1,4 +1,4 @@
-//! Processes that were told to finish and are still finishing.
+//! Tracks old processes, which were soft-stopped by a reload and are draining their connections.
 
 use std::time::{Duration, Instant};
 
@@ -6,22 +6,21 @@ use rustix::process::Signal;
 
 use crate::process::{ProcessId, connections};
 
-/// With more old processes than this, people are told: each holds its memory for as long as clients stay. None is ended for it;
-/// `hard-stop-after` says how long they may.
+/// The number of old processes above which a warning is logged, because each holds its memory while clients remain.
+/// Only `hard-stop-after` limits their lifetime.
 const MANY: usize = 10;
 
-/// How much longer than `hard-stop-after` a process may take that should have ended itself by then, before it is told
-/// (SIGTERM); and again that long before it is killed.
+/// How long a process may outlive `hard-stop-after` before it gets SIGTERM. It gets SIGKILL after the same period
+/// again.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// A process that was told to finish and has connections left.
+/// A soft-stopped process that still has connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OldProcess {
-    /// Its id.
     pub pid: u32,
-    /// How long ago it was told to finish; by this agent, if it was told by an earlier one too.
+    /// The time since this agent soft-stopped the process, even if an earlier agent did so too.
     pub age: Duration,
-    /// The established TCP connections that clients have to it.
+    /// The number of established client TCP connections.
     pub connections: u32,
 }
 
@@ -30,18 +29,18 @@ struct Retired {
     generation: u64,
     process: ProcessId,
     told: Instant,
-    /// `hard-stop-after` of its configuration.
+    /// The `hard-stop-after` of the process's configuration.
     limit: Option<Duration>,
 }
 
-/// Processes that were told to finish, oldest first.
+/// The old processes, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct OldProcesses {
     all: Vec<Retired>,
 }
 
 impl OldProcesses {
-    /// Takes in a process that was told to finish, and ends by itself within `limit`.
+    /// Tracks a soft-stopped process that should exit within `limit`.
     pub(super) fn add(&mut self, process: ProcessId, generation: u64, limit: Option<Duration>) {
         if self.has(process) {
             return;
@@ -62,12 +61,11 @@ impl OldProcesses {
         }
     }
 
-    /// Whether `process` is among them.
     pub(super) fn has(&self, process: ProcessId) -> bool {
         self.all.iter().any(|old| old.process == process)
     }
 
-    /// Forgets those that ended, and ends those that are too old.
+    /// Forgets processes that have exited, and signals those that are overdue.
     pub(super) fn look_after(&mut self) {
         self.all.retain(|old| has_more_to_do(old.process));
         for old in &self.all {
@@ -84,12 +82,11 @@ impl OldProcesses {
         }
     }
 
-    /// How many there are.
     pub(super) fn count(&self) -> u32 {
         u32::try_from(self.all.len()).unwrap_or(u32::MAX)
     }
 
-    /// Each of them, oldest first.
+    /// Returns the live old processes with their connection counts, oldest first.
     pub(super) fn list(&self) -> Vec<OldProcess> {
         let alive = self.all.iter().filter(|old| old.process.is_alive());
         let alive: Vec<_> = alive.collect();
@@ -103,12 +100,11 @@ impl OldProcesses {
         listed.collect()
     }
 
-    /// Their generations.
     pub(super) fn generations(&self) -> impl Iterator<Item = u64> {
         self.all.iter().map(|old| old.generation)
     }
 
-    /// Waits for all to end, and ends by force those that have not after `grace`.
+    /// Waits for all processes to exit, and kills those that remain after `grace`.
     pub(super) async fn end(&mut self, grace: Duration) {
         if tokio::time::timeout(grace, self.ended()).await.is_ok() {
             return;
@@ -120,18 +116,18 @@ impl OldProcesses {
     }
 
     async fn ended(&mut self) {
-        let mut pause = tokio::time::interval(Duration::from_millis(5));
+        let mut interval = tokio::time::interval(Duration::from_millis(5));
         loop {
             self.all.retain(|old| has_more_to_do(old.process));
             if self.all.is_empty() {
                 return;
             }
-            pause.tick().await;
+            interval.tick().await;
         }
     }
 }
 
-/// What a process has to be told that should have ended after `limit`.
+/// Returns the signal to send to a process of `age` that should have exited after `limit`.
 fn overdue(age: Duration, limit: Option<Duration>) -> Option<Signal> {
     let limit = limit?;
     if age > limit.saturating_add(2 * GRACE) {
@@ -140,7 +136,7 @@ fn overdue(age: Duration, limit: Option<Duration>) -> Option<Signal> {
     (age > limit.saturating_add(GRACE)).then_some(Signal::TERM)
 }
 
-/// The `hard-stop-after` of a configuration (Configuration Manual, section 3.1; times as in section 2.5); the last counts.
+/// Returns the last `hard-stop-after` in `config` (Configuration Manual, section 3.1).
 pub(super) fn hard_stop_after(config: &str) -> Option<Duration> {
     let mut spans = config.lines().rev().filter_map(|line| {
         let mut words = line.split_whitespace();
@@ -149,14 +145,15 @@ pub(super) fn hard_stop_after(config: &str) -> Option<Duration> {
     spans.next().flatten().filter(|limit| !limit.is_zero())
 }
 
-/// A time as HAProxy writes it: a number and `us`, `ms`, `s`, `m`, `h` or `d`; milliseconds without.
+/// Parses HAProxy's time format (Configuration Manual, section 2.5): a number with the unit `us`, `ms`, `s`, `m`, `h`
+/// or `d`. The default unit is milliseconds.
 fn time(word: &str) -> Option<Duration> {
     let word = word.trim_matches(['\'', '"']);
     let end = word
         .find(|c: char| !c.is_ascii_digit())
         .unwrap_or(word.len());
     let number: u64 = word.get(..end)?.parse().ok()?;
-    let seconds = |each: u64| number.checked_mul(each).map(Duration::from_secs);
+    let seconds = |unit_seconds: u64| number.checked_mul(unit_seconds).map(Duration::from_secs);
     match word.get(end..)? {
         "us" => Some(Duration::from_micros(number)),
         "" | "ms" => Some(Duration::from_millis(number)),
@@ -168,7 +165,7 @@ fn time(word: &str) -> Option<Duration> {
     }
 }
 
-/// Whether a process that was told to finish still runs. The remains of one that does not are taken away.
+/// Returns whether `process` is still running, and reaps it otherwise.
 fn has_more_to_do(process: ProcessId) -> bool {
     let is_alive = process.is_alive();
     if !is_alive {
@@ -184,7 +181,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn any_number_finishes_in_its_time() {
+    async fn number_of_old_processes_is_unlimited() {
         let mut old = OldProcesses::default();
         let mut children = Vec::new();
         for generation in 0..12 {
@@ -203,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn those_beyond_their_time_are_ended() {
+    fn overdue_processes_are_signalled() {
         let s = Duration::from_secs;
         assert_eq!(overdue(s(10_000), None), None);
         assert_eq!(overdue(s(69), Some(s(60))), None);
@@ -213,19 +210,19 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_read_from_the_configuration() {
-        let of = |text: &str| hard_stop_after(&format!("global\n    {text}\ndefaults\n"));
+    fn parses_hard_stop_after() {
+        let parse = |text: &str| hard_stop_after(&format!("global\n    {text}\ndefaults\n"));
         assert_eq!(
-            of("hard-stop-after 600000ms"),
+            parse("hard-stop-after 600000ms"),
             Some(Duration::from_secs(600))
         );
-        assert_eq!(of("hard-stop-after 10m"), Some(Duration::from_secs(600)));
+        assert_eq!(parse("hard-stop-after 10m"), Some(Duration::from_secs(600)));
         assert_eq!(
-            of("hard-stop-after 1500"),
+            parse("hard-stop-after 1500"),
             Some(Duration::from_millis(1_500))
         );
-        assert_eq!(of("maxconn 5"), None);
-        assert_eq!(of("hard-stop-after 0s"), None);
-        assert_eq!(of("hard-stop-after 99999999999999999999d"), None);
+        assert_eq!(parse("maxconn 5"), None);
+        assert_eq!(parse("hard-stop-after 0s"), None);
+        assert_eq!(parse("hard-stop-after 99999999999999999999d"), None);
     }
 }

@@ -1,7 +1,8 @@
-//! The figures of processes that were told to finish.
+//! Collects the statistics of old processes.
 //!
-//! Such a process takes no new connection on its runtime socket. It answers on one that was opened before, and lives for as long
-//! as that is open. So a connection is opened before a process is told, and closed when its last client has gone.
+//! A soft-stopped process accepts no new connections on its runtime socket. It still responds on an existing
+//! connection, and does not exit while that is open. A session is therefore opened before the soft stop, and closed
+//! once the last client has disconnected.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,10 +17,10 @@ use super::figures::{Counted, NodeFigures};
 use crate::process::ProcessId;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, Session};
 
-/// How long a process may take to answer. A change waits for the first answer.
+/// The timeout for a query. A reload waits for the first response.
 const ANSWER: Duration = Duration::from_millis(500);
 
-/// The processes that are asked; none until somebody wants their figures.
+/// The sessions with old processes. None are opened until a caller requests statistics.
 #[derive(Debug, Default)]
 pub(super) struct OldStats {
     is_wanted: AtomicBool,
@@ -31,7 +32,7 @@ pub(super) struct OldStats {
 #[derive(Debug, Default)]
 struct Asked {
     sessions: Vec<(ProcessId, Session)>,
-    /// What those said last that have ended since somebody asked.
+    /// The final statistics of processes that have exited since the last query.
     last_words: Vec<ProcessWords>,
     counted: Counted,
 }
@@ -42,103 +43,106 @@ impl OldStats {
         self.is_wanted.store(true, Ordering::Relaxed);
     }
 
-    /// Opens a connection to a process that is about to be told to finish.
+    /// Opens a session with a process that is about to be soft-stopped.
     pub(super) async fn expect(&self, current: &Current) {
         if !self.is_wanted.load(Ordering::Relaxed) {
             return;
         }
-        let mut asked = self.asked.lock().await;
+        let mut state = self.asked.lock().await;
         let process = current.process;
-        if asked.sessions.iter().any(|(known, _)| *known == process) {
+        if state.sessions.iter().any(|(attached, _)| *attached == process) {
             return;
         }
         match open(current).await {
-            Ok(session) => asked.sessions.push((process, session)),
+            Ok(session) => state.sessions.push((process, session)),
             Err(error) => tracing::debug!(%error, "cannot collect the final statistics of an old process"),
         }
     }
 
-    /// Takes the last words of those whose clients have gone, and lets them end.
+    /// Records the final statistics of processes without clients, and closes their sessions so that they can exit.
     pub(super) async fn look(&self) {
-        let are_words_wanted = self.are_words_wanted.load(Ordering::Relaxed);
-        let mut asked = self.asked.lock().await;
-        for (process, mut session) in std::mem::take(&mut asked.sessions) {
+        let collects_raw_stats = self.are_words_wanted.load(Ordering::Relaxed);
+        let mut state = self.asked.lock().await;
+        for (process, mut session) in std::mem::take(&mut state.sessions) {
             let Ok(info) = session.ask(&Command::fixed("show info")).await else {
                 continue;
             };
-            let is_told = info.lines().any(|line| line == "Stopping: 1");
-            let Some(figures) = figures(&mut session).await else {
+            let is_stopping = info.lines().any(|line| line == "Stopping: 1");
+            let Some(counters) = figures(&mut session).await else {
                 continue;
             };
-            if !is_told || figures.connections > 0 {
-                asked.sessions.push((process, session));
+            if !is_stopping || counters.connections > 0 {
+                state.sessions.push((process, session));
                 continue;
             }
-            asked.counted.end(process, figures);
-            if are_words_wanted {
-                asked.last_words.extend(words(&mut session).await);
+            state.counted.end(process, counters);
+            if collects_raw_stats {
+                state.last_words.extend(words(&mut session).await);
             }
         }
     }
 
-    /// From now on processes that are told to finish tell their figures. Whoever asks the process that serves for its own has the
-    /// turn: what is said later has to be counted later.
+    /// Enables collection and returns a guard to hold while querying the active process. It ensures that samples are
+    /// recorded in the order in which they were taken.
     pub(super) async fn turn(&self) -> MutexGuard<'_, ()> {
         self.is_wanted.store(true, Ordering::Relaxed);
         self.turn.lock().await
     }
 
-    /// What clients have of the process that serves, which has `told` it, and of those that finish. None where it is not the one any
-    /// more that is `alive`. No process is replaced meanwhile, so that each counts once.
+    /// Sums the `active` process's counters and those of the old processes. Returns `None` if that process is no longer
+    /// the one that `alive` returns.
+    ///
+    /// Holding the state lock prevents a concurrent replacement, so each process is counted once.
     pub(super) async fn figures(
         &self,
-        told: Option<(ProcessId, Result<Figures, RuntimeError>)>,
+        active: Option<(ProcessId, Result<Figures, RuntimeError>)>,
         alive: impl Fn() -> Option<ProcessId>,
     ) -> Option<Result<NodeFigures, RuntimeError>> {
-        let mut asked = self.asked.lock().await;
+        let mut state = self.asked.lock().await;
         let serving = alive();
-        if serving != told.as_ref().map(|(process, _)| *process) {
+        if serving != active.as_ref().map(|(process, _)| *process) {
             return None;
         }
-        let mut now = BTreeMap::new();
-        for (process, mut session) in std::mem::take(&mut asked.sessions) {
-            if let Some(figures) = figures(&mut session).await {
-                now.insert(process, figures);
-                asked.sessions.push((process, session));
+        let mut samples = BTreeMap::new();
+        for (process, mut session) in std::mem::take(&mut state.sessions) {
+            if let Some(counters) = figures(&mut session).await {
+                samples.insert(process, counters);
+                state.sessions.push((process, session));
             }
         }
-        // One that was told to finish takes no new question, and is the one that serves until another takes its place.
-        if let Some((process, told)) = told.filter(|(process, _)| !now.contains_key(process)) {
-            match told {
-                Ok(figures) => now.insert(process, figures),
+        // A soft-stopped process accepts no new connections but remains the active one until it is replaced, so prefer
+        // its session.
+        if let Some((process, active)) = active.filter(|(process, _)| !samples.contains_key(process)) {
+            match active {
+                Ok(counters) => samples.insert(process, counters),
                 Err(error) => return Some(Err(error)),
             };
         }
-        let old = now.iter().filter(|(process, _)| Some(**process) != serving);
+        let old = samples.iter().filter(|(process, _)| Some(**process) != serving);
         Some(Ok(NodeFigures {
             old: old
-                .map(|(process, figures)| (process.pid, figures.connections))
+                .map(|(process, counters)| (process.pid, counters.connections))
                 .collect(),
-            all: asked.counted.sum(now),
+            all: state.counted.sum(samples),
             serves: serving.is_some(),
         }))
     }
 
-    /// What all of them say, each that has ended for the last time.
+    /// Returns the statistics of all old processes, including the final statistics of those that have exited.
     pub(super) async fn words(&self) -> Vec<ProcessWords> {
-        let mut asked = self.asked.lock().await;
-        let mut all = std::mem::take(&mut asked.last_words);
-        for (process, mut session) in std::mem::take(&mut asked.sessions) {
-            // A session that failed once may answer out of step.
-            if let Some(said) = words(&mut session).await {
-                all.push(said);
-                asked.sessions.push((process, session));
+        let mut state = self.asked.lock().await;
+        let mut results = std::mem::take(&mut state.last_words);
+        for (process, mut session) in std::mem::take(&mut state.sessions) {
+            // Drop a session after a failure, because its replies may be out of step.
+            if let Some(stats) = words(&mut session).await {
+                results.push(stats);
+                state.sessions.push((process, session));
             }
         }
-        all
+        results
     }
 
-    /// Lets all of them end.
+    /// Closes all sessions so that the processes can exit.
     pub(super) async fn let_go(&self) {
         self.asked.lock().await.sessions.clear();
     }
@@ -147,18 +151,18 @@ impl OldStats {
 async fn open(current: &Current) -> Result<Session, RuntimeError> {
     let socket = RuntimeSocket::new(&current.socket).with_deadline(ANSWER);
     let mut session = socket.session().await?;
-    // By default HAProxy closes a connection on which nothing is said for 10 s.
+    // By default, HAProxy closes a connection that has been idle for 10 s.
     session.ask(&Command::fixed("set timeout cli 1d")).await?;
     Ok(session)
 }
 
-/// What clients have of a process; none where it has ended.
+/// Queries a process's traffic counters. Returns `None` if it has exited.
 async fn figures(session: &mut Session) -> Option<Figures> {
     let page = session.ask(&Command::figures()).await.ok()?;
     Statistics::parse(&page).ok().as_ref().map(Figures::of)
 }
 
-/// Frontends, backends and servers, and the process; none where it has ended.
+/// Queries the frontend, backend, server and process statistics. Returns `None` if the process has exited.
 async fn words(session: &mut Session) -> Option<ProcessWords> {
     Some(ProcessWords {
         stat: session

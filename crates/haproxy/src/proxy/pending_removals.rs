@@ -1,4 +1,5 @@
-//! Servers that are on their way out of a running process: they get nothing more, and go when their connections have ended.
+//! Deletes removed servers from the running process once their connections have closed. They receive no new traffic
+//! meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,41 +9,42 @@ use tokio::time::Instant;
 use crate::plan::Target;
 use crate::runtime::{Command, CommandError, RuntimeError, Session};
 
-/// How long one round waits for connections to end. Those of an idle pool are gone within milliseconds; for others the next
-/// rounds look again.
+/// How long one apply waits for connections to close. Idle pooled connections close within milliseconds, and later
+/// applies retry for the others.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// Since when each is leaving.
+/// The servers and backends that await deletion.
 #[derive(Debug, Default)]
 pub(super) struct PendingRemovals {
+    /// The time at which the removal of each server started.
     since: BTreeMap<Target, Instant>,
-    /// Backends that wait for their servers and requests.
+    /// The backends that still have servers or requests.
     pub(super) backends: BTreeSet<String>,
 }
 
 impl PendingRemovals {
-    /// Deletes those of `targets` that have no connections left, and waits a moment for the others. One that has some
-    /// after its `patience` has them ended. All must be in maintenance.
+    /// Deletes the `targets` that have no connections, waiting briefly for the others. Connections that outlast a
+    /// server's `drain_timeout` are closed. All targets must be in maintenance.
     ///
     /// # Errors
-    /// When HAProxy refuses for another reason than connections, or does not answer.
+    /// Fails if HAProxy does not respond, or rejects a deletion for a reason other than open connections.
     pub(super) async fn remove(
         &mut self,
         session: &mut Session,
         targets: Vec<Target>,
-        patience: impl Fn(&Target) -> Duration,
+        drain_timeout: impl Fn(&Target) -> Duration,
     ) -> Result<(), RuntimeError> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         self.since.retain(|target, _| targets.contains(target));
-        let mut left = targets;
+        let mut remaining = targets;
         loop {
             let mut busy = Vec::new();
-            for target in left {
-                let since = *self.since.entry(target.clone()).or_insert(begun);
-                if since.elapsed() > patience(&target) {
+            for target in remaining {
+                let since = *self.since.entry(target.clone()).or_insert(started_at);
+                if since.elapsed() > drain_timeout(&target) {
                     tracing::warn!(%target, "closing the remaining connections of a removed server");
-                    let end = ["shutdown", "sessions", "server", &target.to_string()];
-                    session.tell(&command(&end)?).await?;
+                    let shutdown = ["shutdown", "sessions", "server", &target.to_string()];
+                    session.tell(&command(&shutdown)?).await?;
                 }
                 if delete(session, &target).await? {
                     self.since.remove(&target);
@@ -50,38 +52,36 @@ impl PendingRemovals {
                     busy.push(target);
                 }
             }
-            if busy.is_empty() || begun.elapsed() > WAIT {
+            if busy.is_empty() || started_at.elapsed() > WAIT {
                 return Ok(());
             }
-            left = busy;
+            remaining = busy;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// Whether there are none.
     pub(super) fn is_empty(&self) -> bool {
         self.since.is_empty() && self.backends.is_empty()
     }
 
-    /// Whether `target` is waiting for its connections to end.
     pub(super) fn has(&self, target: &Target) -> bool {
         self.since.contains_key(target)
     }
 }
 
-/// Deletes a server; whether it is gone. Not so while it has connections, in use or idle.
+/// Deletes a server. Returns `false` if it still has active or idle connections.
 async fn delete(session: &mut Session, target: &Target) -> Result<bool, RuntimeError> {
     let delete = command(&["del", "server", &target.to_string()])?;
     match session.tell(&delete).await {
         Ok(()) => Ok(true),
-        Err(RuntimeError::Refused { words, .. }) if words.contains("connections") => Ok(false),
+        Err(RuntimeError::Refused { words: message, .. }) if message.contains("connections") => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn command(words: &[&str]) -> Result<Command, RuntimeError> {
-    Command::new(words).map_err(|error: CommandError| RuntimeError::Refused {
-        command: words[0].to_owned(),
+fn command(args: &[&str]) -> Result<Command, RuntimeError> {
+    Command::new(args).map_err(|error: CommandError| RuntimeError::Refused {
+        command: args[0].to_owned(),
         words: error.to_string(),
     })
 }

@@ -1,4 +1,4 @@
-//! What a process runs, as it says itself.
+//! Queries the runtime state of a process for the planner.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,11 +15,11 @@ use crate::plan::{
 use crate::render::Rendered;
 use crate::runtime::{RuntimeError, RuntimeSocket, ServersState};
 
-/// So many certificates that are as they were noted are asked for at a time. All have their turn.
+/// The number of unchanged certificates verified per query. Successive queries rotate through all of them.
 const IN_TURN: usize = 32;
 
-/// Asks a process for all that a plan for `rendered` compares, and for the certificates in the files `certificates`. With
-/// 10,000 servers this takes some milliseconds.
+/// Queries everything that a plan for `rendered` compares, and the fingerprints of the files in `certificates`. With
+/// 10,000 servers this takes several milliseconds.
 pub(super) async fn read(
     current: &Current,
     rendered: &Rendered,
@@ -40,14 +40,14 @@ pub(super) async fn read(
         state: FrontendState::of(row.status()),
         limit: limit_of(row),
     });
-    // One whose ports are all another program's does not serve.
-    let is_whole = current.left_out.is_empty();
-    let frontends = frontends.filter(|frontend| is_whole || frontend.state == FrontendState::Open);
-    let can_change = current
+    // A frontend is not open if all of its binds were omitted, and that is not drift.
+    let is_complete = current.left_out.is_empty();
+    let frontends = frontends.filter(|frontend| is_complete || frontend.state == FrontendState::Open);
+    let has_dynamic_backends = current
         .known
         .as_ref()
-        .is_some_and(|known| known.can_change());
-    let backends = match can_change {
+        .is_some_and(|applied| applied.can_change());
+    let backends = match has_dynamic_backends {
         true => Some(socket.backends().await?),
         false => None,
     };
@@ -67,7 +67,7 @@ pub(super) async fn read(
     })
 }
 
-/// The lists of certificates of `rendered` as the process has them, wherever below our directory they were.
+/// Queries the certificate lists of `rendered`, whichever map directory they were loaded from.
 async fn certificate_lists(
     socket: &RuntimeSocket,
     rendered: &Rendered,
@@ -79,9 +79,9 @@ async fn certificate_lists(
     }
     let root = files.maps_root();
     for path in socket.certificate_lists().await? {
-        let place = Path::new(&path);
-        let mut wanted = rendered.certificate_lists().iter();
-        if let Some(list) = wanted.find(|list| place.starts_with(&root) && list.is_in(place))
+        let list_path = Path::new(&path);
+        let mut desired = rendered.certificate_lists().iter();
+        if let Some(list) = desired.find(|list| list_path.starts_with(&root) && list.is_in(list_path))
             && let Some(files) = socket.certificates_in(&path).await?
         {
             lists.insert(list.name.clone(), RunningList { path, files });
@@ -90,36 +90,37 @@ async fn certificate_lists(
     Ok(lists)
 }
 
-/// The files whose certificates a process is asked for: those that it should have others of; where there are none, some of all, so
-/// that in time each is seen that somebody else has replaced.
+/// Selects the certificates to query: those that have changed or, if there are none, a rotating sample, so that
+/// external replacements are eventually detected.
 pub(super) fn certificates_to_ask<'r>(
     rendered: &'r Rendered,
-    known: Option<&Known>,
+    applied: Option<&Known>,
 ) -> Vec<&'r str> {
     static TURN: AtomicUsize = AtomicUsize::new(0);
-    let is_noted = |held: &&HeldCertificate| {
-        let noted = known.and_then(|known| known.certificates.get(held.path()));
-        noted == Some(&held.digest())
+    let is_applied = |held: &&HeldCertificate| {
+        let applied_digest = applied.and_then(|applied| applied.certificates.get(held.path()));
+        applied_digest == Some(&held.digest())
     };
-    let all = rendered.certificates().iter();
-    let (noted, newer): (Vec<_>, Vec<_>) = all.partition(is_noted);
-    if !newer.is_empty() {
-        return newer.into_iter().map(HeldCertificate::path).collect();
+    let certificates = rendered.certificates().iter();
+    let (unchanged, changed): (Vec<_>, Vec<_>) = certificates.partition(is_applied);
+    if !changed.is_empty() {
+        return changed.into_iter().map(HeldCertificate::path).collect();
     }
-    let count = noted.len();
+    let count = unchanged.len();
     let first = TURN.fetch_add(IN_TURN, Ordering::Relaxed) % count.max(1);
-    let in_turn = noted.into_iter().cycle().skip(first);
-    let asked = in_turn.take(count.min(IN_TURN));
-    asked.map(HeldCertificate::path).collect()
+    let rotated = unchanged.into_iter().cycle().skip(first);
+    let sample = rotated.take(count.min(IN_TURN));
+    sample.map(HeldCertificate::path).collect()
 }
 
-/// The limits of servers, where the spec says one of any, or did: this takes longer than all else, and does not tell much.
+/// Queries the `maxconn` of each server. This is the slowest query, so it is skipped unless the desired or applied
+/// configuration has a limit.
 async fn server_limits(
     socket: &RuntimeSocket,
     current: &Current,
     rendered: &Rendered,
 ) -> Result<BTreeMap<Target, u32>, RuntimeError> {
-    let had_limits = current.known.as_ref().is_some_and(|known| known.has_limits);
+    let had_limits = current.known.as_ref().is_some_and(|applied| applied.has_limits);
     if !had_limits && rendered.servers().all(|server| server.maxconn.is_none()) {
         return Ok(BTreeMap::new());
     }
@@ -131,12 +132,12 @@ async fn server_limits(
     Ok(limits.collect())
 }
 
-/// Most sessions at once; none where there is no limit.
+/// Returns the session limit in `row`, or `None` if there is no limit.
 fn limit_of(row: Row<'_>) -> Option<u32> {
     row.field("slim")?.parse().ok()
 }
 
-/// The maps of routes that the process has loaded, by name: those of `rendered`, wherever below our directory they were.
+/// Queries the route maps of `rendered` by name, whichever map directory they were loaded from.
 async fn maps(
     socket: &RuntimeSocket,
     rendered: &Rendered,
@@ -150,7 +151,7 @@ async fn maps(
     Ok(maps)
 }
 
-/// What the process calls its maps of routes, by their names.
+/// Queries the IDs of the route maps of `rendered`, by name.
 pub(super) async fn map_ids(
     socket: &RuntimeSocket,
     rendered: &Rendered,
@@ -163,9 +164,9 @@ pub(super) async fn map_ids(
     let loaded = socket.maps().await?;
     let ids = rendered.maps().iter().filter_map(|map| {
         let name = map.file_name();
-        let is_it = |path: &Path| path.starts_with(&root) && path.ends_with(&name);
-        let found = loaded.iter().find(|loaded| is_it(&loaded.path))?;
-        Some((map.name.clone(), found.id))
+        let is_match = |path: &Path| path.starts_with(&root) && path.ends_with(&name);
+        let matching = loaded.iter().find(|loaded| is_match(&loaded.path))?;
+        Some((map.name.clone(), matching.id))
     });
     Ok(ids.collect())
 }

@@ -1,11 +1,11 @@
-//! What HAProxy counts for rate limits of the whole fleet, and what it is told that others have counted.
+//! Reads local client counts for fleet-wide rate limits, and writes the other nodes' counts to HAProxy.
 
 use super::Inspector;
 use crate::render::SharedRate;
 use crate::runtime::{Clients, RuntimeError, RuntimeSocket};
 
 impl Inspector {
-    /// The rate limits of the whole fleet that HAProxy runs.
+    /// Returns the fleet-wide rate limits in the running configuration.
     pub fn shared_rates(&self) -> Vec<SharedRate> {
         let alive = self.alive().map(|current| current.process);
         let applied = self.shared.applied.lock();
@@ -14,26 +14,27 @@ impl Inspector {
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.shared_rates().to_vec())
     }
 
-    /// The clients that HAProxy has counted for `rate`, one of so many load balancers; without those that are far from the limit.
+    /// Returns this node's client counts for `rate`, which `node_count` nodes share. Clients far below the limit are
+    /// omitted.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
-    pub async fn clients(&self, rate: &SharedRate, among: u32) -> Result<Clients, RuntimeError> {
-        // All together can miss a quarter of the limit.
-        let over = rate.requests / 4 / among.max(1);
+    /// Fails if HAProxy is running but does not respond.
+    pub async fn clients(&self, rate: &SharedRate, node_count: u32) -> Result<Clients, RuntimeError> {
+        // With this threshold, the fleet undercounts a client by at most a quarter of the limit.
+        let threshold = rate.requests / 4 / node_count.max(1);
         match self.alive() {
             Some(current) => {
                 let socket = RuntimeSocket::new(&current.socket);
-                socket.clients(&rate.table, over).await
+                socket.clients(&rate.table, threshold).await
             }
             None => Ok(Clients::new()),
         }
     }
 
-    /// Tells HAProxy what other load balancers have counted for `rate`.
+    /// Stores the other nodes' client counts for `rate` in HAProxy.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn tell_clients(
         &self,
         rate: &SharedRate,

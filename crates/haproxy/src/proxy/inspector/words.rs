@@ -1,4 +1,4 @@
-//! What HAProxy says of itself: its figures, its servers and its certificates.
+//! Queries HAProxy's statistics, servers and certificates.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,28 +11,30 @@ use crate::render;
 use crate::render::RenderedBackend;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, ServedCertificate};
 
-/// How long HAProxy may take to say what clients have of it. Others wait for it who want to know.
+/// The timeout for a traffic query. It is short because concurrent callers wait for it.
 const FIGURES: Duration = Duration::from_secs(2);
 
-/// What a process says of itself, as HAProxy writes it.
+/// The unparsed statistics of one process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProcessWords {
-    /// `show stat`; empty when it was not asked.
+    /// The output of `show stat`, or an empty string if it was not requested.
     pub stat: String,
-    /// `show info`; empty when it was not asked.
+    /// The output of `show info`, or an empty string if it was not requested.
     pub info: String,
 }
 
 impl Inspector {
-    /// What clients have of HAProxy now, in all its processes. From the first call on, processes that are told to finish tell
-    /// it until their last client has gone: each lives up to a second longer for it.
+    /// Returns the current client traffic of all processes.
+    ///
+    /// After the first call, old processes are polled until their last client disconnects, which keeps each one alive
+    /// up to a second longer.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn figures(&self) -> Result<NodeFigures, RuntimeError> {
-        let _turn = self.old_stats().turn().await;
+        let _guard = self.old_stats().turn().await;
         loop {
-            let told = match self.alive() {
+            let active_counters = match self.alive() {
                 Some(current) => {
                     let socket = RuntimeSocket::new(&current.socket).with_deadline(FIGURES);
                     Some((current.process, socket.figures().await))
@@ -40,21 +42,22 @@ impl Inspector {
                 None => None,
             };
             let inspector = self.clone();
-            // Whoever asks may go meanwhile, and what old processes say would be lost.
+            // Use a separate task, because the old processes' counters would be lost if the caller were cancelled.
             let summed = tokio::spawn(async move {
                 let alive = || inspector.alive().map(|current| current.process);
-                inspector.old_stats().figures(told, alive).await
+                inspector.old_stats().figures(active_counters, alive).await
             });
-            if let Ok(Some(figures)) = summed.await {
-                return figures;
+            if let Ok(Some(traffic)) = summed.await {
+                return traffic;
             }
         }
     }
 
-    /// All certificates that the process serves, whoever keeps them. None where none runs.
+    /// Returns all certificates that the active process has loaded, whether or not the fleet manages them. The list is
+    /// empty if HAProxy is not running.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn served_certificates(&self) -> Result<Vec<ServedCertificate>, RuntimeError> {
         match self.alive() {
             Some(current) => {
@@ -65,25 +68,26 @@ impl Inspector {
         }
     }
 
-    /// What binds call the certificate in `file`, and whether the fleet keeps it. One of neither directory goes by its path.
+    /// Returns the name by which binds refer to the certificate in `file`, and whether the fleet manages it. A file
+    /// outside both certificate directories is named by its path.
     pub fn name_of_certificate(&self, file: &str) -> (String, bool) {
-        let below = |dir: &Path| {
+        let relative_to = |dir: &Path| {
             let name = Path::new(file).strip_prefix(dir).ok()?;
             name.to_str().map(str::to_owned)
         };
-        match below(self.certificates().dir()) {
+        match relative_to(self.certificates().dir()) {
             Some(name) => (name, true),
             None => {
-                let own = below(Path::new(&self.node().certificate_dir));
-                (own.unwrap_or_else(|| file.to_owned()), false)
+                let local_name = relative_to(Path::new(&self.node().certificate_dir));
+                (local_name.unwrap_or_else(|| file.to_owned()), false)
             }
         }
     }
 
-    /// The servers of one backend, which HAProxy has under the number `id` (`iid`); none where no process runs.
+    /// Returns the server statistics of the backend whose `iid` is `id`, or `None` if HAProxy is not running.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn servers_of(&self, id: u64) -> Result<Option<Statistics>, RuntimeError> {
         let Some(current) = self.alive() else {
             return Ok(None);
@@ -97,16 +101,17 @@ impl Inspector {
                 .unwrap_or_default()
         };
         let rows = render::without_empty_slots(rows, config);
-        // A page that cannot be read says nothing, as one that is not there.
+        // Treat unparsable statistics as absent.
         Ok(Statistics::parse(&rows).ok())
     }
 
-    /// What the process that serves says of itself, in HAProxy's own words: the rows of `show stat` whose kinds are in
-    /// `mask` (Management Guide, section 9.3: 1 frontends, 2 backends, 4 servers, 8 listeners), and `show info` if
-    /// `with_info`; none where none runs.
+    /// Returns the active process's unparsed statistics, or `None` if HAProxy is not running.
+    ///
+    /// `mask` selects the rows of `show stat`: 1 for frontends, 2 for backends, 4 for servers and 8 for listeners
+    /// (Management Guide, section 9.3). `with_info` adds `show info`.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn words(
         &self,
         mask: u8,
@@ -116,22 +121,22 @@ impl Inspector {
             return Ok(None);
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let mut words = ProcessWords::default();
+        let mut stats = ProcessWords::default();
         if mask != 0 {
             let config = || self.files().read_config().ok().flatten();
             let rows = socket.rows(mask).await?;
-            words.stat = render::without_empty_slots(rows, || config().unwrap_or_default());
+            stats.stat = render::without_empty_slots(rows, || config().unwrap_or_default());
         }
         if with_info {
-            words.info = socket.ask(&Command::fixed("show info")).await?;
+            stats.info = socket.ask(&Command::fixed("show info")).await?;
         }
-        Ok(Some(words))
+        Ok(Some(stats))
     }
 
-    /// The heads of its stick tables, in HAProxy's own words (`show table`); empty where none runs.
+    /// Returns the unparsed stick table headers (`show table`), or an empty string if HAProxy is not running.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn stick_tables(&self) -> Result<String, RuntimeError> {
         match self.alive() {
             Some(current) => {
@@ -142,34 +147,34 @@ impl Inspector {
         }
     }
 
-    /// Has processes that are told to finish say all that [`Self::words_of_old_processes`] tells.
+    /// Enables the collection of statistics for [`Self::old_process_stats`].
     pub fn follow_old_processes(&self) {
         self.shared.old_stats.want_words();
     }
 
-    /// What processes say that were told to finish, as [`Self::words`] of all kinds but listeners. One that has ended since the
-    /// last call is among them once more, with its last figures.
+    /// Returns the unparsed statistics of old processes, without listener rows. A process that has exited since the
+    /// last call appears one last time, with its final counters.
     pub async fn words_of_old_processes(&self) -> Vec<ProcessWords> {
         self.shared.old_stats.words().await
     }
 
-    /// How many servers of `backend` should take requests; none where the spec does not say it.
+    /// Returns how many servers of `backend` should be taking requests, or `None` if the spec does not determine it.
     pub fn expected_servers(&self, backend: &str) -> Option<u64> {
         self.of_rendered(backend, RenderedBackend::expected)
     }
 
-    /// Whether clients of `backend` get errors while it has no server, as far as the spec says it.
+    /// Returns whether, according to the spec, clients get errors while `backend` has no server.
     pub fn needs_servers(&self, backend: &str) -> bool {
         let needs = self.of_rendered(backend, |backend| backend.needs_servers);
         needs.unwrap_or_default()
     }
 
-    /// What `of` says of `backend` as it was rendered for the process that serves.
-    fn of_rendered<T>(&self, backend: &str, of: impl Fn(&RenderedBackend) -> T) -> Option<T> {
-        let serves = self.current.borrow().as_ref()?.process;
+    /// Applies `extract` to `backend` as it was rendered for the active process.
+    fn of_rendered<T>(&self, backend: &str, extract: impl Fn(&RenderedBackend) -> T) -> Option<T> {
+        let active = self.current.borrow().as_ref()?.process;
         let applied = self.shared.applied.lock();
-        let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == serves)?;
+        let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == active)?;
         let mut backends = rendered.backends().iter();
-        backends.find(|item| item.name == backend).map(of)
+        backends.find(|item| item.name == backend).map(extract)
     }
 }
