@@ -13,7 +13,7 @@ use crate::render::{Rendered, RenderedBackend, WITH_BACKENDS};
 pub(super) fn obstacle(known: &Known, wanted: &Rendered, version: Version) -> Option<String> {
     let words = difference(known, wanted)?;
     Some(match way_around(known, wanted, version) {
-        Some(way) => format!("{words}: {way}"),
+        Some(way) => format!("{words}; {way}"),
         None => words,
     })
 }
@@ -53,7 +53,7 @@ fn way_around(known: &Known, wanted: &Rendered, version: Version) -> Option<Stri
     if version < WITH_BACKENDS {
         let is_other = there != stays;
         return is_other.then(|| {
-            format!("from HAProxy {WITH_BACKENDS} on, most come and go without a reload")
+            format!("HAProxy {WITH_BACKENDS} and newer can add and remove most backends without a reload")
         });
     }
     let all = wanted.backends().iter();
@@ -62,14 +62,15 @@ fn way_around(known: &Known, wanted: &Rendered, version: Version) -> Option<Stri
     let name = &fixed.name;
     Some(match &fixed.kind {
         None => format!(
-            "{name} would take no reload without raw lines, and with balance roundrobin, leastconn or random"
+            "{name} could be added without a reload if it had no raw lines and used balance \
+             roundrobin, leastconn or random"
         ),
         Some(kind) if !known.kinds.contains(kind) => {
             format!(
-                "{name} is the first of its kind; the next backend with the same settings takes no reload"
+                "{name} is the first backend with these settings, and further ones can be added without a reload"
             )
         }
-        Some(_) => format!("{name} would take no reload without servers at UNIX sockets"),
+        Some(_) => format!("{name} could be added without a reload if it had no UNIX socket servers"),
     })
 }
 
@@ -116,7 +117,7 @@ pub(super) fn is_missing(
     match (there.contains(name), known.servers.has_backend(name)) {
         (true, true) => Ok(false),
         (true, false) => Err(format!(
-            "backend {name} was removed, and is there until its last request has ended"
+            "backend {name} was removed but still exists until its last request completes"
         )),
         (false, is_known) => {
             if is_known {
@@ -133,7 +134,7 @@ pub(super) fn is_missing(
 /// Why only a new process will do.
 pub(super) fn add(draft: &mut Draft, backend: &RenderedBackend) -> Result<(), String> {
     let name = &backend.name;
-    let fault = || format!("backend {name} is missing, and cannot be added while HAProxy runs");
+    let fault = || format!("backend {name} is missing and cannot be added at runtime");
     draft.steps.push(Step::AddBackend {
         name: name.clone(),
         kind: backend.kind.as_deref().ok_or_else(fault)?.to_owned(),

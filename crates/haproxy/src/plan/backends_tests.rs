@@ -37,7 +37,7 @@ fn a_service_comes_before_its_route_and_goes_behind_it() {
         "add backend new",
         "add server new/one",
         "set state of new/one to ready",
-        "lead requests to backend new",
+        "publish backend new",
         "add n.com/ to new in map web.paths",
         "add n.com to n.com in map web.hosts",
     ];
@@ -67,22 +67,22 @@ fn a_reload_has_its_reason_and_what_would_avoid_it() {
         (
             raw,
             WITH_BACKENDS,
-            "backend raw added: raw would take no reload without raw lines",
+            "backend raw added; raw could be added without a reload if it had no raw lines",
         ),
         (
             other,
             WITH_BACKENDS,
-            "backend other added: other is the first of its kind",
+            "backend other added; other is the first backend with these settings",
         ),
         (
             other,
             Version::new(3, 2, 0),
-            "backend other added: from HAProxy 3.4.4 on",
+            "backend other added; HAProxy 3.4.4 and newer",
         ),
         (
             local,
             WITH_BACKENDS,
-            "backend local added: local would take no reload without servers at UNIX",
+            "backend local added; local could be added without a reload if it had no UNIX socket",
         ),
     ];
     for (backend, version, words) in cases {

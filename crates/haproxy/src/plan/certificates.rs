@@ -57,7 +57,7 @@ fn compare_list<'l>(
     // HAProxy adds at the end, and of two certificates for one name it shows the earlier.
     let comes = list.files.strip_prefix(stays.as_slice()).ok_or_else(|| {
         let name = &list.name;
-        format!("the certificates of bind {name} stand in another order: new ones at the end take no reload")
+        format!("the order of the certificates of bind {name} changed; append new certificates to avoid a reload")
     })?;
     for file in comes {
         let held = wanted
@@ -67,7 +67,7 @@ fn compare_list<'l>(
         draft.steps.push(Step::AddCertificate {
             list: there.path.clone(),
             certificate: held
-                .ok_or_else(|| format!("{file} is not the fleet's"))?
+                .ok_or_else(|| format!("{file} is not a fleet certificate"))?
                 .clone(),
         });
     }

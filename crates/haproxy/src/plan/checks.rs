@@ -51,7 +51,7 @@ impl Checks {
             }
             if state.is_check_off() {
                 if self.were_on {
-                    let words = format!("the health check of {target} was turned off");
+                    let words = format!("the health check of {target} was disabled");
                     draft.drift.push(words);
                 }
                 draft.steps.push(Step::EnableCheck {
@@ -67,11 +67,11 @@ impl Checks {
             return Ok(());
         }
         if state.check_state.is_none() && self.were_on {
-            return Err(format!("HAProxy does not say whether it checks {target}"));
+            return Err(format!("HAProxy does not report the health check state of {target}"));
         }
         if state.is_check_on() {
             if !self.were_on {
-                let words = format!("the health check of {target} was turned on");
+                let words = format!("the health check of {target} was enabled");
                 draft.drift.push(words);
             }
             draft.steps.push(Step::DisableCheck {
@@ -80,7 +80,7 @@ impl Checks {
         }
         if state.is_held_down() {
             if !self.were_on {
-                let words = format!("{target} was marked down, and nothing checks it");
+                let words = format!("{target} was marked down and has no health check");
                 draft.drift.push(words);
             }
             draft.steps.push(Step::MarkUp { target });
@@ -93,7 +93,7 @@ impl Checks {
 fn compare_place(draft: &mut Draft, server: &RenderedServer, state: &ServerState, target: Target) {
     if state.check_port != server.check_port {
         let now = state.check_port.unwrap_or(server.port);
-        let words = format!("the health check of {target} was sent to port {now}");
+        let words = format!("the health check port of {target} was changed to {now}");
         draft.drift.push(words);
         draft.steps.push(Step::SetCheckPort {
             target: target.clone(),
@@ -101,7 +101,7 @@ fn compare_place(draft: &mut Draft, server: &RenderedServer, state: &ServerState
         });
     }
     if let Some(now) = state.check_address {
-        let words = format!("the health check of {target} was sent to {now}");
+        let words = format!("the health check address of {target} was changed to {now}");
         draft.drift.push(words);
         draft.steps.push(Step::ResetCheckAddress { target });
     }

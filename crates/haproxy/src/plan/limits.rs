@@ -20,11 +20,11 @@ pub(super) fn compare(
         match frontend.state {
             FrontendState::ShutDown => {
                 return Err(format!(
-                    "frontend {name} was shut down, and cannot come back while HAProxy runs"
+                    "frontend {name} was shut down and cannot be restarted at runtime"
                 ));
             }
             FrontendState::Paused => {
-                draft.drift.push(format!("frontend {name} was turned off"));
+                draft.drift.push(format!("frontend {name} was disabled"));
                 draft.steps.push(Step::EnableFrontend {
                     frontend: name.clone(),
                 });

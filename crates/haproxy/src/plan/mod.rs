@@ -226,7 +226,7 @@ impl Draft {
         });
         for step in &self.steps {
             step.command().map_err(|error| {
-                format!("{step} cannot be said over the runtime socket: {error}")
+                format!("cannot {step} through the Runtime API: {error}")
             })?;
         }
         Ok(self)
@@ -238,15 +238,15 @@ impl Draft {
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
         let servers = self.steps.iter().filter(is_server).count();
         if servers > MOST_SERVERS {
-            let reason = format!("{servers} servers come or go, which is quicker by a reload");
+            let reason = format!("{servers} servers are added or removed, which is faster with a reload");
             return Plan {
                 drift: self.drift,
                 ..Plan::whole(Change::Reload, reason)
             };
         }
         let (change, reason) = match (self.steps.as_slice(), is_same) {
-            ([], true) => (Change::Nothing, "HAProxy runs it already".to_owned()),
-            ([], false) => (Change::Nothing, "HAProxy is like that already".to_owned()),
+            ([], true) => (Change::Nothing, "HAProxy already runs this configuration".to_owned()),
+            ([], false) => (Change::Nothing, "HAProxy is already in the desired state".to_owned()),
             (steps, _) => {
                 // What an operator asks of a server need not be in the text, and is no drift.
                 let is_drift = is_same && !self.drift.is_empty();
@@ -265,10 +265,10 @@ impl Draft {
 /// The least that brings what runs (none when HAProxy does not) to `wanted`.
 pub fn plan(running: Option<&Running>, wanted: &Rendered) -> Plan {
     let Some(running) = running else {
-        return Plan::whole(Change::Start, "HAProxy does not run");
+        return Plan::whole(Change::Start, "HAProxy is not running");
     };
     let Some(known) = &running.applied else {
-        return Plan::whole(Change::Reload, "what HAProxy runs is not known");
+        return Plan::whole(Change::Reload, "the running configuration is unknown");
     };
     let is_same = wanted.digest() == known.digest;
     // Notes of an earlier version may tell the parts of the same text in another way.
@@ -302,9 +302,9 @@ fn reason(steps: &[Step], is_drift: bool) -> String {
     kinds.dedup();
     let subjects = kinds.join(", ");
     if is_drift {
-        return format!("changed behind hafleet's back: {subjects}");
+        return format!("reverting drift: {subjects}");
     }
-    format!("only these differ: {subjects}")
+    format!("runtime changes only: {subjects}")
 }
 
 #[cfg(test)]

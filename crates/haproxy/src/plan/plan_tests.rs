@@ -94,7 +94,7 @@ fn what_was_changed_by_hand_is_set_back() {
         &rendered(A),
     );
     assert_eq!(found.change, Change::Runtime);
-    assert!(found.reason.contains("behind"), "{}", found.reason);
+    assert!(found.reason.contains("drift"), "{}", found.reason);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn what_was_done_behind_our_back_is_put_right_and_said() {
         (&["1 app 1 a 192.0.2.1 2 0 99 - 80 0"], "from 10 to 99"),
         (
             &["1 app 1 a 192.0.2.7 2 0 10 - 80 0"],
-            "app/a was sent to 192.0.2.7",
+            "app/a was changed to 192.0.2.7",
         ),
         (&[], "app/a was removed"),
         (
@@ -160,12 +160,12 @@ fn what_was_done_behind_our_back_is_put_right_and_said() {
         assert_eq!(found.change, Change::Runtime, "{words}: {found:?}");
         assert_eq!(found.drift.len(), 1, "{words}");
         assert!(found.drift[0].contains(words), "{:?}", found.drift);
-        assert!(found.reason.contains("behind"), "{}", found.reason);
+        assert!(found.reason.contains("drift"), "{}", found.reason);
     }
     let mut wanted = rendered(A);
     assert!(wanted.set_admin("app", "a", crate::runtime::AdminState::Maint));
     let found = plan(Some(&running(A, cases[0].0)), &wanted);
-    assert_eq!(found.change, Change::Nothing, "wanted so: {found:?}");
+    assert_eq!(found.change, Change::Nothing, "a requested state is not drift: {found:?}");
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_drain_that_is_asked_for_is_not_said_to_be_done_behind_our_back() {
     assert!(wanted.set_admin("app", "a", crate::runtime::AdminState::Drain));
     let found = plan(Some(&running(A, &[row])), &wanted);
     assert_eq!((found.change, found.drift.len()), (Change::Runtime, 0));
-    assert!(!found.reason.contains("behind"), "{}", found.reason);
+    assert!(!found.reason.contains("drift"), "{}", found.reason);
 }
 
 fn checked(check: &str) -> Rendered {
@@ -204,8 +204,8 @@ fn checks_that_are_loaded_are_turned_on_and_off_over_the_socket() {
             _ => steps.join(", "),
         }
     };
-    let no_more = "check the health of app/a no more";
-    let again = "check the health of app/a again";
+    let no_more = "disable health check of app/a";
+    let again = "enable health check of app/a";
     let unloaded = "HAProxy has not loaded the health check of";
     assert_eq!(words(&checking(&on, &on, 6), &off), no_more);
     assert_eq!(words(&checking(&on, &off, 2), &off), "");
@@ -223,7 +223,7 @@ fn a_server_that_nothing_checks_is_not_left_down() {
     let mut down = checking(&off, &off, 0);
     down.servers = running(A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
     let found = plan(Some(&down), &off);
-    assert_eq!(found.steps[0].to_string(), "take app/a for up");
+    assert_eq!(found.steps[0].to_string(), "mark app/a as up");
     assert!(found.drift[0].contains("marked down"), "{:?}", found.drift);
 }
 
@@ -259,7 +259,7 @@ fn another_limit_needs_no_reload_and_is_no_drift() {
     assert_eq!((by_hand.steps.len(), by_hand.drift.len()), (1, 1));
     let unlimited = rendered(&servers(5).replace(", maxconn: {fleet: 5}", ""));
     let found = plan(Some(&running([9, 9])), &unlimited);
-    let words = "let app/a have any number of connections";
+    let words = "remove maxconn of app/a";
     assert_eq!(found.steps[0].to_string(), words, "{found:?}");
 }
 
@@ -269,7 +269,7 @@ fn anything_else_is_a_reload_with_its_reason() {
     let spare = "{name: a, address: 192.0.2.1, port: 80, weight: 10, backup: true}";
     let found = plan(Some(&running(A, &rows)), &rendered(spare));
     assert_eq!(found.change, Change::Reload);
-    let words = "app/a changed beyond its address, weight and limit: with another name it would take no reload";
+    let words = "settings of app/a other than address, weight and maxconn changed; renaming the server would avoid the reload";
     assert_eq!(found.reason, words);
 
     let local = format!("{A}, {{name: b, address: /run/app.sock}}");
@@ -322,17 +322,17 @@ fn a_certificate_in_use_is_replaced_without_a_reload() {
     assert_eq!(same.change, Change::Nothing, "{same:?}");
     let cases = [
         (
-            "another certificate",
+            "new certificate",
             with_certificate("two", "bb"),
             Some(Some("AA")),
         ),
         (
-            "another chain",
+            "new chain",
             with_certificate("one and more", "aa"),
             Some(Some("AA")),
         ),
-        ("replaced by hand", before.clone(), Some(Some("CC"))),
-        ("it cannot be asked", with_certificate("two", "bb"), None),
+        ("replaced manually", before.clone(), Some(Some("CC"))),
+        ("fingerprint not queried", with_certificate("two", "bb"), None),
     ];
     for (what, wanted, served) in cases {
         let found = plan(Some(&serving(&before, served)), &wanted);

@@ -40,18 +40,18 @@ pub(super) fn compare(
                 }
                 Some(_) if form.is_some() => {
                     let way = match server.is_dynamic && running.version >= DYNAMIC_SERVERS {
-                        true => ": with another name it would take no reload",
+                        true => "; renaming the server would avoid the reload",
                         false => "",
                     };
                     let target = Target::of(server);
                     return Err(format!(
-                        "{target} changed beyond its address, weight and limit{way}"
+                        "settings of {target} other than address, weight and maxconn changed{way}"
                     ));
                 }
                 Some(_) => {
                     let target = Target::of(server);
                     return Err(format!(
-                        "a server {target} is there already, and not known to be as it should"
+                        "server {target} already exists with unknown settings"
                     ));
                 }
             }
@@ -81,7 +81,7 @@ fn in_order(known: &Known, wanted: &RenderedBackend) -> Result<(), String> {
     match stays.chain(new).eq(&wanted.backups) {
         true => Ok(()),
         false => Err(format!(
-            "the backups of {} are to be used in another order",
+            "the order of the backup servers of {} changed",
             wanted.name
         )),
     }
@@ -123,7 +123,7 @@ fn add(
         .filter(|_| running.version >= DYNAMIC_SERVERS);
     let Some(words) = words else {
         return Err(format!(
-            "server {target} is missing, and cannot be added while HAProxy {} runs",
+            "server {target} is missing and cannot be added at runtime in HAProxy {}",
             running.version
         ));
     };
@@ -154,7 +154,7 @@ fn change(draft: &mut Draft, server: &RenderedServer, state: &ServerState, befor
         if before.is_same {
             let now = state.address.map_or("-".to_owned(), |now| now.to_string());
             draft.drift.push(format!(
-                "{} was sent to {now} port {}",
+                "the address of {} was changed to {now} port {}",
                 target(),
                 state.port
             ));
@@ -214,7 +214,7 @@ fn remove(
         let target = Target::new(&backend.name, &state.name);
         if running.version < DYNAMIC_SERVERS {
             return Err(format!(
-                "server {target} is to go, and cannot be removed while HAProxy {} runs",
+                "server {target} cannot be removed at runtime in HAProxy {}",
                 running.version
             ));
         }

@@ -54,7 +54,7 @@ impl MapName {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
             "paths" | "wildcards" | "hosts" => ROUTES,
-            "numbers" => "shares and rate limits",
+            "numbers" => "traffic splits and rate limits",
             _ => NETWORKS,
         }
     }
@@ -332,26 +332,26 @@ impl Step {
     /// What it is about, for a plan's reason.
     pub(super) fn subject(&self) -> &'static str {
         match self {
-            Self::SetAddress { .. } => "addresses of servers",
-            Self::SetWeight { .. } => "weights of servers",
-            Self::SetState { .. } => "states of servers",
+            Self::SetAddress { .. } => "server addresses",
+            Self::SetWeight { .. } => "server weights",
+            Self::SetState { .. } => "server states",
             Self::EnableCheck { .. }
             | Self::DisableCheck { .. }
             | Self::SetCheckPort { .. }
             | Self::ResetCheckAddress { .. } => "health checks",
             Self::LimitFrontend { .. } | Self::LimitServer { .. } | Self::LiftLimit => {
-                "limits of connections"
+                "connection limits"
             }
-            Self::MarkUp { .. } | Self::MarkDown { .. } => "servers that are down",
-            Self::AddBackend { .. } | Self::PublishBackend(_) => "backends more",
-            Self::RemoveBackend(_) => "backends less",
-            Self::AddServer { .. } => "servers more",
-            Self::RemoveServer(_) => "servers less",
+            Self::MarkUp { .. } | Self::MarkDown { .. } => "server health",
+            Self::AddBackend { .. } | Self::PublishBackend(_) => "backends added",
+            Self::RemoveBackend(_) => "backends removed",
+            Self::AddServer { .. } => "servers added",
+            Self::RemoveServer(_) => "servers removed",
             Self::AddEntry { map, .. }
             | Self::SetEntry { map, .. }
             | Self::RemoveEntry { map, .. }
             | Self::ReplaceMap { map, .. } => map.subject(),
-            Self::EditFile { .. } => "entries of files",
+            Self::EditFile { .. } => "file entries",
             Self::EnableFrontend { .. } => "frontends",
             Self::ReplaceCertificate(_)
             | Self::AddCertificate { .. }
@@ -377,12 +377,12 @@ impl fmt::Display for Step {
             Self::SetState { target, state } => {
                 write!(f, "set state of {target} to {}", state.as_str())
             }
-            Self::EnableCheck { target } => write!(f, "check the health of {target} again"),
-            Self::DisableCheck { target } => write!(f, "check the health of {target} no more"),
-            Self::MarkUp { target } => write!(f, "take {target} for up"),
-            Self::MarkDown { target } => write!(f, "take {target} for down"),
+            Self::EnableCheck { target } => write!(f, "enable health check of {target}"),
+            Self::DisableCheck { target } => write!(f, "disable health check of {target}"),
+            Self::MarkUp { target } => write!(f, "mark {target} as up"),
+            Self::MarkDown { target } => write!(f, "mark {target} as down"),
             Self::AddBackend { name, .. } => write!(f, "add backend {name}"),
-            Self::PublishBackend(name) => write!(f, "lead requests to backend {name}"),
+            Self::PublishBackend(name) => write!(f, "publish backend {name}"),
             Self::RemoveBackend(name) => write!(f, "remove backend {name}"),
             Self::AddServer { target, .. } => write!(f, "add server {target}"),
             Self::RemoveServer(target) => write!(f, "remove server {target}"),
@@ -397,22 +397,22 @@ impl fmt::Display for Step {
             }
             Self::RemoveEntry { map, key } => write!(f, "remove {key} from map {}", map.name),
             Self::ReplaceMap { map, .. } => write!(f, "replace map {}", map.name),
-            Self::EditFile { name, edit } => write!(f, "bring file {name} up to date: {edit}"),
+            Self::EditFile { name, edit } => write!(f, "update file {name}: {edit}"),
             Self::EnableFrontend { frontend } => write!(f, "enable frontend {frontend}"),
             Self::LimitFrontend { frontend, maxconn } => {
-                write!(f, "let frontend {frontend} have {maxconn} connections")
+                write!(f, "set maxconn of frontend {frontend} to {maxconn}")
             }
             Self::LimitServer { target, maxconn } => match maxconn {
-                Some(maxconn) => write!(f, "let {target} have {maxconn} connections"),
-                None => write!(f, "let {target} have any number of connections"),
+                Some(maxconn) => write!(f, "set maxconn of {target} to {maxconn}"),
+                None => write!(f, "remove maxconn of {target}"),
             },
-            Self::LiftLimit => f.write_str("lift the limit of all connections"),
+            Self::LiftLimit => f.write_str("restore the global maxconn"),
             Self::SetCheckPort { target, port } => match port {
-                Some(port) => write!(f, "check port {port} of {target}"),
-                None => write!(f, "check the port of {target} itself"),
+                Some(port) => write!(f, "set health check port of {target} to {port}"),
+                None => write!(f, "reset health check port of {target}"),
             },
             Self::ResetCheckAddress { target } => {
-                write!(f, "check the address of {target} itself")
+                write!(f, "reset health check address of {target}")
             }
             Self::ReplaceCertificate(certificate) => {
                 write!(f, "replace certificate {}", certificate.name())

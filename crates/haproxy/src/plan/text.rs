@@ -21,7 +21,7 @@ pub(super) fn compare(
             Some(before) => &before.servers,
             // Notes of an agent that did not look at them.
             None if is_same => continue,
-            None => return Err(format!("the servers of {name} are not known")),
+            None => return Err(format!("the running servers of {name} are unknown")),
         };
         for (server_name, server) in &backend.servers {
             let target = Target::new(name, server_name);
@@ -44,7 +44,7 @@ pub(super) fn compare(
                     }
                 }
                 None if running.servers.get(name, server_name).is_some() => {
-                    return Err(format!("a server {target} is there already"));
+                    return Err(format!("server {target} already exists"));
                 }
                 None => {
                     let asked = written().and_then(|written| written.asked);
@@ -70,7 +70,7 @@ fn change(
 ) -> Result<(), String> {
     let is_reweighted = before.weight != server.weight;
     if before.options != server.options || (is_reweighted && !backend.is_weighted) {
-        return Err(format!("{target} changed beyond its address"));
+        return Err(format!("settings of {target} other than its address changed"));
     }
     if before.address != server.address {
         draft.steps.push(Step::SetAddress {
@@ -104,7 +104,7 @@ fn add(
 ) -> Result<(), String> {
     if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
         return Err(format!(
-            "server {target} cannot be added while HAProxy runs"
+            "server {target} cannot be added at runtime"
         ));
     }
     let admin = asked.unwrap_or_else(|| own_state(server));
@@ -125,7 +125,7 @@ fn remove(
         let target = Target::new(name, &state.name);
         if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
             return Err(format!(
-                "server {target} cannot be removed while HAProxy runs"
+                "server {target} cannot be removed at runtime"
             ));
         }
         draft.steps.push(Step::RemoveServer(target));
