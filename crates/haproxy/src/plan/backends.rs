@@ -1,6 +1,6 @@
-//! Backends that come and go while HAProxy runs, and why others take a new process.
+//! Plans the addition and removal of backends at runtime, and explains why other changes require a reload.
 //!
-//! A backend can come if it is of a kind that the process has loaded ([`RenderedBackend::kind`]).
+//! A backend can be added at runtime if the process has loaded its template ([`RenderedBackend::kind`]).
 
 use std::collections::BTreeSet;
 
@@ -8,64 +8,64 @@ use super::{Draft, Known, Running, Step, Target};
 use crate::binary::Version;
 use crate::render::{Rendered, RenderedBackend, WITH_BACKENDS};
 
-/// Why only a new process can have `wanted`, in words for people, with what would avoid it; none where the process that is `known`
-/// can be told.
-pub(super) fn obstacle(known: &Known, wanted: &Rendered, version: Version) -> Option<String> {
-    let words = difference(known, wanted)?;
-    Some(match way_around(known, wanted, version) {
-        Some(way) => format!("{words}; {way}"),
-        None => words,
+/// Explains why `desired` requires a reload and, where possible, how to avoid it. Returns `None` if no reload is
+/// required.
+pub(super) fn obstacle(applied: &Known, desired: &Rendered, version: Version) -> Option<String> {
+    let reason = difference(applied, desired)?;
+    Some(match way_around(applied, desired, version) {
+        Some(hint) => format!("{reason}; {hint}"),
+        None => reason,
     })
 }
 
-/// What of `wanted` the process that is `known` cannot be told.
-pub(crate) fn difference(known: &Known, wanted: &Rendered) -> Option<String> {
-    let (now, before) = (wanted.reload_signature(), &known.reload_signature);
-    if now == before {
+/// Describes the first difference between `applied` and `desired` that cannot be applied at runtime.
+pub(crate) fn difference(applied: &Known, desired: &Rendered) -> Option<String> {
+    let (new_signature, old_signature) = (desired.reload_signature(), &applied.reload_signature);
+    if new_signature == old_signature {
         return None;
     }
-    let (there, stays) = (before.backends(), now.backends());
-    let all = wanted.backends().iter();
-    let comes = all.filter(|backend| !there.contains(&*backend.name) && can_come(known, backend));
-    let goes = known.backends.keys().map(String::as_str);
-    let goes = goes.filter(|name| known.can_change() && !stays.contains(name));
-    let (comes, goes) = (
-        comes.map(|backend| &*backend.name).collect(),
-        goes.collect(),
+    let (old_names, new_names) = (old_signature.backends(), new_signature.backends());
+    let backends = desired.backends().iter();
+    let added = backends.filter(|backend| !old_names.contains(&*backend.name) && can_come(applied, backend));
+    let removed = applied.backends.keys().map(String::as_str);
+    let removed = removed.filter(|name| applied.can_change() && !new_names.contains(name));
+    let (added, removed) = (
+        added.map(|backend| &*backend.name).collect(),
+        removed.collect(),
     );
-    now.without(&comes).difference_from(&before.without(&goes))
+    new_signature.without(&added).difference_from(&old_signature.without(&removed))
 }
 
-fn can_come(known: &Known, backend: &RenderedBackend) -> bool {
-    let kind = backend.kind.as_ref();
-    kind.is_some_and(|kind| known.kinds.contains(kind))
+fn can_come(applied: &Known, backend: &RenderedBackend) -> bool {
+    let template = backend.kind.as_ref();
+    template.is_some_and(|template| applied.kinds.contains(template))
         && backend.servers.iter().all(|server| server.is_dynamic)
 }
 
-/// How a change like that from `known` to `wanted` takes no new process; none where more than backends differs.
-fn way_around(known: &Known, wanted: &Rendered, version: Version) -> Option<String> {
-    let (now, before) = (wanted.reload_signature(), &known.reload_signature);
-    let (there, stays) = (before.backends(), now.backends());
-    let all = &there | &stays;
-    if now.without(&all) != before.without(&all) {
+/// Suggests how a similar change could avoid the reload. Returns `None` if more than backends has changed.
+fn way_around(applied: &Known, desired: &Rendered, version: Version) -> Option<String> {
+    let (new_signature, old_signature) = (desired.reload_signature(), &applied.reload_signature);
+    let (old_names, new_names) = (old_signature.backends(), new_signature.backends());
+    let all_names = &old_names | &new_names;
+    if new_signature.without(&all_names) != old_signature.without(&all_names) {
         return None;
     }
     if version < WITH_BACKENDS {
-        let is_other = there != stays;
-        return is_other.then(|| {
+        let names_differ = old_names != new_names;
+        return names_differ.then(|| {
             format!("HAProxy {WITH_BACKENDS} and newer can add and remove most backends without a reload")
         });
     }
-    let all = wanted.backends().iter();
-    let mut new = all.filter(|backend| !there.contains(&*backend.name));
-    let fixed = new.find(|backend| !can_come(known, backend))?;
-    let name = &fixed.name;
-    Some(match &fixed.kind {
+    let backends = desired.backends().iter();
+    let mut new = backends.filter(|backend| !old_names.contains(&*backend.name));
+    let static_backend = new.find(|backend| !can_come(applied, backend))?;
+    let name = &static_backend.name;
+    Some(match &static_backend.kind {
         None => format!(
             "{name} could be added without a reload if it had no raw lines and used balance \
              roundrobin, leastconn or random"
         ),
-        Some(kind) if !known.kinds.contains(kind) => {
+        Some(template) if !applied.kinds.contains(template) => {
             format!(
                 "{name} is the first backend with these settings, and further ones can be added without a reload"
             )
@@ -74,100 +74,101 @@ fn way_around(known: &Known, wanted: &Rendered, version: Version) -> Option<Stri
     })
 }
 
-/// Whether HAProxy would accept the backends of `wanted` that come, and that others go, without being asked.
-pub(crate) fn are_accepted(known: &Known, wanted: &Rendered) -> bool {
-    let mut kinds = wanted
+/// Returns whether the added and removed backends are known to be valid without running `haproxy -c`: every template
+/// was accepted before, and nothing refers to a removed backend.
+pub(crate) fn are_accepted(applied: &Known, desired: &Rendered) -> bool {
+    let mut templates = desired
         .backends()
         .iter()
         .filter_map(|backend| backend.kind.as_ref());
-    let has_read =
-        |kind| known.kinds.contains(kind) || known.backends.values().any(|read| read == kind);
-    let stays = wanted.reload_signature().backends();
-    let mut gone = known
+    let was_accepted =
+        |template| applied.kinds.contains(template) || applied.backends.values().any(|accepted| accepted == template);
+    let retained = desired.reload_signature().backends();
+    let mut removed = applied
         .backends
         .keys()
-        .filter(|name| !stays.contains(name.as_str()));
-    kinds.all(has_read) && gone.all(|name| !names(wanted.frame(), name))
+        .filter(|name| !retained.contains(name.as_str()));
+    templates.all(was_accepted) && removed.all(|name| !names(desired.frame(), name))
 }
 
-/// Whether `text` has `name` as a whole one.
+/// Returns whether `name` occurs in `text` as a whole identifier.
 fn names(text: &str, name: &str) -> bool {
-    let is_of_name = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
-    text.match_indices(name).any(|(at, _)| {
-        let (before, behind) = (text.get(..at), text.get(at + name.len()..));
-        !before.is_some_and(|before| before.ends_with(is_of_name))
-            && !behind.is_some_and(|behind| behind.starts_with(is_of_name))
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
+    text.match_indices(name).any(|(index, _)| {
+        let (before, after) = (text.get(..index), text.get(index + name.len()..));
+        !before.is_some_and(|before| before.ends_with(is_name_char))
+            && !after.is_some_and(|after| after.starts_with(is_name_char))
     })
 }
 
-/// Whether `backend` is missing in the process.
+/// Returns whether `backend` has to be added to the process.
 ///
 /// # Errors
-/// Why only a new process will do.
+/// Returns the reason why a reload is required.
 pub(super) fn is_missing(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
-    known: &Known,
+    applied: &Known,
     backend: &RenderedBackend,
 ) -> Result<bool, String> {
-    let Some(there) = &running.backends else {
+    let Some(existing) = &running.backends else {
         return Ok(false);
     };
     let name = &backend.name;
-    match (there.contains(name), known.servers.has_backend(name)) {
+    match (existing.contains(name), applied.servers.has_backend(name)) {
         (true, true) => Ok(false),
         (true, false) => Err(format!(
             "backend {name} was removed but still exists until its last request completes"
         )),
-        (false, is_known) => {
-            if is_known {
-                draft.drift.push(format!("backend {name} was removed"));
+        (false, was_applied) => {
+            if was_applied {
+                builder.drift.push(format!("backend {name} was removed"));
             }
             Ok(true)
         }
     }
 }
 
-/// Adds the steps that make `backend` with its servers.
+/// Adds the steps that create `backend` and its servers.
 ///
 /// # Errors
-/// Why only a new process will do.
-pub(super) fn add(draft: &mut Draft, backend: &RenderedBackend) -> Result<(), String> {
+/// Returns the reason why a reload is required.
+pub(super) fn add(builder: &mut Draft, backend: &RenderedBackend) -> Result<(), String> {
     let name = &backend.name;
-    let fault = || format!("backend {name} is missing and cannot be added at runtime");
-    draft.steps.push(Step::AddBackend {
+    let reload_reason = || format!("backend {name} is missing and cannot be added at runtime");
+    builder.steps.push(Step::AddBackend {
         name: name.clone(),
-        kind: backend.kind.as_deref().ok_or_else(fault)?.to_owned(),
+        kind: backend.kind.as_deref().ok_or_else(reload_reason)?.to_owned(),
     });
-    // HAProxy takes the first backup that works.
-    let is_listed = |name| backend.backups.contains(name);
-    let others = backend
+    // HAProxy uses the first healthy backup, so backups must be added in order.
+    let is_backup = |name| backend.backups.contains(name);
+    let primaries = backend
         .servers
         .iter()
-        .filter(|server| !is_listed(&server.name));
-    let listed = backend.backups.iter().flat_map(|name| {
-        let mut all = backend.servers.iter();
-        all.find(|server| server.name == *name)
+        .filter(|server| !is_backup(&server.name));
+    let backups = backend.backups.iter().flat_map(|name| {
+        let mut servers = backend.servers.iter();
+        servers.find(|server| server.name == *name)
     });
-    for server in others.chain(listed) {
-        let words = server.words().ok_or_else(fault)?;
-        draft.add_server(Target::of(server), words, server.is_checked, server.admin);
+    for server in primaries.chain(backups) {
+        let args = server.words().ok_or_else(reload_reason)?;
+        builder.add_server(Target::of(server), args, server.is_checked, server.admin);
     }
-    draft.steps.push(Step::PublishBackend(name.clone()));
+    builder.steps.push(Step::PublishBackend(name.clone()));
     Ok(())
 }
 
-/// Adds the steps that take away what is known of the process and not wanted any more.
-pub(super) fn remove(draft: &mut Draft, running: &Running, known: &Known, wanted: &Rendered) {
-    let Some(there) = &running.backends else {
+/// Adds the steps that remove previously applied backends that `desired` no longer contains.
+pub(super) fn remove(builder: &mut Draft, running: &Running, applied: &Known, desired: &Rendered) {
+    let Some(existing) = &running.backends else {
         return;
     };
-    let stays = wanted.reload_signature().backends();
-    let known = known.backends.keys().chain(&known.leaving_backends);
-    let gone = known.filter(|name| there.contains(*name) && !stays.contains(name.as_str()));
-    for name in gone.collect::<BTreeSet<_>>() {
+    let retained = desired.reload_signature().backends();
+    let candidates = applied.backends.keys().chain(&applied.leaving_backends);
+    let removed = candidates.filter(|name| existing.contains(*name) && !retained.contains(name.as_str()));
+    for name in removed.collect::<BTreeSet<_>>() {
         let servers = running.servers.of_backend(name);
-        draft.remove_backend(name, servers.map(|server| &*server.name));
+        builder.remove_backend(name, servers.map(|server| &*server.name));
     }
 }
 

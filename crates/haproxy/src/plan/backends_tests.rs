@@ -1,3 +1,4 @@
+//! Tests for adding and removing backends at runtime.
 use hafleet_model::spec::load;
 
 use super::super::between;
@@ -6,7 +7,7 @@ use crate::fixture::node;
 use crate::render::{Families, Machine, render_on};
 use crate::sandbox::Sandbox;
 
-/// The configuration of a 3.4 with the backends `backends`.
+/// Renders a configuration with `backends` for HAProxy 3.4.
 fn rendered(backends: &[&str], routes: &str) -> Rendered {
     let backends = backends.iter().map(|backend| format!("- {{{backend}}}\n"));
     let text = format!(
@@ -22,18 +23,18 @@ const A: &str = "name: a, servers: [{name: one, address: 192.0.2.1, port: 80}]";
 const NEW: &str = "name: new, servers: [{name: one, address: 192.0.2.2, port: 80, maxconn: 5}]";
 
 #[test]
-fn a_service_comes_before_its_route_and_goes_behind_it() {
-    let (one, two) = (
+fn backend_is_added_before_and_removed_after_its_route() {
+    let (without_new, with_new) = (
         rendered(&[A], ""),
         rendered(&[NEW, A], "{host: n.com, backend: new}, "),
     );
-    let ids = two.maps().iter().zip(1..);
+    let ids = with_new.maps().iter().zip(1..);
     let ids = ids.map(|(map, id)| (map.name.clone(), id)).collect();
-    let steps = |before: &Rendered, wanted: &Rendered| -> Vec<String> {
-        let plan = between(before, wanted, &Known::of(before), &ids).unwrap();
+    let steps = |previous: &Rendered, desired: &Rendered| -> Vec<String> {
+        let plan = between(previous, desired, &Known::of(previous), &ids).unwrap();
         plan.steps.iter().map(ToString::to_string).collect()
     };
-    let coming = [
+    let add_steps = [
         "add backend new",
         "add server new/one",
         "set state of new/one to ready",
@@ -41,22 +42,22 @@ fn a_service_comes_before_its_route_and_goes_behind_it() {
         "add n.com/ to new in map web.paths",
         "add n.com to n.com in map web.hosts",
     ];
-    let going = [
+    let remove_steps = [
         "remove n.com from map web.hosts",
         "remove n.com/ from map web.paths",
         "remove backend new",
         "remove server new/one",
     ];
-    assert_eq!(steps(&one, &two), coming);
-    assert_eq!(steps(&two, &one), going);
+    assert_eq!(steps(&without_new, &with_new), add_steps);
+    assert_eq!(steps(&with_new, &without_new), remove_steps);
 }
 
 #[test]
-fn a_reload_has_its_reason_and_what_would_avoid_it() {
-    let known = Known::of(&rendered(&[A], ""));
-    let told = |backends: &[&str], version| {
-        let wanted = rendered(backends, "");
-        obstacle(&known, &wanted, version).unwrap_or_default()
+fn reload_reason_includes_a_hint() {
+    let applied = Known::of(&rendered(&[A], ""));
+    let reason_for = |backends: &[&str], version| {
+        let desired = rendered(backends, "");
+        obstacle(&applied, &desired, version).unwrap_or_default()
     };
     let raw = "name: raw, raw: [retries 2]";
     let other = "name: other, balance: leastconn";
@@ -85,21 +86,21 @@ fn a_reload_has_its_reason_and_what_would_avoid_it() {
             "backend local added; local could be added without a reload if it had no UNIX socket",
         ),
     ];
-    for (backend, version, words) in cases {
-        let found = told(&[A, backend], version);
+    for (backend, version, expected) in cases {
+        let reason = reason_for(&[A, backend], version);
         assert!(
-            found.starts_with(words) && found.is_empty() == words.is_empty(),
-            "{found}"
+            reason.starts_with(expected) && reason.is_empty() == expected.is_empty(),
+            "{reason}"
         );
     }
     assert_eq!(
-        told(&["name: a, timeouts: {server: 9s}"], WITH_BACKENDS),
+        reason_for(&["name: a, timeouts: {server: 9s}"], WITH_BACKENDS),
         "backend a changed"
     );
 }
 
 #[test]
-fn only_whole_names_are_names() {
+fn matches_only_whole_names() {
     assert!(names("use_backend a\n", "a") && names("nbsrv(a)", "a"));
     assert!(!names("backend ab\nbackend b-a\n", "a"));
 }

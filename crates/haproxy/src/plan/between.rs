@@ -1,8 +1,8 @@
-//! The steps from one configuration to the next, of a process that is known to run the first: nobody is asked.
+//! Plans a change by comparing two configurations, without querying HAProxy.
 //!
-//! With ten thousand servers, HAProxy needs tens of milliseconds to say what it runs, in which it serves nobody. So where only
-//! servers come, go, or get another weight or state, a certificate is replaced, or files of the spec get other entries, the two configurations tell what is to be done.
-//! What somebody else has changed meanwhile is found by the comparison with what HAProxy says, which follows within seconds.
+//! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. For common changes (servers, weights,
+//! admin states, certificates and entries of attached files) the old and new configuration suffice. Drift is not
+//! detected here; the full comparison that follows within seconds finds it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,118 +10,120 @@ use std::sync::Arc;
 use super::{Draft, Known, Plan, RunningMap, Step, Target, backends, files, maps};
 use crate::render::{Rendered, RenderedBackend, RenderedServer};
 
-/// What leads from `before`, to which the process that is `known` was brought, to `wanted`; none where HAProxy has to be asked. Its
-/// maps are called by `ids`, which only other maps need.
+/// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if HAProxy has to be
+/// queried.
+///
+/// `map_ids` is needed only if the maps differ.
 pub(crate) fn between(
-    before: &Rendered,
-    wanted: &Rendered,
-    known: &Known,
-    ids: &BTreeMap<String, u32>,
+    previous: &Rendered,
+    desired: &Rendered,
+    applied: &Known,
+    map_ids: &BTreeMap<String, u32>,
 ) -> Option<Plan> {
-    let is_like = backends::difference(known, wanted).is_none()
-        && before.changeable_backends() == wanted.changeable_backends()
-        && before.written() == wanted.written()
-        && before.certificate_lists() == wanted.certificate_lists()
-        && before.certificates().len() == wanted.certificates().len();
-    if !is_like {
+    let is_compatible = backends::difference(applied, desired).is_none()
+        && previous.changeable_backends() == desired.changeable_backends()
+        && previous.written() == desired.written()
+        && previous.certificate_lists() == desired.certificate_lists()
+        && previous.certificates().len() == desired.certificates().len();
+    if !is_compatible {
         return None;
     }
-    let mut draft = Draft::default();
-    for (name, limit) in wanted.frontend_limits() {
-        if before.frontend_limits().get(name)? != limit {
-            draft.steps.push(Step::LimitFrontend {
+    let mut builder = Draft::default();
+    for (name, limit) in desired.frontend_limits() {
+        if previous.frontend_limits().get(name)? != limit {
+            builder.steps.push(Step::LimitFrontend {
                 frontend: name.clone(),
                 maxconn: *limit,
             });
         }
     }
-    let old = before.backends().iter();
+    let old = previous.backends().iter();
     let mut old: BTreeMap<_, _> = old.map(|backend| (&*backend.name, backend)).collect();
-    for wanted in wanted.backends() {
-        match old.remove(&*wanted.name) {
-            Some(before) => compare(&mut draft, before, wanted)?,
-            None => backends::add(&mut draft, wanted).ok()?,
+    for desired in desired.backends() {
+        match old.remove(&*desired.name) {
+            Some(previous) => compare(&mut builder, previous, desired)?,
+            None => backends::add(&mut builder, desired).ok()?,
         }
     }
-    if before.maps() != wanted.maps() {
-        let running = before.maps().iter().filter_map(|map| {
-            let (id, entries) = (*ids.get(&map.name)?, map.entries.clone());
+    if previous.maps() != desired.maps() {
+        let running = previous.maps().iter().filter_map(|map| {
+            let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
-        maps::compare(&mut draft, &running.collect(), wanted, false).ok()?;
+        maps::compare(&mut builder, &running.collect(), desired, false).ok()?;
     }
-    for (name, gone) in old {
-        draft.remove_backend(name, gone.servers.iter().map(|server| &*server.name));
+    for (name, removed) in old {
+        builder.remove_backend(name, removed.servers.iter().map(|server| &*server.name));
     }
-    for (before, wanted) in before.certificates().iter().zip(wanted.certificates()) {
-        if before.path() != wanted.path() {
+    for (previous, desired) in previous.certificates().iter().zip(desired.certificates()) {
+        if previous.path() != desired.path() {
             return None;
         }
-        if before.digest() != wanted.digest() {
-            draft.steps.push(Step::ReplaceCertificate(wanted.clone()));
+        if previous.digest() != desired.digest() {
+            builder.steps.push(Step::ReplaceCertificate(desired.clone()));
         }
     }
-    files::compare(&mut draft, &files::digests(before), before.given(), wanted);
-    Some(draft.in_order().ok()?.into_plan(false))
+    files::compare(&mut builder, &files::digests(previous), previous.given(), desired);
+    Some(builder.in_order().ok()?.into_plan(false))
 }
 
-/// Adds the steps for the servers of one backend, which both lists have by their names.
-fn compare(draft: &mut Draft, before: &RenderedBackend, wanted: &RenderedBackend) -> Option<()> {
-    let frame = |backend: &RenderedBackend| (backend.is_dynamic, backend.check);
-    if before.backups != wanted.backups || frame(before) != frame(wanted) {
+/// Adds the steps for the servers of one backend. Both server lists are sorted by name.
+fn compare(builder: &mut Draft, previous: &RenderedBackend, desired: &RenderedBackend) -> Option<()> {
+    let settings = |backend: &RenderedBackend| (backend.is_dynamic, backend.check);
+    if previous.backups != desired.backups || settings(previous) != settings(desired) {
         return None;
     }
-    let mut old = before.servers.iter().peekable();
-    let remove = |draft: &mut Draft, server: &RenderedServer| {
-        draft.steps.push(Step::RemoveServer(Target::of(server)));
-        before.is_dynamic.then_some(())
+    let mut old = previous.servers.iter().peekable();
+    let remove = |builder: &mut Draft, server: &RenderedServer| {
+        builder.steps.push(Step::RemoveServer(Target::of(server)));
+        previous.is_dynamic.then_some(())
     };
-    for server in &wanted.servers {
+    for server in &desired.servers {
         if old.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
             continue;
         }
-        while let Some(gone) = old.next_if(|old| old.name < server.name) {
-            remove(draft, gone)?;
+        while let Some(removed) = old.next_if(|old| old.name < server.name) {
+            remove(builder, removed)?;
         }
         match old.next_if(|old| old.name == server.name) {
-            Some(same) if same == server => {}
-            Some(other) => change(draft, other, server)?,
+            Some(existing) if existing == server => {}
+            Some(existing) => change(builder, existing, server)?,
             None => {
-                let words = server.words()?;
-                draft.add_server(Target::of(server), words, server.is_checked, server.admin);
+                let args = server.words()?;
+                builder.add_server(Target::of(server), args, server.is_checked, server.admin);
             }
         }
     }
-    old.try_for_each(|gone| remove(draft, gone))
+    old.try_for_each(|removed| remove(builder, removed))
 }
 
-/// Adds the steps for a server that stays.
-fn change(draft: &mut Draft, before: &RenderedServer, wanted: &RenderedServer) -> Option<()> {
-    let is_same = before.form == wanted.form
-        && before.check == wanted.check
-        && (before.address, before.port) == (wanted.address, wanted.port)
-        && before.check_port == wanted.check_port;
-    // Whether one at another address is to be taken for up depends on what its checks have said.
-    if !is_same || !wanted.is_weight_ours {
+/// Adds the steps for a server that exists in both configurations.
+fn change(builder: &mut Draft, previous: &RenderedServer, desired: &RenderedServer) -> Option<()> {
+    let is_same_endpoint = previous.form == desired.form
+        && previous.check == desired.check
+        && (previous.address, previous.port) == (desired.address, desired.port)
+        && previous.check_port == desired.check_port;
+    // After an address change, the server's current health decides whether it must be marked up.
+    if !is_same_endpoint || !desired.is_weight_ours {
         return None;
     }
-    let target = || Target::of(wanted);
-    if before.weight != wanted.weight {
-        draft.steps.push(Step::SetWeight {
+    let target = || Target::of(desired);
+    if previous.weight != desired.weight {
+        builder.steps.push(Step::SetWeight {
             target: target(),
-            weight: wanted.weight,
+            weight: desired.weight,
         });
     }
-    if before.maxconn != wanted.maxconn {
-        draft.steps.push(Step::LimitServer {
+    if previous.maxconn != desired.maxconn {
+        builder.steps.push(Step::LimitServer {
             target: target(),
-            maxconn: wanted.maxconn,
+            maxconn: desired.maxconn,
         });
     }
-    if before.admin != wanted.admin {
-        draft.steps.push(Step::SetState {
+    if previous.admin != desired.admin {
+        builder.steps.push(Step::SetState {
             target: target(),
-            state: wanted.admin,
+            state: desired.admin,
         });
     }
     Some(())

@@ -1,3 +1,4 @@
+//! Checks that incremental planning agrees with full planning.
 use std::collections::BTreeMap;
 
 use hafleet_model::spec::load;
@@ -9,7 +10,7 @@ use crate::fixture::node;
 use crate::runtime::{AdminState, ServersState};
 use crate::sandbox::Sandbox;
 
-/// Servers by name, each with the last part of its address, its weight, and whether it is to drain.
+/// Servers by number, each with the last octet of its address, its weight, and whether it is draining.
 type Servers = BTreeMap<u8, (u8, u16, bool)>;
 
 fn rendered(servers: &Servers, balance: &str) -> Rendered {
@@ -29,7 +30,7 @@ fn rendered(servers: &Servers, balance: &str) -> Rendered {
     rendered
 }
 
-/// What HAProxy says that runs `servers`.
+/// Returns the state that an HAProxy running `servers` would report.
 fn running(servers: &Servers, rendered: &Rendered) -> Running {
     let mut text =
         "1\n# be_name srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_port\n"
@@ -52,7 +53,7 @@ fn servers() -> impl Strategy<Value = Servers> {
 
 proptest! {
     #[test]
-    fn nobody_asked_gives_what_asking_gives(before in servers(), wanted in servers(), is_static in any::<bool>()) {
+    fn incremental_plan_equals_full_plan(before in servers(), wanted in servers(), is_static in any::<bool>()) {
         let balance = if is_static { "source" } else { "roundrobin" };
         let (old, new) = (rendered(&before, balance), rendered(&wanted, balance));
         let mut names = before.keys().filter(|name| wanted.contains_key(name));

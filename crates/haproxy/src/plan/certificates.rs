@@ -1,92 +1,93 @@
-//! The fleet's certificates in a running process: those that are replaced, and those that come to a bind or leave it.
+//! Plans the replacement of fleet certificates and their addition to or removal from binds.
 
 use super::{Draft, Known, Running, Step};
 use crate::certificates::HeldCertificate;
 use crate::render::{CertificateList, Rendered};
 
-/// A list of certificates of a process.
+/// A `crt-list` as the process reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningList {
-    /// How commands name it: the file that the process has read, which may be gone.
+    /// The path from which the list was loaded. Commands use it even if the file no longer exists.
     pub path: String,
-    /// The files of its certificates, in HAProxy's order.
+    /// The certificate files, in HAProxy's order.
     pub files: Vec<String>,
 }
 
-/// Adds the steps after which the process serves the certificates of `wanted`.
+/// Adds the steps that reconcile the loaded certificates with `desired`.
 ///
 /// # Errors
-/// Why only a new process will do.
+/// Returns the reason why a reload is required.
 pub(super) fn compare(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
-    known: &Known,
-    wanted: &Rendered,
+    applied: &Known,
+    desired: &Rendered,
 ) -> Result<(), String> {
-    let is_same = wanted.digest() == known.digest;
-    let mut coming = Vec::new();
-    for list in wanted.certificate_lists() {
+    let is_unchanged = desired.digest() == applied.digest;
+    let mut added = Vec::new();
+    for list in desired.certificate_lists() {
         match running.certificate_lists.get(&list.name) {
-            Some(there) => coming.extend(compare_list(draft, there, list, wanted)?),
-            // It has started without that bind.
-            None if is_same => {}
+            Some(loaded) => added.extend(compare_list(builder, loaded, list, desired)?),
+            // The process was started without this bind.
+            None if is_unchanged => {}
             None => return Err(format!("HAProxy has not loaded bind {}", list.name)),
         }
     }
-    let staying = wanted.certificates().iter();
-    for certificate in staying.filter(|one| !coming.iter().any(|path| *path == one.path())) {
-        draft
+    let retained = desired.certificates().iter();
+    for certificate in retained.filter(|held| !added.iter().any(|path| *path == held.path())) {
+        builder
             .steps
-            .extend(replacement(running, known, certificate)?);
+            .extend(replacement(running, applied, certificate)?);
     }
     Ok(())
 }
 
-/// Adds the steps from the list that is `there` to `list`. Returns the files that come.
+/// Adds the steps that turn the `loaded` list into `list`, and returns the added files.
 fn compare_list<'l>(
-    draft: &mut Draft,
-    there: &RunningList,
+    builder: &mut Draft,
+    loaded: &RunningList,
     list: &'l CertificateList,
-    wanted: &Rendered,
+    desired: &Rendered,
 ) -> Result<&'l [String], String> {
-    if there.files == list.files {
+    if loaded.files == list.files {
         return Ok(&[]);
     }
-    let all = there.files.iter().cloned();
-    let (stays, goes): (Vec<_>, Vec<_>) = all.partition(|file| list.files.contains(file));
-    // HAProxy adds at the end, and of two certificates for one name it shows the earlier.
-    let comes = list.files.strip_prefix(stays.as_slice()).ok_or_else(|| {
+    let loaded_files = loaded.files.iter().cloned();
+    let (retained, removed): (Vec<_>, Vec<_>) = loaded_files.partition(|file| list.files.contains(file));
+    // HAProxy can only append, and it serves the earlier of two certificates for the same name.
+    let added = list.files.strip_prefix(retained.as_slice()).ok_or_else(|| {
         let name = &list.name;
         format!("the order of the certificates of bind {name} changed; append new certificates to avoid a reload")
     })?;
-    for file in comes {
-        let held = wanted
+    for file in added {
+        let held = desired
             .certificates()
             .iter()
             .find(|held| held.path() == file);
-        draft.steps.push(Step::AddCertificate {
-            list: there.path.clone(),
+        builder.steps.push(Step::AddCertificate {
+            list: loaded.path.clone(),
             certificate: held
                 .ok_or_else(|| format!("{file} is not a fleet certificate"))?
                 .clone(),
         });
     }
     let removal = |file| Step::RemoveCertificate {
-        list: there.path.clone(),
+        list: loaded.path.clone(),
         file,
     };
-    draft.steps.extend(goes.into_iter().map(removal));
-    Ok(comes)
+    builder.steps.extend(removed.into_iter().map(removal));
+    Ok(added)
 }
 
-/// What has a process serve `certificate` in place of an earlier one, or why only a new process can.
+/// Returns the step that replaces an outdated copy of `certificate`, if one is needed, or the reason why a reload is
+/// required.
 fn replacement(
     running: &Running,
-    known: &Known,
+    applied: &Known,
     certificate: &HeldCertificate,
 ) -> Result<Option<Step>, String> {
     let path = certificate.path();
-    let is_noted = known.certificates.get(path) == Some(&certificate.digest());
+    let is_applied = applied.certificates.get(path) == Some(&certificate.digest());
     let is_served = match running.certificates.get(path) {
         Some(Some(sha1)) => certificate.is_served_as(sha1),
         Some(None) => {
@@ -98,5 +99,5 @@ fn replacement(
         None => true,
     };
     let step = || Step::ReplaceCertificate(certificate.clone());
-    Ok((!is_noted || !is_served).then(step))
+    Ok((!is_applied || !is_served).then(step))
 }

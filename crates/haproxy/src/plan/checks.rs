@@ -1,25 +1,26 @@
-//! Health checks that are on or off where they should not be.
+//! Plans enabling and disabling health checks, and reverts drift in their settings.
 
 use super::{Draft, Known, Step, Target};
 use crate::render::{RenderedBackend, RenderedServer};
 use crate::runtime::ServerState;
 
-/// How the servers of a backend should be checked, and were.
+/// The health check context shared by the servers of a backend.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Checks {
-    /// Whether the configuration before this one checked them, in whichever way.
+    /// Whether the applied configuration had any health check for the backend.
     were_on: bool,
-    /// Whether the Runtime API can turn them on and off.
+    /// Whether the checks can be enabled and disabled at runtime.
     are_apart: bool,
 }
 
 impl Checks {
-    /// Those of `backend` in a process that is `known`.
+    /// Creates the context for `backend`.
     ///
     /// # Errors
-    /// Why only a new process will do: one has to have loaded a check before it can be turned on.
-    pub(super) fn of(known: &Known, backend: &RenderedBackend) -> Result<Self, String> {
-        let is_loaded = known.loaded_checks.get(&backend.name) == backend.check.as_ref();
+    /// Returns a reload reason if the process has not loaded the desired check, because only a loaded check can be
+    /// enabled.
+    pub(super) fn of(applied: &Known, backend: &RenderedBackend) -> Result<Self, String> {
+        let is_loaded = applied.loaded_checks.get(&backend.name) == backend.check.as_ref();
         if backend.is_check_apart && backend.check.is_some() && !is_loaded {
             let name = &backend.name;
             return Err(format!(
@@ -27,18 +28,18 @@ impl Checks {
             ));
         }
         Ok(Self {
-            were_on: known.checks.contains_key(&backend.name),
+            were_on: applied.checks.contains_key(&backend.name),
             are_apart: backend.is_check_apart,
         })
     }
 
-    /// Adds the steps that have `server`, which is in `state`, checked or not checked.
+    /// Adds the steps that enable or disable the health check of `server`, whose runtime state is `state`.
     ///
     /// # Errors
-    /// Why only a new process will do.
+    /// Returns the reason why a reload is required.
     pub(super) fn compare(
         self,
-        draft: &mut Draft,
+        builder: &mut Draft,
         server: &RenderedServer,
         state: &ServerState,
     ) -> Result<(), String> {
@@ -51,15 +52,15 @@ impl Checks {
             }
             if state.is_check_off() {
                 if self.were_on {
-                    let words = format!("the health check of {target} was disabled");
-                    draft.drift.push(words);
+                    let message = format!("the health check of {target} was disabled");
+                    builder.drift.push(message);
                 }
-                draft.steps.push(Step::EnableCheck {
+                builder.steps.push(Step::EnableCheck {
                     target: target.clone(),
                 });
             }
             if self.are_apart {
-                compare_place(draft, server, state, target);
+                compare_place(builder, server, state, target);
             }
             return Ok(());
         }
@@ -71,38 +72,39 @@ impl Checks {
         }
         if state.is_check_on() {
             if !self.were_on {
-                let words = format!("the health check of {target} was enabled");
-                draft.drift.push(words);
+                let message = format!("the health check of {target} was enabled");
+                builder.drift.push(message);
             }
-            draft.steps.push(Step::DisableCheck {
+            builder.steps.push(Step::DisableCheck {
                 target: target.clone(),
             });
         }
         if state.is_held_down() {
             if !self.were_on {
-                let words = format!("{target} was marked down and has no health check");
-                draft.drift.push(words);
+                let message = format!("{target} was marked down and has no health check");
+                builder.drift.push(message);
             }
-            draft.steps.push(Step::MarkUp { target });
+            builder.steps.push(Step::MarkUp { target });
         }
         Ok(())
     }
 }
 
-/// Adds the steps that have `server` checked where it should be. Commands change nothing of that but by hand.
-fn compare_place(draft: &mut Draft, server: &RenderedServer, state: &ServerState, target: Target) {
+/// Adds the steps that restore the health check port and address. Only a manual command changes them, so any difference
+/// is drift.
+fn compare_place(builder: &mut Draft, server: &RenderedServer, state: &ServerState, target: Target) {
     if state.check_port != server.check_port {
-        let now = state.check_port.unwrap_or(server.port);
-        let words = format!("the health check port of {target} was changed to {now}");
-        draft.drift.push(words);
-        draft.steps.push(Step::SetCheckPort {
+        let actual = state.check_port.unwrap_or(server.port);
+        let message = format!("the health check port of {target} was changed to {actual}");
+        builder.drift.push(message);
+        builder.steps.push(Step::SetCheckPort {
             target: target.clone(),
             port: server.check_port,
         });
     }
-    if let Some(now) = state.check_address {
-        let words = format!("the health check address of {target} was changed to {now}");
-        draft.drift.push(words);
-        draft.steps.push(Step::ResetCheckAddress { target });
+    if let Some(actual) = state.check_address {
+        let message = format!("the health check address of {target} was changed to {actual}");
+        builder.drift.push(message);
+        builder.steps.push(Step::ResetCheckAddress { target });
     }
 }

@@ -1,4 +1,4 @@
-//! Maps and lists that came with the spec, and differ from what a process was last brought to.
+//! Plans updates of the maps and lists attached to the spec.
 
 use std::collections::BTreeMap;
 
@@ -8,38 +8,39 @@ use super::{Draft, Step};
 use crate::patterns::Edit;
 use crate::render::{GivenFile, Rendered};
 
-/// The digests of the files of `rendered` whose entries can be changed while HAProxy runs, by their names.
+/// Returns the digests, by name, of the attached files that can be edited at runtime.
 pub(super) fn digests(rendered: &Rendered) -> BTreeMap<String, Digest> {
-    let given = rendered.given().iter();
-    let given = given.filter(|file| file.usage().is_some());
-    given
+    let attached = rendered.given().iter();
+    let attached = attached.filter(|file| file.usage().is_some());
+    attached
         .map(|file| (file.name().to_owned(), file.digest()))
         .collect()
 }
 
-/// Adds the steps that lead to the files of `wanted` from those that are `known`, whose contents are `before` as far as they are at hand.
+/// Adds the steps that update the attached files from `applied_digests` to `desired`. A file is edited incrementally if
+/// its old content is in `previous`, and replaced otherwise.
 pub(super) fn compare(
-    draft: &mut Draft,
-    known: &BTreeMap<String, Digest>,
-    before: &[GivenFile],
-    wanted: &Rendered,
+    builder: &mut Draft,
+    applied_digests: &BTreeMap<String, Digest>,
+    previous: &[GivenFile],
+    desired: &Rendered,
 ) {
-    for file in wanted.given() {
+    for file in desired.given() {
         let Some(usage) = file.usage() else {
             continue;
         };
-        let noted = known.get(file.name());
-        if noted == Some(&file.digest()) {
+        let applied_digest = applied_digests.get(file.name());
+        if applied_digest == Some(&file.digest()) {
             continue;
         }
-        let mut before = before.iter().filter(|before| before.name() == file.name());
-        let before = before.find(|before| Some(&before.digest()) == noted);
-        let edit = match before {
-            Some(before) => Edit::between(before.text(), file.text(), usage),
+        let mut previous = previous.iter().filter(|previous| previous.name() == file.name());
+        let previous = previous.find(|previous| Some(&previous.digest()) == applied_digest);
+        let edit = match previous {
+            Some(previous) => Edit::between(previous.text(), file.text(), usage),
             None => Some(Edit::Whole(file.text().clone())),
         };
         let name = file.name().to_owned();
-        draft
+        builder
             .steps
             .extend(edit.map(|edit| Step::EditFile { name, edit }));
     }

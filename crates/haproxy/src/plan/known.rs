@@ -1,4 +1,4 @@
-//! What a process was brought to, as far as it cannot be asked for it.
+//! A summary of the applied configuration. It holds the facts that the Runtime API does not report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,62 +13,62 @@ use crate::render::{
 };
 use crate::runtime::AdminState;
 
-/// The configuration that a process was brought to.
+/// The configuration last applied to a process, as persisted in `applied.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// The digest of its body and its maps.
+    /// The digest of the body and the maps.
     pub digest: Digest,
-    /// What of it only a reload can change.
+    /// The parts of the configuration that only a reload can change.
     #[serde(rename = "skeleton")]
     pub reload_signature: ReloadSignature,
-    /// The form of each server.
+    /// The form of each server, meaning the settings that cannot be changed at runtime.
     #[serde(default)]
     pub servers: KnownServers,
-    /// The backups of each backend that has some, in the order in which HAProxy takes them; none in notes of agents that did not
-    /// look.
+    /// The backup servers of each backend that has any, in HAProxy's order of preference. This is `None` if an older
+    /// agent wrote the state.
     #[serde(default)]
     pub(crate) backups: Option<BTreeMap<String, Vec<Arc<str>>>>,
-    /// The digest of each backend's health check, of those that have one.
+    /// The health check digest of each backend that has a check.
     #[serde(default)]
     pub checks: BTreeMap<String, Digest>,
-    /// The same of those that the process has loaded: it can be told to check in these ways, and in no other.
+    /// The digests of the health checks that the process has loaded. Only these checks can be enabled at runtime.
     #[serde(default)]
     pub loaded_checks: BTreeMap<String, Digest>,
-    /// The kinds of backends that the process has loaded, so that others of these can come.
+    /// The backend templates that the process has loaded, from which backends can be added at runtime.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) kinds: BTreeSet<Arc<str>>,
-    /// The backends that are of a kind, with it.
+    /// The template of each backend that has one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) backends: BTreeMap<String, Arc<str>>,
-    /// Backends that it had before, and that may still be on their way out.
+    /// Removed backends whose deletion may still be pending.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) leaving_backends: BTreeSet<String>,
-    /// Whether servers have limits of connections.
+    /// Whether any server has a `maxconn`.
     #[serde(default)]
     pub(crate) has_limits: bool,
-    /// The admin state of each server of the spec that was asked to be other than ready, and of each server in text of
-    /// which any was asked, by `BACKEND/SERVER`.
+    /// The requested admin states, by `BACKEND/SERVER`: those of spec servers that are not `ready`, and those of raw
+    /// servers with any override.
     #[serde(default)]
     pub admin: BTreeMap<String, AdminState>,
-    /// The digest of each certificate of the fleet with its chain and key, by its file.
+    /// The digest of each fleet certificate, including its chain and key, by path.
     #[serde(default)]
     pub certificates: BTreeMap<String, Digest>,
-    /// The digest of each map and list that came with the spec, by its name.
+    /// The digest of each map and list attached to the spec, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) given: BTreeMap<String, Digest>,
-    /// The servers that stand in text, where they can be changed at run time.
+    /// The raw servers that can be changed at runtime.
     #[serde(default, skip_serializing_if = "ChangeableBackends::is_empty")]
     pub(crate) text: ChangeableBackends,
-    /// Servers that the text had before, and that may still be on their way out, by `BACKEND/SERVER`.
+    /// Removed raw servers whose deletion may still be pending, by `BACKEND/SERVER`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) leaving: BTreeSet<String>,
-    /// What people may change on the node, as the process read it; empty in notes of agents that did not look.
+    /// The user-managed files that the process has loaded. This is empty if an older agent wrote the state.
     #[serde(default, skip_serializing_if = "FilesRead::is_empty")]
     pub(crate) files: FilesRead,
 }
 
 impl Known {
-    /// What a process knows that was brought to `rendered`.
+    /// Summarizes `rendered` for a process that was started with it.
     pub(crate) fn of(rendered: &Rendered) -> Self {
         let certificates = rendered.certificates().iter();
         let certificates = certificates.map(|held| (held.path().to_owned(), held.digest()));
@@ -79,9 +79,9 @@ impl Known {
             backups: Some(backups(rendered)),
             checks: rendered.checks(),
             loaded_checks: rendered.checks(),
-            kinds: kinds(rendered).map(|(_, kind)| Arc::clone(kind)).collect(),
+            kinds: kinds(rendered).map(|(_, template)| Arc::clone(template)).collect(),
             backends: kinds(rendered)
-                .map(|(name, kind)| (name.to_owned(), Arc::clone(kind)))
+                .map(|(name, template)| (name.to_owned(), Arc::clone(template)))
                 .collect(),
             leaving_backends: BTreeSet::new(),
             has_limits: rendered.servers().any(|server| server.maxconn.is_some()),
@@ -94,57 +94,60 @@ impl Known {
         }
     }
 
-    /// The same of a process that has read `files`.
+    /// Records the external `files` that the process has loaded.
     pub(crate) fn having_read(self, files: FilesRead) -> Self {
         Self { files, ..self }
     }
 
-    /// Whether the configuration may have a server `name` in `backend`: it is not known of servers that stand in text.
+    /// Returns whether the configuration may contain the server `name` in `backend`. The result is always `true` for a
+    /// raw backend.
     pub(crate) fn may_have(&self, backend: &str, name: &str) -> bool {
         let forms = self.servers.0.get(backend);
-        forms.is_none_or(|forms| forms.values().flatten().any(|known| **known == *name))
+        forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
     }
 
-    /// Whether backends can come and go.
+    /// Returns whether backends can be added and removed at runtime.
     pub(crate) fn can_change(&self) -> bool {
         !self.kinds.is_empty()
     }
 
-    fn leaving_for(&self, wanted: &Rendered) -> BTreeSet<String> {
-        let name = |all: &ChangeableBackends| -> BTreeSet<String> {
-            let pairs = all.iter().flat_map(|(backend, all)| {
-                all.servers
+    /// Returns the current or previously removed raw servers that `desired` does not contain.
+    fn leaving_for(&self, desired: &Rendered) -> BTreeSet<String> {
+        let targets_of = |backends: &ChangeableBackends| -> BTreeSet<String> {
+            let pairs = backends.iter().flat_map(|(backend, raw_backend)| {
+                raw_backend.servers
                     .keys()
-                    .map(move |name| Target::new(backend, name))
+                    .map(move |targets_of| Target::new(backend, targets_of))
             });
             pairs.map(|target| target.to_string()).collect()
         };
-        let stays = name(wanted.changeable_backends());
-        let all = self.leaving.iter().cloned().chain(name(&self.text));
-        all.filter(|target| !stays.contains(target)).collect()
+        let retained = targets_of(desired.changeable_backends());
+        let candidates = self.leaving.iter().cloned().chain(targets_of(&self.text));
+        candidates.filter(|target| !retained.contains(target)).collect()
     }
 
-    /// Whether the line of a server in text is what it was; it may be another only where it can change at run time.
-    pub(crate) fn has_same_line(&self, wanted: &Rendered, backend: &str, name: &str) -> bool {
-        let of = |all: &ChangeableBackends| {
-            all.get(backend)
-                .and_then(|all| all.servers.get(name).cloned())
+    /// Returns whether a raw server's line is unchanged in `desired`. Only lines that can be changed at runtime are
+    /// compared.
+    pub(crate) fn has_same_line(&self, desired: &Rendered, backend: &str, name: &str) -> bool {
+        let line_in = |backends: &ChangeableBackends| {
+            backends.get(backend)
+                .and_then(|raw_backend| raw_backend.servers.get(name).cloned())
         };
-        of(&self.text) == of(wanted.changeable_backends())
+        line_in(&self.text) == line_in(desired.changeable_backends())
     }
 
-    /// Whether HAProxy has accepted servers with the options of each in the text of `wanted`.
-    pub(crate) fn has_options_of(&self, wanted: &Rendered) -> bool {
-        wanted.changeable_backends().iter().all(|(name, backend)| {
-            let known = self.text.get(name).map(|known| &known.servers);
+    /// Returns whether each raw server of `desired` has options that HAProxy has already accepted in the same backend.
+    pub(crate) fn has_options_of(&self, desired: &Rendered) -> bool {
+        desired.changeable_backends().iter().all(|(name, backend)| {
+            let accepted = self.text.get(name).map(|accepted| &accepted.servers);
             backend.servers.values().all(|server| {
-                let mut known = known.into_iter().flat_map(BTreeMap::values);
-                known.any(|known| known.options == server.options)
+                let mut accepted = accepted.into_iter().flat_map(BTreeMap::values);
+                accepted.any(|accepted| accepted.options == server.options)
             })
         })
     }
 
-    /// What was asked of a server that stands in text, if anything was.
+    /// Returns the admin state that was requested for a raw server, if any.
     pub(crate) fn asked_of_written(&self, server: &RawServer) -> Option<AdminState> {
         if self.admin.is_empty() {
             return None;
@@ -153,25 +156,25 @@ impl Known {
         self.admin.get(&target.to_string()).copied()
     }
 
-    /// The admin state that was asked of a server.
+    /// Returns the admin state that was requested for `server`.
     pub(crate) fn admin(&self, server: &RenderedServer) -> AdminState {
         if self.admin.is_empty() {
             return AdminState::Ready;
         }
-        let asked = self.admin.get(&Target::of(server).to_string());
-        asked.copied().unwrap_or_default()
+        let requested = self.admin.get(&Target::of(server).to_string());
+        requested.copied().unwrap_or_default()
     }
 
-    /// What the process that is `self` knows when it was told to become `rendered`.
+    /// Returns the summary after this process has been updated to `rendered` at runtime.
     pub(crate) fn brought_to(&self, rendered: &Rendered) -> Self {
         let mut loaded_checks = rendered.checks();
-        // That of a new backend has come with its kind.
+        // A new backend gets its health check from its template.
         loaded_checks.retain(|name, _| !self.servers.has_backend(name));
-        let stays = rendered.backends().iter().filter_map(|backend| {
+        let retained = rendered.backends().iter().filter_map(|backend| {
             let loaded = self.loaded_checks.get(&backend.name)?;
             Some((backend.name.clone(), *loaded))
         });
-        loaded_checks.extend(stays);
+        loaded_checks.extend(retained);
         Self {
             loaded_checks,
             kinds: self.kinds.clone(),
@@ -182,7 +185,7 @@ impl Known {
     }
 }
 
-/// The backends that are of a kind, with it.
+/// Returns each backend that has a template, with that template.
 fn kinds(rendered: &Rendered) -> impl Iterator<Item = (&str, &Arc<str>)> {
     let backends = rendered.backends().iter();
     backends.filter_map(|backend| Some((&*backend.name, backend.kind.as_ref()?)))
@@ -201,41 +204,41 @@ fn asked(rendered: &Rendered) -> BTreeMap<String, AdminState> {
     let servers = servers
         .filter(|server| server.admin != AdminState::Ready)
         .map(|server| (Target::of(server), server.admin));
-    let written = rendered.written().iter().filter_map(|server| {
+    let raw_servers = rendered.written().iter().filter_map(|server| {
         let target = Target::new(&server.backend, &server.name);
         Some((target, server.asked?))
     });
     servers
-        .chain(written)
+        .chain(raw_servers)
         .map(|(target, admin)| (target.to_string(), admin))
         .collect()
 }
 
-/// The forms of servers ([`crate::RenderedServer::form`]): by backend and form, the names. Servers of a backend are mostly
-/// of one form, which keeps this small.
+/// Server names, grouped by backend and form ([`crate::RenderedServer::form`]). This is compact because the servers of
+/// a backend usually share one form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct KnownServers(BTreeMap<String, BTreeMap<Arc<str>, Vec<Arc<str>>>>);
 
 impl KnownServers {
     fn of(rendered: &Rendered) -> Self {
-        let of_backend = |backend: &RenderedBackend| {
+        let backend_forms = |backend: &RenderedBackend| {
             let mut forms: BTreeMap<Arc<str>, Vec<Arc<str>>> = BTreeMap::new();
-            // Neighbours are mostly of one form.
-            let alike = |a: &Arc<RenderedServer>, b: &Arc<RenderedServer>| a.form == b.form;
-            for servers in backend.servers.chunk_by(alike) {
+            // Adjacent servers usually share a form.
+            let has_same_form = |a: &Arc<RenderedServer>, b: &Arc<RenderedServer>| a.form == b.form;
+            for servers in backend.servers.chunk_by(has_same_form) {
                 let names = servers.iter().map(|server| Arc::clone(&server.name));
                 if let Some(first) = servers.first() {
-                    let known = forms.entry(Arc::clone(&first.form)).or_default();
-                    known.extend(names);
+                    let group = forms.entry(Arc::clone(&first.form)).or_default();
+                    group.extend(names);
                 }
             }
             (backend.name.clone(), forms)
         };
-        Self(rendered.backends().iter().map(of_backend).collect())
+        Self(rendered.backends().iter().map(backend_forms).collect())
     }
 
-    /// The form of each server of `backend`, by name.
+    /// Returns the form of each server of `backend`, by server name.
     pub(crate) fn forms(&self, backend: &str) -> BTreeMap<&str, &str> {
         let forms = self.0.get(backend).into_iter().flatten();
         forms
@@ -243,12 +246,10 @@ impl KnownServers {
             .collect()
     }
 
-    /// Whether there was a backend `name`.
     pub(crate) fn has_backend(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
-    /// Whether `backend` had servers of `form`.
     pub(crate) fn has_form(&self, backend: &str, form: &str) -> bool {
         self.0
             .get(backend)

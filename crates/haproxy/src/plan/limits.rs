@@ -1,19 +1,19 @@
-//! Frontends that were turned off, and limits of connections that were changed.
+//! Plans changes of connection limits, and re-enables disabled frontends.
 
 use super::FrontendState;
 use super::{Draft, Running, Step, Target};
 use crate::render::Rendered;
 
-/// Adds the steps that have frontends serve, and as many connections as `wanted` says. Where the configuration `is_same`, somebody
-/// else has changed what differs.
+/// Adds the steps that enable all frontends and set the connection limits of `desired`. If the configuration
+/// `is_unchanged`, any difference is reported as drift.
 ///
 /// # Errors
-/// Why only a new process will do.
+/// Returns the reason why a reload is required.
 pub(super) fn compare(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
-    wanted: &Rendered,
-    is_same: bool,
+    desired: &Rendered,
+    is_unchanged: bool,
 ) -> Result<(), String> {
     for frontend in &running.frontends {
         let name = &frontend.name;
@@ -24,47 +24,47 @@ pub(super) fn compare(
                 ));
             }
             FrontendState::Paused => {
-                draft.drift.push(format!("frontend {name} was disabled"));
-                draft.steps.push(Step::EnableFrontend {
+                builder.drift.push(format!("frontend {name} was disabled"));
+                builder.steps.push(Step::EnableFrontend {
                     frontend: name.clone(),
                 });
             }
             FrontendState::Open => {}
         }
-        let limit = wanted.frontend_limits().get(name).copied();
-        if let (Some(limit), Some(now)) = (limit, frontend.limit)
-            && limit != now
+        let limit = desired.frontend_limits().get(name).copied();
+        if let (Some(limit), Some(actual)) = (limit, frontend.limit)
+            && limit != actual
         {
-            if is_same {
-                let words = format!("maxconn of frontend {name} was changed from {limit} to {now}");
-                draft.drift.push(words);
+            if is_unchanged {
+                let message = format!("maxconn of frontend {name} was changed from {limit} to {actual}");
+                builder.drift.push(message);
             }
-            draft.steps.push(Step::LimitFrontend {
+            builder.steps.push(Step::LimitFrontend {
                 frontend: name.clone(),
                 maxconn: limit,
             });
         }
     }
-    for server in wanted.servers() {
+    for server in desired.servers() {
         let target = Target::of(server);
-        let now = running.server_limits.get(&target).copied();
-        let is_there = || running.servers.get(&server.backend, &server.name).is_some();
-        if server.maxconn == now || !is_there() {
+        let actual = running.server_limits.get(&target).copied();
+        let exists = || running.servers.get(&server.backend, &server.name).is_some();
+        if server.maxconn == actual || !exists() {
             continue;
         }
-        if is_same {
-            let [was, now] = [server.maxconn, now].map(|limit| limit.unwrap_or(0));
-            let words = format!("maxconn of {target} was changed from {was} to {now}");
-            draft.drift.push(words);
+        if is_unchanged {
+            let [expected, actual] = [server.maxconn, actual].map(|limit| limit.unwrap_or(0));
+            let message = format!("maxconn of {target} was changed from {expected} to {actual}");
+            builder.drift.push(message);
         }
-        draft.steps.push(Step::LimitServer {
+        builder.steps.push(Step::LimitServer {
             target,
             maxconn: server.maxconn,
         });
     }
-    if let Some(now) = running.lowered_limit {
-        draft.drift.push(format!("maxconn was lowered to {now}"));
-        draft.steps.push(Step::LiftLimit);
+    if let Some(actual) = running.lowered_limit {
+        builder.drift.push(format!("maxconn was lowered to {actual}"));
+        builder.steps.push(Step::LiftLimit);
     }
     Ok(())
 }

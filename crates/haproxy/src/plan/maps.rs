@@ -1,4 +1,4 @@
-//! Maps of routes that differ from what is wanted.
+//! Plans runtime changes to route maps.
 
 use std::collections::BTreeMap;
 
@@ -6,50 +6,49 @@ use super::step::MapName;
 use super::{Draft, RunningMap, Step};
 use crate::render::{Rendered, RenderedMap};
 
-/// Adds the steps that make the maps that are `running` those of `wanted`.
+/// Adds the steps that reconcile the `running` maps with `desired`.
 ///
-/// Maps stand in the order in which what is new has to come: first the paths of a host, then the host. What goes, goes the
-/// other way round.
+/// Maps are listed in dependency order: a host's paths are added before the host. Removals run in reverse order.
 ///
 /// # Errors
-/// Why only a new process will do.
+/// Returns the reason why a reload is required.
 pub(super) fn compare(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &BTreeMap<String, RunningMap>,
-    wanted: &Rendered,
-    is_same: bool,
+    desired: &Rendered,
+    is_unchanged: bool,
 ) -> Result<(), String> {
     let mut removals = Vec::new();
-    for map in wanted.maps() {
-        let Some(found) = running.get(&map.name) else {
+    for map in desired.maps() {
+        let Some(loaded) = running.get(&map.name) else {
             return Err(format!("HAProxy has not loaded map {}", map.name));
         };
-        if found.entries == map.entries {
+        if loaded.entries == map.entries {
             continue;
         }
-        let before = draft.steps.len() + removals.len();
+        let steps_before = builder.steps.len() + removals.len();
         if map.is_ordered {
-            draft.steps.push(Step::ReplaceMap {
-                map: name(map, found),
+            builder.steps.push(Step::ReplaceMap {
+                map: name(map, loaded),
                 entries: map.entries.clone(),
             });
         } else {
-            compare_entries(&mut draft.steps, &mut removals, map, found);
+            compare_entries(&mut builder.steps, &mut removals, map, loaded);
         }
-        let differing = draft.steps.len() + removals.len() - before;
-        if is_same && differing > 0 {
-            let words = format!("map {}: {differing} entries were changed", map.name);
-            draft.drift.push(words);
+        let differing = builder.steps.len() + removals.len() - steps_before;
+        if is_unchanged && differing > 0 {
+            let message = format!("map {}: {differing} entries were changed", map.name);
+            builder.drift.push(message);
         }
     }
-    draft.steps.extend(removals.into_iter().rev());
+    builder.steps.extend(removals.into_iter().rev());
     Ok(())
 }
 
-fn name(map: &RenderedMap, found: &RunningMap) -> MapName {
+fn name(map: &RenderedMap, loaded: &RunningMap) -> MapName {
     MapName {
         name: map.name.clone(),
-        id: found.id,
+        id: loaded.id,
     }
 }
 
@@ -57,43 +56,43 @@ fn compare_entries(
     steps: &mut Vec<Step>,
     removals: &mut Vec<Step>,
     map: &RenderedMap,
-    found: &RunningMap,
+    loaded: &RunningMap,
 ) {
-    let mut now: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (key, value) in &found.entries {
-        now.entry(key).or_default().push(value);
+    let mut actual: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (key, value) in &loaded.entries {
+        actual.entry(key).or_default().push(value);
     }
     for (key, value) in &map.entries {
-        let (map, key_) = (name(map, found), key.clone());
-        let value_ = value.clone();
-        match now.remove(key.as_str()).as_deref() {
+        let (map, owned_key) = (name(map, loaded), key.clone());
+        let owned_value = value.clone();
+        match actual.remove(key.as_str()).as_deref() {
             Some([only]) if only == value => {}
             Some([_]) => steps.push(Step::SetEntry {
                 map,
-                key: key_,
-                value: value_,
+                key: owned_key,
+                value: owned_value,
             }),
             None => steps.push(Step::AddEntry {
                 map,
-                key: key_,
-                value: value_,
+                key: owned_key,
+                value: owned_value,
             }),
-            // A key twice, which only a hand can do: all go, and one comes back.
+            // Only a manual edit can duplicate a key. `del map` removes all copies, so add one back.
             Some(_) => steps.extend([
                 Step::RemoveEntry {
                     map: map.clone(),
-                    key: key_.clone(),
+                    key: owned_key.clone(),
                 },
                 Step::AddEntry {
                     map,
-                    key: key_,
-                    value: value_,
+                    key: owned_key,
+                    value: owned_value,
                 },
             ]),
         }
     }
-    removals.extend(now.into_keys().map(|key| Step::RemoveEntry {
-        map: name(map, found),
+    removals.extend(actual.into_keys().map(|key| Step::RemoveEntry {
+        map: name(map, loaded),
         key: key.to_owned(),
     }));
 }

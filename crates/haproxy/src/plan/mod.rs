@@ -1,8 +1,9 @@
-//! From what runs and what is wanted to the least that makes them equal. Pure: values in, values out.
+//! Computes the least disruptive change from the running to the desired configuration. Planning is pure and performs no
+//! I/O.
 //!
-//! What runs is what HAProxy says of itself, not what was last asked of it; the notes ([`Known`]) only tell what it does
-//! not say. Where it differs from the notes, somebody changed it behind hafleet's back: that is put right, and shown as
-//! drift.
+//! The planner relies on the state that HAProxy reports ([`RuntimeState`]). The persisted [`AppliedConfig`] supplies
+//! only what HAProxy does not report. A difference between the two is *drift*, an external change that the plan reports
+//! and reverts.
 
 mod backends;
 mod between;
@@ -32,45 +33,43 @@ pub use certificates::RunningList;
 pub use known::{Known, KnownServers};
 pub use step::{MapName, Step, Target};
 
-/// The oldest version in which servers come and go while HAProxy runs. In 2.4 and 2.5 `add server` is experimental, and
-/// what was added that way is not relied on.
+/// The oldest version in which servers are added and removed at runtime. `add server` is experimental in 2.4 and 2.5,
+/// so it is not used there.
 pub const DYNAMIC_SERVERS: Version = Version::new(2, 6, 0);
 
-/// The most servers that come or go by commands. HAProxy takes some thousand a second, and starts with many more.
+/// The maximum number of servers added or removed at runtime in one plan. HAProxy handles a few thousand per second,
+/// and a reload loads many more in that time.
 const MOST_SERVERS: usize = 10_000;
 
-/// A process that serves, as far as a plan needs to know it.
+/// The state of the active process, as input to the planner.
 #[derive(Debug, Clone)]
 pub struct Running {
-    /// Its version.
     pub version: Version,
-    /// What it was last brought to; none when nobody knows, as after a loss of the agent's notes.
+    /// The configuration last applied, or `None` if it is unknown, for example because `applied.json` was lost.
     pub applied: Option<Arc<Known>>,
-    /// Its servers as they are now.
     pub servers: ServersState,
-    /// The names of its backends, where they can come and go.
+    /// The backend names, if the process supports dynamic backends.
     pub backends: Option<BTreeSet<String>>,
-    /// Its maps of routes, by name.
+    /// The route maps, by name.
     pub maps: BTreeMap<String, RunningMap>,
-    /// Its frontends.
     pub frontends: Vec<RunningFrontend>,
-    /// The limits of connections of servers that have one, as far as it was asked for them.
+    /// The `maxconn` of each server that has one. This is empty if the limits were not queried.
     pub server_limits: BTreeMap<Target, u32>,
-    /// The limit of all its connections, where somebody lowered it.
+    /// The global `maxconn`, if it was lowered at runtime.
     pub lowered_limit: Option<u64>,
-    /// Servers whose weight grows to what it should be.
+    /// The servers whose weight the agent is ramping up.
     pub(crate) warming: Warming,
-    /// The SHA-1 of the certificates that it serves, by file; none for a file that it has not loaded. Only for files
-    /// of the fleet's certificates that it could be asked for.
+    /// The SHA-1 fingerprint of each queried fleet certificate, by path, or `None` if the file is not loaded.
     pub certificates: BTreeMap<String, Option<String>>,
-    /// The lists in which certificates can come and go, by the names of their binds.
+    /// The certificate lists that can be changed at runtime, by bind name.
     pub certificate_lists: BTreeMap<String, RunningList>,
-    /// The files that came with the configuration that it was last brought to, where they are at hand.
+    /// The attached files of the configuration last applied, if they are still in memory.
     pub(crate) given: Vec<GivenFile>,
 }
 
 impl Running {
-    /// A process that was not asked, since the notes alone tell that only a new one will do.
+    /// Creates the state of a process that was not queried, because the applied configuration already shows that a
+    /// reload is required.
     pub(crate) fn unasked(version: Version, applied: Option<Arc<Known>>) -> Self {
         Self {
             version,
@@ -89,19 +88,19 @@ impl Running {
     }
 }
 
-/// Whether a frontend serves.
+/// The status of a frontend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrontendState {
-    /// It does; or it is full, which is no state that somebody put it in.
+    /// Accepting connections, or full. Being full is not drift.
     Open,
-    /// Somebody turned it off (`disable frontend`).
+    /// Paused with `disable frontend`.
     Paused,
-    /// Somebody ended it (`shutdown frontend`).
+    /// Stopped with `shutdown frontend`.
     ShutDown,
 }
 
 impl FrontendState {
-    /// That of a `status` on HAProxy's statistics page.
+    /// Converts the `status` column of `show stat`.
     pub(crate) fn of(status: &str) -> Self {
         match status {
             "PAUSED" => Self::Paused,
@@ -111,41 +110,38 @@ impl FrontendState {
     }
 }
 
-/// A frontend of a process.
+/// A frontend as the process reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningFrontend {
-    /// Its name.
     pub name: String,
-    /// Whether it serves.
     pub state: FrontendState,
-    /// Most connections at once.
+    /// The frontend's `maxconn`.
     pub limit: Option<u32>,
 }
 
-/// A map of a process.
+/// A map as the process reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunningMap {
-    /// How commands name it, for as long as the process lives.
+    /// The ID used in commands, which is stable for the lifetime of the process.
     pub id: u32,
-    /// What is in it, in HAProxy's order.
+    /// The entries, in HAProxy's order.
     pub entries: Vec<MapEntry>,
 }
 
-/// What it takes to bring HAProxy to a configuration.
+/// The actions needed to apply a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// How deep the change goes.
+    /// The kind of change: none, runtime, reload or start.
     pub change: Change,
-    /// The commands, for [`Change::Runtime`]; otherwise none.
+    /// The runtime steps. This is empty unless `change` is [`Change::Runtime`].
     pub steps: Vec<Step>,
-    /// Why it is so, for people.
+    /// A user-facing explanation of why this kind of change is needed.
     pub reason: String,
-    /// What was changed behind hafleet's back, a line each, for people.
+    /// User-facing descriptions of the external changes that were detected.
     pub drift: Vec<String>,
 }
 
 impl Plan {
-    /// A plan without commands.
     pub(crate) fn whole(change: Change, reason: impl Into<String>) -> Self {
         Self {
             change,
@@ -155,7 +151,7 @@ impl Plan {
         }
     }
 
-    /// The same with `steps` more, for `reason`.
+    /// Appends runtime `steps` and their `reason`.
     #[must_use]
     pub(crate) fn and(mut self, steps: Vec<Step>, reason: &str) -> Self {
         self.reason = match self.change {
@@ -167,7 +163,7 @@ impl Plan {
         self
     }
 
-    /// The same with a new process, which `reason` asks for where nothing else does.
+    /// Escalates the plan to a reload for `reason`, unless it already starts a new process.
     #[must_use]
     pub fn into_reload(self, reason: &str) -> Self {
         if self.change >= Change::Reload {
@@ -180,7 +176,7 @@ impl Plan {
     }
 }
 
-/// Steps under way to a plan.
+/// The steps and drift collected while planning.
 #[derive(Debug, Default)]
 struct Draft {
     steps: Vec<Step>,
@@ -188,17 +184,18 @@ struct Draft {
 }
 
 impl Draft {
-    /// Adds a server, and has it in `admin`: HAProxy makes it in maintenance.
+    /// Adds the steps that create a server and put it in the state `admin`. HAProxy creates servers in maintenance
+    /// mode.
     fn add_server(
         &mut self,
         target: Target,
-        words: Vec<String>,
+        args: Vec<String>,
         is_checked: bool,
         admin: AdminState,
     ) {
         self.steps.push(Step::AddServer {
             target: target.clone(),
-            words,
+            words: args,
             is_checked,
         });
         if admin != AdminState::Maint {
@@ -207,17 +204,17 @@ impl Draft {
         }
     }
 
-    /// Takes away a backend with `servers`.
+    /// Adds the steps that remove a backend and its `servers`.
     fn remove_backend<'s>(&mut self, name: &str, servers: impl Iterator<Item = &'s str>) {
         self.steps.push(Step::RemoveBackend(name.to_owned()));
         let servers = servers.map(|server| Step::RemoveServer(Target::new(name, server)));
         self.steps.extend(servers);
     }
 
-    /// The same with removals last, so that what takes their place is there before.
+    /// Moves removals to the end, so that replacements exist first.
     ///
     /// # Errors
-    /// Which step cannot be said to HAProxy.
+    /// Returns a reload reason if a step cannot be expressed as a Runtime API command.
     fn in_order(mut self) -> Result<Self, String> {
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 2,
@@ -232,8 +229,8 @@ impl Draft {
         Ok(self)
     }
 
-    /// What it amounts to, where the whole configuration is the one before if `is_same`.
-    fn into_plan(self, is_same: bool) -> Plan {
+    /// Builds the plan. `is_unchanged` means that the desired configuration equals the applied one.
+    fn into_plan(self, is_unchanged: bool) -> Plan {
         let is_server =
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
         let servers = self.steps.iter().filter(is_server).count();
@@ -244,12 +241,12 @@ impl Draft {
                 ..Plan::whole(Change::Reload, reason)
             };
         }
-        let (change, reason) = match (self.steps.as_slice(), is_same) {
+        let (change, reason) = match (self.steps.as_slice(), is_unchanged) {
             ([], true) => (Change::Nothing, "HAProxy already runs this configuration".to_owned()),
             ([], false) => (Change::Nothing, "HAProxy is already in the desired state".to_owned()),
             (steps, _) => {
-                // What an operator asks of a server need not be in the text, and is no drift.
-                let is_drift = is_same && !self.drift.is_empty();
+                // An override can require steps without changing the configuration, and is not drift.
+                let is_drift = is_unchanged && !self.drift.is_empty();
                 (Change::Runtime, reason(steps, is_drift))
             }
         };
@@ -262,40 +259,41 @@ impl Draft {
     }
 }
 
-/// The least that brings what runs (none when HAProxy does not) to `wanted`.
-pub fn plan(running: Option<&Running>, wanted: &Rendered) -> Plan {
+/// Returns the least disruptive plan from `running` to `desired`. `running` is `None` if HAProxy is not running.
+pub fn plan(running: Option<&Running>, desired: &Rendered) -> Plan {
     let Some(running) = running else {
         return Plan::whole(Change::Start, "HAProxy is not running");
     };
-    let Some(known) = &running.applied else {
+    let Some(applied) = &running.applied else {
         return Plan::whole(Change::Reload, "the running configuration is unknown");
     };
-    let is_same = wanted.digest() == known.digest;
-    // Notes of an earlier version may tell the parts of the same text in another way.
-    if !is_same && let Some(obstacle) = backends::obstacle(known, wanted, running.version) {
-        return Plan::whole(Change::Reload, obstacle);
+    let is_unchanged = desired.digest() == applied.digest;
+    // An older agent may have computed a different reload signature for the same text, so equal digests take
+    // precedence.
+    if !is_unchanged && let Some(reason) = backends::obstacle(applied, desired, running.version) {
+        return Plan::whole(Change::Reload, reason);
     }
-    match draft(running, known, wanted) {
-        Ok(draft) => draft.into_plan(is_same),
+    match draft(running, applied, desired) {
+        Ok(builder) => builder.into_plan(is_unchanged),
         Err(reason) => Plan::whole(Change::Reload, reason),
     }
 }
 
-/// All steps, or why only a new process will do.
-fn draft(running: &Running, known: &Known, wanted: &Rendered) -> Result<Draft, String> {
-    let is_same = wanted.digest() == known.digest;
-    let mut draft = Draft::default();
-    limits::compare(&mut draft, running, wanted, is_same)?;
-    servers::compare(&mut draft, running, known, wanted)?;
-    text::compare(&mut draft, running, known, wanted)?;
-    maps::compare(&mut draft, &running.maps, wanted, is_same)?;
-    backends::remove(&mut draft, running, known, wanted);
-    files::compare(&mut draft, &known.given, &running.given, wanted);
-    certificates::compare(&mut draft, running, known, wanted)?;
-    draft.in_order()
+/// Collects all runtime steps, or returns the reason why a reload is required.
+fn draft(running: &Running, applied: &Known, desired: &Rendered) -> Result<Draft, String> {
+    let is_unchanged = desired.digest() == applied.digest;
+    let mut builder = Draft::default();
+    limits::compare(&mut builder, running, desired, is_unchanged)?;
+    servers::compare(&mut builder, running, applied, desired)?;
+    text::compare(&mut builder, running, applied, desired)?;
+    maps::compare(&mut builder, &running.maps, desired, is_unchanged)?;
+    backends::remove(&mut builder, running, applied, desired);
+    files::compare(&mut builder, &applied.given, &running.given, desired);
+    certificates::compare(&mut builder, running, applied, desired)?;
+    builder.in_order()
 }
 
-/// What the steps are about, in words for people.
+/// Summarizes `steps` for the plan's reason.
 fn reason(steps: &[Step], is_drift: bool) -> String {
     let mut kinds: Vec<_> = steps.iter().map(Step::subject).collect();
     kinds.sort_unstable();

@@ -1,3 +1,4 @@
+//! Tests the planner against simulated runtime state.
 use hafleet_model::spec::load;
 
 use crate::fixture::node;
@@ -15,56 +16,56 @@ const V26: Version = DYNAMIC_SERVERS;
 const A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
 
 fn running(servers: &str, rows: &[&str]) -> Running {
-    let before = rendered(servers);
+    let previous = rendered(servers);
     let header = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_fqdn srv_port srv_check_state\n";
     Running {
         servers: ServersState::parse(&format!("{header}{}\n", rows.join("\n"))).unwrap(),
-        ..Running::unasked(V26, Some(Known::of(&before).into()))
+        ..Running::unasked(V26, Some(Known::of(&previous).into()))
     }
 }
 
 #[test]
-fn what_runs_already_needs_nothing() {
-    let found = plan(
+fn unchanged_config_needs_no_steps() {
+    let result = plan(
         Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 10 - 80"])),
         &rendered(A),
     );
-    assert_eq!((found.change, found.steps.len()), (Change::Nothing, 0));
+    assert_eq!((result.change, result.steps.len()), (Change::Nothing, 0));
 }
 
 #[test]
-fn what_does_not_run_is_started() {
+fn stopped_haproxy_is_started() {
     assert_eq!(plan(None, &rendered(A)).change, Change::Start);
 }
 
 #[test]
-fn moved_and_weighed_servers_are_told_over_the_socket() {
-    let wanted = rendered(
+fn address_and_weight_change_at_runtime() {
+    let desired = rendered(
         "{name: a, address: 192.0.2.9, port: 81, weight: 50}, {name: b, address: '2001:db8::1', port: 80, weight: 0}",
     );
-    let before = format!("{A}, {{name: b, address: '2001:db8::1', port: 80, weight: 1}}");
+    let previous = format!("{A}, {{name: b, address: '2001:db8::1', port: 80, weight: 1}}");
     let rows = [
         "1 app 1 a 192.0.2.1 2 0 10 - 80",
         "1 app 2 b 2001:db8::1 2 0 1 - 80",
     ];
-    let found = plan(Some(&running(&before, &rows)), &wanted);
-    assert_eq!(found.change, Change::Runtime);
-    let words: Vec<_> = found.steps.iter().map(ToString::to_string).collect();
+    let result = plan(Some(&running(&previous, &rows)), &desired);
+    assert_eq!(result.change, Change::Runtime);
+    let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
     assert_eq!(
-        words,
+        steps,
         [
             "set address of app/a to 192.0.2.9:81",
             "set weight of app/a to 50",
             "set weight of app/b to 0"
         ]
     );
-    let command = found.steps[0].command().unwrap().to_string();
+    let command = result.steps[0].command().unwrap().to_string();
     assert_eq!(command, "set server app/a addr 192.0.2.9 port 81");
 }
 
 #[test]
-fn another_order_of_backups_is_a_reload_where_the_old_one_is_known() {
-    let spare = |names: &[&str]| {
+fn reordering_known_backups_needs_reload() {
+    let backups = |names: &[&str]| {
         let servers = names
             .iter()
             .map(|name| format!("{{name: {name}, address: 192.0.2.1, port: 80, backup: true}}"));
@@ -73,65 +74,65 @@ fn another_order_of_backups_is_a_reload_where_the_old_one_is_known() {
     let row = |name: &str| format!("1 app 1 {name} 192.0.2.1 2 0 100 - 80");
     let rows = [row("a"), row("b")];
     let rows = rows.each_ref().map(String::as_str);
-    let mut running = running(&spare(&["a", "b"]), &rows);
+    let mut running = running(&backups(&["a", "b"]), &rows);
     let change =
-        |running: &Running, names: &[&str]| plan(Some(running), &rendered(&spare(names))).change;
+        |running: &Running, names: &[&str]| plan(Some(running), &rendered(&backups(names))).change;
     assert_eq!(change(&running, &["a", "b"]), Change::Nothing);
     assert_eq!(change(&running, &["a", "b", "c"]), Change::Runtime);
     assert_eq!(change(&running, &["a", "c", "b"]), Change::Reload);
     assert_eq!(change(&running, &["b", "a"]), Change::Reload);
-    // Earlier agents wrote them by their names, whatever the spec said.
-    let mut known = Known::clone(running.applied.as_deref().unwrap());
-    known.backups = None;
-    running.applied = Some(known.into());
+    // Older agents rendered backups in name order and did not record the order.
+    let mut applied = Known::clone(running.applied.as_deref().unwrap());
+    applied.backups = None;
+    running.applied = Some(applied.into());
     assert_eq!(change(&running, &["b", "a"]), Change::Nothing);
 }
 
 #[test]
-fn what_was_changed_by_hand_is_set_back() {
-    let found = plan(
+fn manual_weight_change_is_reverted() {
+    let result = plan(
         Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 99 - 80"])),
         &rendered(A),
     );
-    assert_eq!(found.change, Change::Runtime);
-    assert!(found.reason.contains("drift"), "{}", found.reason);
+    assert_eq!(result.change, Change::Runtime);
+    assert!(result.reason.contains("drift"), "{}", result.reason);
 }
 
 #[test]
-fn the_state_decides_and_not_the_memory() {
+fn runtime_state_overrides_applied_config() {
     let moved = "{name: a, address: 192.0.2.9, port: 80, weight: 10}";
-    let found = plan(
+    let result = plan(
         Some(&running(A, &["1 app 1 a 192.0.2.9 2 0 10 - 80"])),
         &rendered(moved),
     );
-    assert_eq!(found.change, Change::Nothing);
+    assert_eq!(result.change, Change::Nothing);
 }
 
 #[test]
-fn servers_come_and_go_over_the_socket() {
+fn servers_are_added_and_removed_at_runtime() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
-    let more = format!("{A}, {{name: b, address: 192.0.2.2, port: 80, maxconn: 9}}");
-    let found = plan(Some(&running(A, &rows)), &rendered(&more));
-    assert_eq!(found.change, Change::Runtime, "{found:?}");
-    assert_eq!(found.drift, [""; 0]);
-    let words: Vec<_> = found.steps.iter().map(ToString::to_string).collect();
-    assert_eq!(words, ["add server app/b", "set state of app/b to ready"]);
+    let two_servers = format!("{A}, {{name: b, address: 192.0.2.2, port: 80, maxconn: 9}}");
+    let result = plan(Some(&running(A, &rows)), &rendered(&two_servers));
+    assert_eq!(result.change, Change::Runtime, "{result:?}");
+    assert_eq!(result.drift, [""; 0]);
+    let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
+    assert_eq!(steps, ["add server app/b", "set state of app/b to ready"]);
     assert_eq!(
-        found.steps[0].command().unwrap().to_string(),
+        result.steps[0].command().unwrap().to_string(),
         "add server app/b 192.0.2.2:80 weight 100 maxconn 9"
     );
     let both = [rows[0], "1 app 2 b 192.0.2.2 2 0 100 - 80"];
-    let found = plan(Some(&running(&more, &both)), &rendered(A));
-    assert_eq!(found.steps, [Step::RemoveServer(Target::new("app", "b"))]);
+    let result = plan(Some(&running(&two_servers, &both)), &rendered(A));
+    assert_eq!(result.steps, [Step::RemoveServer(Target::new("app", "b"))]);
     let old = Running {
         version: Version::OLDEST,
         ..running(A, &rows)
     };
-    assert_eq!(plan(Some(&old), &rendered(&more)).change, Change::Reload);
+    assert_eq!(plan(Some(&old), &rendered(&two_servers)).change, Change::Reload);
 }
 
 #[test]
-fn what_was_done_behind_our_back_is_put_right_and_said() {
+fn drift_is_reverted_and_reported() {
     let cases = [
         (
             &["1 app 1 a 192.0.2.1 0 1 10 - 80 0"][..],
@@ -155,27 +156,27 @@ fn what_was_done_behind_our_back_is_put_right_and_said() {
             "app/x was added",
         ),
     ];
-    for (rows, words) in cases {
-        let found = plan(Some(&running(A, rows)), &rendered(A));
-        assert_eq!(found.change, Change::Runtime, "{words}: {found:?}");
-        assert_eq!(found.drift.len(), 1, "{words}");
-        assert!(found.drift[0].contains(words), "{:?}", found.drift);
-        assert!(found.reason.contains("drift"), "{}", found.reason);
+    for (rows, expected) in cases {
+        let result = plan(Some(&running(A, rows)), &rendered(A));
+        assert_eq!(result.change, Change::Runtime, "{expected}: {result:?}");
+        assert_eq!(result.drift.len(), 1, "{expected}");
+        assert!(result.drift[0].contains(expected), "{:?}", result.drift);
+        assert!(result.reason.contains("drift"), "{}", result.reason);
     }
-    let mut wanted = rendered(A);
-    assert!(wanted.set_admin("app", "a", crate::runtime::AdminState::Maint));
-    let found = plan(Some(&running(A, cases[0].0)), &wanted);
-    assert_eq!(found.change, Change::Nothing, "a requested state is not drift: {found:?}");
+    let mut desired = rendered(A);
+    assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Maint));
+    let result = plan(Some(&running(A, cases[0].0)), &desired);
+    assert_eq!(result.change, Change::Nothing, "a requested state is not drift: {result:?}");
 }
 
 #[test]
-fn a_drain_that_is_asked_for_is_not_said_to_be_done_behind_our_back() {
+fn requested_drain_is_not_drift() {
     let row = "1 app 1 a 192.0.2.1 2 0 10 - 80";
-    let mut wanted = rendered(A);
-    assert!(wanted.set_admin("app", "a", crate::runtime::AdminState::Drain));
-    let found = plan(Some(&running(A, &[row])), &wanted);
-    assert_eq!((found.change, found.drift.len()), (Change::Runtime, 0));
-    assert!(!found.reason.contains("drift"), "{}", found.reason);
+    let mut desired = rendered(A);
+    assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Drain));
+    let result = plan(Some(&running(A, &[row])), &desired);
+    assert_eq!((result.change, result.drift.len()), (Change::Runtime, 0));
+    assert!(!result.reason.contains("drift"), "{}", result.reason);
 }
 
 fn checked(check: &str) -> Rendered {
@@ -183,54 +184,55 @@ fn checked(check: &str) -> Rendered {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
-/// A process that was started with `loaded`, was brought to `now`, and says `bits` of the check of its server.
-fn checking(loaded: &Rendered, now: &Rendered, bits: u8) -> Running {
+/// Returns the state of a process that was started with `loaded` and then updated to `current`, and whose server has
+/// the `srv_check_state` `bits`.
+fn checking(loaded: &Rendered, current: &Rendered, bits: u8) -> Running {
     Running {
-        applied: Some(Known::of(loaded).brought_to(now).into()),
+        applied: Some(Known::of(loaded).brought_to(current).into()),
         ..running(A, &[&format!("1 app 1 a 192.0.2.1 2 0 10 - 80 {bits}")])
     }
 }
 
 #[test]
-fn checks_that_are_loaded_are_turned_on_and_off_over_the_socket() {
+fn loaded_checks_are_toggled_at_runtime() {
     let (off, on) = (checked(""), checked(", health_check: {type: http}"));
     let other = checked(", health_check: {type: http, path: /x}");
-    let words = |running: &Running, wanted: &Rendered| {
-        let found = plan(Some(running), wanted);
-        assert_eq!(found.drift, [""; 0]);
-        let steps: Vec<_> = found.steps.iter().map(ToString::to_string).collect();
-        match found.change {
-            Change::Reload => found.reason,
+    let outcome = |running: &Running, desired: &Rendered| {
+        let result = plan(Some(running), desired);
+        assert_eq!(result.drift, [""; 0]);
+        let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
+        match result.change {
+            Change::Reload => result.reason,
             _ => steps.join(", "),
         }
     };
-    let no_more = "disable health check of app/a";
-    let again = "enable health check of app/a";
+    let disable = "disable health check of app/a";
+    let enable = "enable health check of app/a";
     let unloaded = "HAProxy has not loaded the health check of";
-    assert_eq!(words(&checking(&on, &on, 6), &off), no_more);
-    assert_eq!(words(&checking(&on, &off, 2), &off), "");
-    assert_eq!(words(&checking(&on, &off, 2), &on), again);
-    assert!(words(&checking(&on, &off, 2), &other).contains(unloaded));
-    assert!(words(&checking(&on, &on, 6), &other).contains(unloaded));
-    assert!(words(&checking(&off, &off, 0), &on).contains(unloaded));
-    // A server that was added while nothing was checked.
-    assert!(words(&checking(&on, &off, 0), &on).contains(unloaded));
+    assert_eq!(outcome(&checking(&on, &on, 6), &off), disable);
+    assert_eq!(outcome(&checking(&on, &off, 2), &off), "");
+    assert_eq!(outcome(&checking(&on, &off, 2), &on), enable);
+    assert!(outcome(&checking(&on, &off, 2), &other).contains(unloaded));
+    assert!(outcome(&checking(&on, &on, 6), &other).contains(unloaded));
+    assert!(outcome(&checking(&off, &off, 0), &on).contains(unloaded));
+    // The server was added while checks were disabled.
+    assert!(outcome(&checking(&on, &off, 0), &on).contains(unloaded));
 }
 
 #[test]
-fn a_server_that_nothing_checks_is_not_left_down() {
+fn unchecked_server_is_marked_up() {
     let off = checked("");
     let mut down = checking(&off, &off, 0);
     down.servers = running(A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
-    let found = plan(Some(&down), &off);
-    assert_eq!(found.steps[0].to_string(), "mark app/a as up");
-    assert!(found.drift[0].contains("marked down"), "{:?}", found.drift);
+    let result = plan(Some(&down), &off);
+    assert_eq!(result.steps[0].to_string(), "mark app/a as up");
+    assert!(result.drift[0].contains("marked down"), "{:?}", result.drift);
 }
 
 #[test]
-fn another_limit_needs_no_reload_and_is_no_drift() {
-    let servers = |most: u32| {
-        let limit = format!("port: 80, maxconn: {{fleet: {most}}}");
+fn maxconn_change_needs_no_reload_and_is_not_drift() {
+    let servers = |maxconn: u32| {
+        let limit = format!("port: 80, maxconn: {{fleet: {maxconn}}}");
         format!(
             "{{name: a, address: 192.0.2.1, {limit}}}, {{name: b, address: b.example.com, {limit}}}"
         )
@@ -244,37 +246,37 @@ fn another_limit_needs_no_reload_and_is_no_drift() {
         server_limits: targets.iter().cloned().zip(limits).collect(),
         ..running(&servers(9), &rows)
     };
-    let found = plan(Some(&running([9, 9])), &rendered(&servers(5)));
+    let result = plan(Some(&running([9, 9])), &rendered(&servers(5)));
     let limit = |target| Step::LimitServer {
         target,
         maxconn: Some(5),
     };
-    assert_eq!(found.steps, targets.clone().map(limit));
-    assert_eq!((found.change, found.drift.len()), (Change::Runtime, 0));
-    let before = rendered(&servers(9));
-    let known = Known::of(&before);
-    let unasked = between(&before, &rendered(&servers(5)), &known, &BTreeMap::new());
-    assert_eq!(unasked.unwrap().steps, found.steps);
-    let by_hand = plan(Some(&running([9, 3])), &rendered(&servers(9)));
-    assert_eq!((by_hand.steps.len(), by_hand.drift.len()), (1, 1));
+    assert_eq!(result.steps, targets.clone().map(limit));
+    assert_eq!((result.change, result.drift.len()), (Change::Runtime, 0));
+    let previous = rendered(&servers(9));
+    let applied = Known::of(&previous);
+    let incremental = between(&previous, &rendered(&servers(5)), &applied, &BTreeMap::new());
+    assert_eq!(incremental.unwrap().steps, result.steps);
+    let drifted = plan(Some(&running([9, 3])), &rendered(&servers(9)));
+    assert_eq!((drifted.steps.len(), drifted.drift.len()), (1, 1));
     let unlimited = rendered(&servers(5).replace(", maxconn: {fleet: 5}", ""));
-    let found = plan(Some(&running([9, 9])), &unlimited);
-    let words = "remove maxconn of app/a";
-    assert_eq!(found.steps[0].to_string(), words, "{found:?}");
+    let result = plan(Some(&running([9, 9])), &unlimited);
+    let expected = "remove maxconn of app/a";
+    assert_eq!(result.steps[0].to_string(), expected, "{result:?}");
 }
 
 #[test]
-fn anything_else_is_a_reload_with_its_reason() {
+fn other_changes_reload_with_a_reason() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
-    let spare = "{name: a, address: 192.0.2.1, port: 80, weight: 10, backup: true}";
-    let found = plan(Some(&running(A, &rows)), &rendered(spare));
-    assert_eq!(found.change, Change::Reload);
-    let words = "settings of app/a other than address, weight and maxconn changed; renaming the server would avoid the reload";
-    assert_eq!(found.reason, words);
+    let backup = "{name: a, address: 192.0.2.1, port: 80, weight: 10, backup: true}";
+    let result = plan(Some(&running(A, &rows)), &rendered(backup));
+    assert_eq!(result.change, Change::Reload);
+    let expected = "settings of app/a other than address, weight and maxconn changed; renaming the server would avoid the reload";
+    assert_eq!(result.reason, expected);
 
     let local = format!("{A}, {{name: b, address: /run/app.sock}}");
-    let found = plan(Some(&running(A, &rows)), &rendered(&local));
-    assert_eq!(found.reason, "backend app changed");
+    let result = plan(Some(&running(A, &rows)), &rendered(&local));
+    assert_eq!(result.reason, "backend app changed");
 
     let unknown = Running {
         applied: None,
@@ -283,7 +285,7 @@ fn anything_else_is_a_reload_with_its_reason() {
     assert_eq!(plan(Some(&unknown), &rendered(A)).change, Change::Reload);
 }
 
-/// A configuration with the fleet's certificate `pem`, whose SHA-1 is `sha1`.
+/// Renders a configuration with the fleet certificate `pem`, whose fingerprint is `sha1`.
 fn with_certificate(pem: &str, sha1: &str) -> Rendered {
     use crate::certificates::{FleetCertificate, Held};
     use hafleet_model::secrets::{CertificateName, Confidential};
@@ -307,18 +309,18 @@ fn with_certificate(pem: &str, sha1: &str) -> Rendered {
     .unwrap()
 }
 
-fn serving(before: &Rendered, sha1: Option<Option<&str>>) -> Running {
+fn serving(previous: &Rendered, sha1: Option<Option<&str>>) -> Running {
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
     Running {
         certificates: served.into_iter().collect(),
-        ..Running::unasked(V26, Some(Known::of(before).into()))
+        ..Running::unasked(V26, Some(Known::of(previous).into()))
     }
 }
 
 #[test]
-fn a_certificate_in_use_is_replaced_without_a_reload() {
-    let before = with_certificate("one", "aa");
-    let same = plan(Some(&serving(&before, Some(Some("AA")))), &before);
+fn loaded_certificate_is_replaced_at_runtime() {
+    let previous = with_certificate("one", "aa");
+    let same = plan(Some(&serving(&previous, Some(Some("AA")))), &previous);
     assert_eq!(same.change, Change::Nothing, "{same:?}");
     let cases = [
         (
@@ -331,45 +333,45 @@ fn a_certificate_in_use_is_replaced_without_a_reload() {
             with_certificate("one and more", "aa"),
             Some(Some("AA")),
         ),
-        ("replaced manually", before.clone(), Some(Some("CC"))),
+        ("replaced manually", previous.clone(), Some(Some("CC"))),
         ("fingerprint not queried", with_certificate("two", "bb"), None),
     ];
-    for (what, wanted, served) in cases {
-        let found = plan(Some(&serving(&before, served)), &wanted);
-        assert_eq!(found.change, Change::Runtime, "{what}: {found:?}");
-        assert_eq!(found.steps[0].to_string(), "replace certificate www");
+    for (case, desired, served) in cases {
+        let result = plan(Some(&serving(&previous, served)), &desired);
+        assert_eq!(result.change, Change::Runtime, "{case}: {result:?}");
+        assert_eq!(result.steps[0].to_string(), "replace certificate www");
     }
-    let unloaded = plan(Some(&serving(&before, Some(None))), &before);
+    let unloaded = plan(Some(&serving(&previous, Some(None))), &previous);
     assert_eq!(unloaded.change, Change::Reload, "{unloaded:?}");
 }
 
-/// A configuration of HAProxy's own, with what is asked of the servers in it.
-fn whole(asked: &[(&str, AdminState)]) -> Rendered {
+/// Renders a `haproxy_cfg` spec with the given server `overrides`.
+fn whole(overrides: &[(&str, AdminState)]) -> Rendered {
     let text = "version: 1\nhaproxy_cfg: |\n  backend app\n    server a 192.0.2.1:80\n    server b 192.0.2.2:80 disabled\n";
     let mut rendered =
         crate::render::render(&load(text).unwrap().spec, &node(), &Sandbox::none()).unwrap();
-    for (server, admin) in asked {
+    for (server, admin) in overrides {
         assert!(rendered.set_admin("app", server, *admin));
     }
     rendered
 }
 
-/// What is planned for `wanted` where `before` was asked, and the servers are in the states with these bits.
-fn planned_in_text(before: &Rendered, bits: [u32; 2], wanted: &Rendered) -> Plan {
+/// Plans the change from `previous` to `desired`, given the `srv_admin_state` `bits` of the two servers.
+fn planned_in_text(previous: &Rendered, bits: [u32; 2], desired: &Rendered) -> Plan {
     let [a, b] = bits;
     let rows = [
         format!("1 app 1 a 192.0.2.1 2 {a} 1 - 80"),
         format!("1 app 2 b 192.0.2.2 0 {b} 1 - 80"),
     ];
     let running = Running {
-        applied: Some(Known::of(before).into()),
+        applied: Some(Known::of(previous).into()),
         ..running("", &[rows[0].as_str(), rows[1].as_str()])
     };
-    plan(Some(&running), wanted)
+    plan(Some(&running), desired)
 }
 
 #[test]
-fn servers_in_text_are_asked_and_let_go_without_a_reload() {
+fn raw_server_overrides_apply_and_revert_at_runtime() {
     let (none, drained) = (whole(&[]), whole(&[("a", AdminState::Drain)]));
     let maint = whole(&[("a", AdminState::Maint)]);
     let cases = [
@@ -392,38 +394,38 @@ fn servers_in_text_are_asked_and_let_go_without_a_reload() {
             &maint,
             vec!["set server app/a state maint"],
         ),
-        // What nobody asked of hafleet is the text's, and whoever changed it at run time is left alone.
+        // Without an override, external changes to a raw server are left alone.
         (&none, [8, 0], &none, vec![]),
     ];
-    for (before, bits, wanted, commands) in cases {
-        let found = planned_in_text(before, bits, wanted);
-        let steps = found.steps.iter().map(|step| step.command().unwrap());
+    for (previous, bits, desired, commands) in cases {
+        let result = planned_in_text(previous, bits, desired);
+        let steps = result.steps.iter().map(|step| step.command().unwrap());
         let steps: Vec<_> = steps.map(|command| command.to_string()).collect();
-        assert_eq!(steps, commands, "{found:#?}");
+        assert_eq!(steps, commands, "{result:#?}");
         assert!(
-            found.drift.is_empty() && found.change != Change::Reload,
-            "{found:#?}"
+            result.drift.is_empty() && result.change != Change::Reload,
+            "{result:#?}"
         );
     }
 }
 
 #[test]
-fn a_server_in_text_that_somebody_else_took_back_is_drift() {
+fn externally_reverted_override_is_drift() {
     let drained = whole(&[("a", AdminState::Drain)]);
-    let found = planned_in_text(&drained, [0, 5], &drained);
-    assert_eq!(found.drift, ["app/a is in state ready"]);
-    assert_eq!(found.steps.len(), 1);
-    // Its text has it in maintenance: that is where it goes back to.
-    let asked = whole(&[("b", AdminState::Drain)]);
-    let found = planned_in_text(&asked, [0, 8], &whole(&[]));
+    let result = planned_in_text(&drained, [0, 5], &drained);
+    assert_eq!(result.drift, ["app/a is in state ready"]);
+    assert_eq!(result.steps.len(), 1);
+    // The server line has `disabled`, so lifting the override restores maintenance mode.
+    let overridden = whole(&[("b", AdminState::Drain)]);
+    let result = planned_in_text(&overridden, [0, 8], &whole(&[]));
     assert!(
         matches!(
-            &found.steps[..],
+            &result.steps[..],
             [Step::SetState {
                 state: AdminState::Maint,
                 ..
             }]
         ),
-        "{found:#?}"
+        "{result:#?}"
     );
 }

@@ -1,51 +1,51 @@
-//! Servers that differ from what is wanted.
+//! Plans runtime changes to servers.
 
 use super::checks::Checks;
 use super::{DYNAMIC_SERVERS, Draft, Known, Running, Step, Target, backends};
 use crate::render::{RawServer, Rendered, RenderedBackend, RenderedServer};
 use crate::runtime::{AdminState, ServerState};
 
-/// Adds the steps that make the servers those of `wanted`.
+/// Adds the steps that reconcile the running servers with `desired`.
 ///
 /// # Errors
-/// Why only a new process will do.
+/// Returns the reason why a reload is required.
 pub(super) fn compare(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
-    known: &Known,
-    wanted: &Rendered,
+    applied: &Known,
+    desired: &Rendered,
 ) -> Result<(), String> {
-    let is_same = wanted.digest() == known.digest;
-    for backend in wanted.backends() {
-        if backends::is_missing(draft, running, known, backend)? {
-            backends::add(draft, backend)?;
+    let is_unchanged = desired.digest() == applied.digest;
+    for backend in desired.backends() {
+        if backends::is_missing(builder, running, applied, backend)? {
+            backends::add(builder, backend)?;
             continue;
         }
-        in_order(known, backend)?;
-        let forms = known.servers.forms(&backend.name);
-        let checks = Checks::of(known, backend)?;
+        in_order(applied, backend)?;
+        let forms = applied.servers.forms(&backend.name);
+        let checks = Checks::of(applied, backend)?;
         for server in &backend.servers {
             let form = forms.get(&*server.name).copied();
             match running.servers.get(&server.backend, &server.name) {
-                None => add(draft, running, server, form.is_some())?,
-                // Notes of an earlier version may say the same form otherwise.
-                Some(state) if form == Some(&*server.form) || (is_same && form.is_some()) => {
-                    let before = Before {
-                        is_same,
+                None => add(builder, running, server, form.is_some())?,
+                // An older agent may have recorded the same form in a different spelling.
+                Some(state) if form == Some(&*server.form) || (is_unchanged && form.is_some()) => {
+                    let history = Before {
+                        is_same: is_unchanged,
                         is_warming: running.warming.has(server),
-                        admin: known.admin(server),
+                        admin: applied.admin(server),
                     };
-                    change(draft, server, state, before);
-                    checks.compare(draft, server, state)?;
+                    change(builder, server, state, history);
+                    checks.compare(builder, server, state)?;
                 }
                 Some(_) if form.is_some() => {
-                    let way = match server.is_dynamic && running.version >= DYNAMIC_SERVERS {
+                    let hint = match server.is_dynamic && running.version >= DYNAMIC_SERVERS {
                         true => "; renaming the server would avoid the reload",
                         false => "",
                     };
                     let target = Target::of(server);
                     return Err(format!(
-                        "settings of {target} other than address, weight and maxconn changed{way}"
+                        "settings of {target} other than address, weight and maxconn changed{hint}"
                     ));
                 }
                 Some(_) => {
@@ -56,159 +56,159 @@ pub(super) fn compare(
                 }
             }
         }
-        let is_known = |name: &str| forms.contains_key(name);
-        remove(draft, running, backend, is_known)?;
+        let was_applied = |name: &str| forms.contains_key(name);
+        remove(builder, running, backend, was_applied)?;
     }
-    for server in wanted.written() {
-        ask_written(draft, running, known, server);
+    for server in desired.written() {
+        ask_written(builder, running, applied, server);
     }
     Ok(())
 }
 
-/// Whether the backups are in the order in which HAProxy takes them, once new ones are added behind the others, by their names.
+/// Checks that the backup servers end up in the desired order, given that new ones are appended in name order.
 ///
 /// # Errors
-/// That they are not.
-fn in_order(known: &Known, wanted: &RenderedBackend) -> Result<(), String> {
-    let Some(known) = &known.backups else {
+/// Returns a reload reason if the order would differ.
+fn in_order(applied: &Known, desired: &RenderedBackend) -> Result<(), String> {
+    let Some(applied) = &applied.backups else {
         return Ok(());
     };
-    let known = known.get(&wanted.name).map_or(&[][..], Vec::as_slice);
-    let stays = known.iter().filter(|name| wanted.backups.contains(name));
-    let mut new: Vec<_> = wanted.backups.iter().collect();
-    new.retain(|name| !known.contains(name));
+    let applied = applied.get(&desired.name).map_or(&[][..], Vec::as_slice);
+    let retained = applied.iter().filter(|name| desired.backups.contains(name));
+    let mut new: Vec<_> = desired.backups.iter().collect();
+    new.retain(|name| !applied.contains(name));
     new.sort_unstable();
-    match stays.chain(new).eq(&wanted.backups) {
+    match retained.chain(new).eq(&desired.backups) {
         true => Ok(()),
         false => Err(format!(
             "the order of the backup servers of {} changed",
-            wanted.name
+            desired.name
         )),
     }
 }
 
-/// Asks of a server that stands in text what an operator asks of it, and takes it back when they do no more. Nothing else
-/// of it is ours.
-fn ask_written(draft: &mut Draft, running: &Running, known: &Known, server: &RawServer) {
-    let before = known.asked_of_written(server);
-    // Its backend or itself may stand under a condition that is not met here.
+/// Applies an override to a raw server, or reverts it once it is lifted. The server's other runtime state is left
+/// alone.
+fn ask_written(builder: &mut Draft, running: &Running, applied: &Known, server: &RawServer) {
+    let previous = applied.asked_of_written(server);
+    // The server or its backend may be inside an `.if` block whose condition is false on this node.
     let state = running.servers.get(&server.backend, &server.name);
-    let (Some(state), Some(wanted)) = (state, server.asked.or(before.map(|_| server.own))) else {
+    let (Some(state), Some(desired)) = (state, server.asked.or(previous.map(|_| server.own))) else {
         return;
     };
-    let now = state.admin();
-    if now == wanted {
+    let actual = state.admin();
+    if actual == desired {
         return;
     }
     let target = Target::new(&server.backend, &server.name);
-    if before == server.asked {
-        let now = now.as_str();
-        draft.drift.push(format!("{target} is in state {now}"));
+    if previous == server.asked {
+        let actual = actual.as_str();
+        builder.drift.push(format!("{target} is in state {actual}"));
     }
-    draft.steps.push(Step::SetState {
+    builder.steps.push(Step::SetState {
         target,
-        state: wanted,
+        state: desired,
     });
 }
 
 fn add(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
     server: &RenderedServer,
-    is_known: bool,
+    was_applied: bool,
 ) -> Result<(), String> {
     let target = Target::of(server);
-    let words = server
+    let args = server
         .words()
         .filter(|_| running.version >= DYNAMIC_SERVERS);
-    let Some(words) = words else {
+    let Some(args) = args else {
         return Err(format!(
             "server {target} is missing and cannot be added at runtime in HAProxy {}",
             running.version
         ));
     };
-    if is_known {
-        draft.drift.push(format!("server {target} was removed"));
+    if was_applied {
+        builder.drift.push(format!("server {target} was removed"));
     }
-    draft.add_server(target, words, server.is_checked, server.admin);
+    builder.add_server(target, args, server.is_checked, server.admin);
     Ok(())
 }
 
-/// What is known of a server besides what HAProxy says of it.
+/// Facts about a server that HAProxy does not report.
 #[derive(Debug, Clone, Copy)]
 struct Before {
-    /// Whether the whole configuration is the one before.
+    /// Whether the desired configuration equals the applied one.
     is_same: bool,
-    /// Whether its weight grows by itself.
+    /// Whether the agent is ramping up the server's weight.
     is_warming: bool,
-    /// The admin state that was asked of it.
+    /// The admin state that was last requested.
     admin: AdminState,
 }
 
-fn change(draft: &mut Draft, server: &RenderedServer, state: &ServerState, before: Before) {
+fn change(builder: &mut Draft, server: &RenderedServer, state: &ServerState, history: Before) {
     let target = || Target::of(server);
-    let moved = server
+    let new_address = server
         .address
-        .filter(|wanted| state.address != Some(*wanted) || state.port != server.port);
-    if let Some(address) = moved {
-        if before.is_same {
-            let now = state.address.map_or("-".to_owned(), |now| now.to_string());
-            draft.drift.push(format!(
-                "the address of {} was changed to {now} port {}",
+        .filter(|desired| state.address != Some(*desired) || state.port != server.port);
+    if let Some(address) = new_address {
+        if history.is_same {
+            let actual = state.address.map_or("-".to_owned(), |actual| actual.to_string());
+            builder.drift.push(format!(
+                "the address of {} was changed to {actual} port {}",
                 target(),
                 state.port
             ));
         }
-        draft.steps.push(Step::SetAddress {
+        builder.steps.push(Step::SetAddress {
             target: target(),
             address,
             port: server.port,
         });
-        // What the checks of another address said is nothing that is known of this one.
+        // Failed checks of the old address say nothing about the new one.
         if server.is_checked && state.is_held_down() {
-            draft.steps.push(Step::MarkUp { target: target() });
+            builder.steps.push(Step::MarkUp { target: target() });
         }
     }
-    if server.is_weight_ours && !before.is_warming && state.weight != server.weight {
-        if before.is_same {
-            let (was, now) = (server.weight, state.weight);
-            draft.drift.push(format!(
-                "the weight of {} was changed from {was} to {now}",
+    if server.is_weight_ours && !history.is_warming && state.weight != server.weight {
+        if history.is_same {
+            let (expected, actual) = (server.weight, state.weight);
+            builder.drift.push(format!(
+                "the weight of {} was changed from {expected} to {actual}",
                 target()
             ));
         }
-        draft.steps.push(Step::SetWeight {
+        builder.steps.push(Step::SetWeight {
             target: target(),
             weight: server.weight,
         });
     }
     if state.admin() != server.admin {
-        if before.admin == server.admin {
-            let now = state.admin().as_str();
-            draft.drift.push(format!("{} is in state {now}", target()));
+        if history.admin == server.admin {
+            let actual = state.admin().as_str();
+            builder.drift.push(format!("{} is in state {actual}", target()));
         }
-        draft.steps.push(Step::SetState {
+        builder.steps.push(Step::SetState {
             target: target(),
             state: server.admin,
         });
     }
 }
 
-/// Removes what nobody wants, where the backend has no servers but the spec's.
+/// Removes servers that are not in the spec, provided that the spec defines all servers of the backend.
 fn remove(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
     backend: &RenderedBackend,
-    is_known: impl Fn(&str) -> bool,
+    was_applied: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
     if !backend.is_dynamic {
         return Ok(());
     }
     for state in running.servers.of_backend(&backend.name) {
-        let wanted = backend
+        let position = backend
             .servers
             .binary_search_by(|server| (*server.name).cmp(&*state.name));
-        if wanted.is_ok() {
+        if position.is_ok() {
             continue;
         }
         let target = Target::new(&backend.name, &state.name);
@@ -218,11 +218,11 @@ fn remove(
                 running.version
             ));
         }
-        // One in maintenance is on its way out, from a round before this.
-        if !is_known(&state.name) && state.admin() != AdminState::Maint {
-            draft.drift.push(format!("server {target} was added"));
+        // A server in maintenance is a pending removal from an earlier plan, not drift.
+        if !was_applied(&state.name) && state.admin() != AdminState::Maint {
+            builder.drift.push(format!("server {target} was added"));
         }
-        draft.steps.push(Step::RemoveServer(target));
+        builder.steps.push(Step::RemoveServer(target));
     }
     Ok(())
 }

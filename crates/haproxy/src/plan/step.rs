@@ -1,4 +1,4 @@
-//! The steps of a plan, and the commands of the Runtime API that they are.
+//! The steps of a plan and their Runtime API commands.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,12 +8,11 @@ use crate::patterns::Edit;
 use crate::render::RenderedServer;
 use crate::runtime::{AdminState, Command, CommandError, MapEntry};
 
-/// A server of a backend, as commands name it: `BACKEND/SERVER`.
+/// A reference to a server in the syntax of the Runtime API: `BACKEND/SERVER`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target(String);
 
 impl Target {
-    /// The server `name` of `backend`.
     pub fn new(backend: &str, name: &str) -> Self {
         Self(format!("{backend}/{name}"))
     }
@@ -22,7 +21,6 @@ impl Target {
         Self::new(&server.backend, &server.name)
     }
 
-    /// The name of its backend.
     pub(crate) fn backend(&self) -> &str {
         let names = self.0.rsplit_once('/');
         names.map_or(&self.0, |(backend, _)| backend)
@@ -35,12 +33,11 @@ impl fmt::Display for Target {
     }
 }
 
-/// A map of a running process.
+/// A reference to a map of the running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MapName {
-    /// Its name, for people.
     pub name: String,
-    /// Its id, for commands.
+    /// The ID used in commands.
     pub id: u32,
 }
 
@@ -49,7 +46,8 @@ impl MapName {
         format!("#{}", self.id)
     }
 
-    /// What its entries are, by the end of its name: the frontend's name may have dots, what it is for has none.
+    /// Classifies the map's entries by the last component of its name. The frontend name may contain dots, but that
+    /// component does not.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -63,172 +61,149 @@ impl MapName {
 const ROUTES: &str = "routes";
 const NETWORKS: &str = "networks";
 
-/// What brings a running process closer to the wanted configuration. (Management Guide, section 9.3, for the commands.)
+/// One change to a running process. The commands are documented in the Management Guide, section 9.3.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Send a server's traffic and checks to another place (`set server … addr … port …`).
+    /// Redirects a server's traffic and health checks to another address (`set server … addr … port …`).
     SetAddress {
-        /// The server.
         target: Target,
-        /// The new address.
         address: IpAddr,
-        /// The new TCP port.
         port: u16,
     },
-    /// Change a server's share of the load (`set server … weight …`).
+    /// Changes a server's weight (`set server … weight …`).
     SetWeight {
-        /// The server.
         target: Target,
-        /// 0 to 256.
+        /// The new weight, from 0 to 256.
         weight: u16,
     },
-    /// Have a server serve, drain or rest (`set server … state …`).
+    /// Sets a server to ready, drain or maintenance (`set server … state …`).
     SetState {
-        /// The server.
         target: Target,
-        /// The state.
         state: AdminState,
     },
-    /// Check a server's health again (`enable health`).
+    /// Enables a server's health check (`enable health`).
     EnableCheck {
-        /// The server.
         target: Target,
     },
-    /// Check a server's health no more (`disable health`).
+    /// Disables a server's health check (`disable health`).
     DisableCheck {
-        /// The server.
         target: Target,
     },
-    /// Take a server for one that works until a check says otherwise (`set server … health up`).
+    /// Marks a server as up until a health check fails (`set server … health up`).
     MarkUp {
-        /// The server.
         target: Target,
     },
-    /// Take a server for one that does not work until a check says otherwise (`set server … health down`).
+    /// Marks a server as down until its health checks pass (`set server … health down`).
     MarkDown {
-        /// The server.
         target: Target,
     },
-    /// Make a server (`add server`, and `enable health` if it is checked). It rests until its state is set.
+    /// Creates a server (`add server`, then `enable health` if it has a check). The server stays in maintenance until
+    /// its state is set.
     AddServer {
-        /// The server.
         target: Target,
-        /// Its address and settings, as `add server` takes them.
+        /// The address and options, as arguments of `add server`.
         words: Vec<String>,
-        /// Whether it is checked.
         is_checked: bool,
     },
-    /// Make a backend (`add backend`), which gets no requests until it is published.
+    /// Creates a backend (`add backend`), which receives no requests until it is published.
     AddBackend {
-        /// Its name.
         name: String,
-        /// The section of `defaults` that it is made of.
+        /// The `defaults` section from which the backend is created.
         kind: String,
     },
-    /// Have requests get to a backend that was added (`publish backend`).
+    /// Makes a new backend available for routing (`publish backend`).
     PublishBackend(String),
-    /// Take a backend away: no request gets there any more (`unpublish backend`), and it is deleted (`del backend`) when its
-    /// servers are gone.
+    /// Stops routing to a backend (`unpublish backend`). It is deleted (`del backend`) once its servers are gone.
     RemoveBackend(String),
-    /// Take a server away: it gets nothing more (`set server … state maint`), and is deleted (`del server`) when its
-    /// connections have ended.
+    /// Puts a server in maintenance (`set server … state maint`). It is deleted (`del server`) once its connections
+    /// have closed.
     RemoveServer(Target),
-    /// Lead requests to a backend that no route led there (`add map`).
+    /// Adds a route to a map (`add map`).
     AddEntry {
-        /// The map of routes.
         map: MapName,
-        /// Which requests.
+        /// The pattern that requests are matched against.
         key: String,
-        /// The backend, or the group of paths.
+        /// The backend or path group to route to.
         value: String,
     },
-    /// Lead requests to another backend (`set map`).
+    /// Changes the destination of a route (`set map`).
     SetEntry {
-        /// The map of routes.
         map: MapName,
-        /// Which requests.
+        /// The pattern that requests are matched against.
         key: String,
-        /// The backend, or the group of paths.
+        /// The backend or path group to route to.
         value: String,
     },
-    /// Lead requests nowhere in particular (`del map`).
+    /// Removes a route from a map (`del map`).
     RemoveEntry {
-        /// The map of routes.
         map: MapName,
-        /// Which requests.
+        /// The pattern to remove.
         key: String,
     },
-    /// Replace a map whose order means something, in one stroke (`prepare map`, `commit map`).
+    /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
     ReplaceMap {
-        /// The map of routes.
         map: MapName,
-        /// All that is to be in it.
+        /// The complete new content.
         entries: Vec<MapEntry>,
     },
-    /// Bring a map or a list that came with the spec to its new content (`add map`, `set map`, `del map` and the like).
+    /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
     EditFile {
-        /// Its name in the spec.
+        /// The file's name in the spec.
         name: String,
-        /// What differs.
         edit: Edit,
     },
-    /// Let a frontend serve again (`enable frontend`).
+    /// Re-enables a frontend (`enable frontend`).
     EnableFrontend {
-        /// The frontend's name.
         frontend: String,
     },
-    /// Let a frontend have so many connections at once (`set maxconn frontend`).
+    /// Sets a frontend's connection limit (`set maxconn frontend`).
     LimitFrontend {
-        /// The frontend's name.
         frontend: String,
-        /// How many.
         maxconn: u32,
     },
-    /// Let a server have so many connections at once (`set maxconn server`).
+    /// Sets a server's connection limit (`set maxconn server`).
     LimitServer {
-        /// The server.
         target: Target,
-        /// How many, if not any number.
+        /// The new limit, or `None` for unlimited.
         maxconn: Option<u32>,
     },
-    /// Let the process have as many connections at once as it was started for (`set maxconn global 0`).
+    /// Restores the global connection limit to its startup value (`set maxconn global 0`).
     LiftLimit,
-    /// Check another port of a server, or the server's own (`set server … check-port`).
+    /// Sets the health check port (`set server … check-port`).
     SetCheckPort {
-        /// The server.
         target: Target,
-        /// Which, if it is not the server's.
+        /// The port, or `None` for the server's own port.
         port: Option<u16>,
     },
-    /// Check the server's own address (`set server … check-addr`).
+    /// Resets the health check address to the server's own (`set server … check-addr`).
     ResetCheckAddress {
-        /// The server.
         target: Target,
     },
-    /// Serve another certificate in the place of one (`set ssl cert`, `commit ssl cert`).
+    /// Replaces a loaded certificate (`set ssl cert`, `commit ssl cert`).
     ReplaceCertificate(HeldCertificate),
-    /// Serve a further certificate at a bind (`new ssl cert`, what replaces one, `add ssl crt-list`).
+    /// Loads a certificate and adds it to a bind (`new ssl cert`, `set ssl cert`, `commit ssl cert`, `add ssl
+    /// crt-list`).
     AddCertificate {
-        /// The bind's list, as the process calls it.
+        /// The path under which the process loaded the bind's `crt-list`.
         list: String,
-        /// What comes to its end.
+        /// The certificate to append.
         certificate: HeldCertificate,
     },
-    /// Serve a certificate at a bind no more (`del ssl crt-list`), and forget it unless another has it (`del ssl cert`).
+    /// Removes a certificate from a bind (`del ssl crt-list`), and unloads it unless another bind uses it (`del ssl
+    /// cert`).
     RemoveCertificate {
-        /// The bind's list, as the process calls it.
+        /// The path under which the process loaded the bind's `crt-list`.
         list: String,
-        /// The certificate's file.
         file: String,
     },
 }
 
 impl Step {
-    /// The first command of the Runtime API that it takes; a certificate's is sent with the PEM
+    /// Returns the step's main Runtime API command. A certificate's PEM is sent separately as a payload
     /// ([`crate::RuntimeSocket::replace_certificate`]).
     ///
     /// # Errors
-    /// When a name cannot stand in a command.
+    /// Fails if a name is not a valid command argument.
     pub fn command(&self) -> Result<Command, CommandError> {
         match self {
             Self::SetAddress {
@@ -251,16 +226,16 @@ impl Step {
             Self::MarkDown { target } => {
                 Command::new(&["set", "server", &target.0, "health", "down"])
             }
-            Self::AddServer { target, words, .. } => {
-                let words = words.iter().map(String::as_str);
-                let all: Vec<_> = ["add", "server", &target.0]
+            Self::AddServer { target, words: args, .. } => {
+                let args = args.iter().map(String::as_str);
+                let command: Vec<_> = ["add", "server", &target.0]
                     .into_iter()
-                    .chain(words)
+                    .chain(args)
                     .collect();
-                Command::new(&all)
+                Command::new(&command)
             }
-            Self::AddBackend { name, kind } => {
-                Command::new(&["add", "backend", name, "from", kind])
+            Self::AddBackend { name, kind: template } => {
+                Command::new(&["add", "backend", name, "from", template])
             }
             Self::PublishBackend(name) => Command::new(&["publish", "backend", name]),
             Self::RemoveBackend(name) => Command::new(&["unpublish", "backend", name]),
@@ -275,7 +250,7 @@ impl Step {
             }
             Self::RemoveEntry { map, key } => Command::new(&["del", "map", &map.word(), key]),
             Self::ReplaceMap { map, .. } => Command::new(&["prepare", "map", &map.word()]),
-            // Which it is is asked first of all.
+            // The edit starts by looking up the file's ID.
             Self::EditFile { .. } => Ok(Command::fixed("show map")),
             Self::EnableFrontend { frontend } => Command::new(&["enable", "frontend", frontend]),
             Self::LimitFrontend { frontend, maxconn } => {
@@ -305,8 +280,8 @@ impl Step {
         }
     }
 
-    /// Whether it has had its effect when HAProxy has accepted it. Since 2.9 a server's traffic is sent to another address a moment
-    /// later.
+    /// Returns whether the step has taken effect by the time HAProxy confirms it. Address changes, for example, are
+    /// asynchronous since 2.9.
     pub(crate) fn is_immediate(&self) -> bool {
         matches!(
             self,
@@ -329,7 +304,7 @@ impl Step {
         )
     }
 
-    /// What it is about, for a plan's reason.
+    /// Returns the category under which the step appears in a plan's reason.
     pub(super) fn subject(&self) -> &'static str {
         match self {
             Self::SetAddress { .. } => "server addresses",
@@ -368,8 +343,8 @@ impl fmt::Display for Step {
                 address,
                 port,
             } => {
-                let place = SocketAddr::new(*address, *port);
-                write!(f, "set address of {target} to {place}")
+                let socket_address = SocketAddr::new(*address, *port);
+                write!(f, "set address of {target} to {socket_address}")
             }
             Self::SetWeight { target, weight } => {
                 write!(f, "set weight of {target} to {weight}")

@@ -1,86 +1,88 @@
-//! Servers that stand in text: those whose line was changed, came or went since the process was brought to the text before. What
-//! others change of them while HAProxy runs is theirs.
+//! Plans runtime changes to raw servers, which are defined in HAProxy configuration text instead of the spec's fields.
+//!
+//! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
+//! servers are not treated as drift.
 
 use super::{DYNAMIC_SERVERS, Draft, Known, Running, Step, Target};
 use crate::render::{ChangeableBackend, ChangeableServer, Rendered};
 use crate::runtime::AdminState;
 
-/// Adds the steps that lead from the text that is `known` to `wanted`.
+/// Adds the steps from the raw servers of `applied` to those of `desired`.
 ///
 /// # Errors
-/// Why only a new process will do.
+/// Returns the reason why a reload is required.
 pub(super) fn compare(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
-    known: &Known,
-    wanted: &Rendered,
+    applied: &Known,
+    desired: &Rendered,
 ) -> Result<(), String> {
-    let is_same = wanted.digest() == known.digest;
-    for (name, backend) in wanted.changeable_backends() {
-        let before = match known.text.get(name) {
-            Some(before) => &before.servers,
-            // Notes of an agent that did not look at them.
-            None if is_same => continue,
+    let is_unchanged = desired.digest() == applied.digest;
+    for (name, backend) in desired.changeable_backends() {
+        let previous = match applied.text.get(name) {
+            Some(previous) => &previous.servers,
+            // An older agent did not record raw servers.
+            None if is_unchanged => continue,
             None => return Err(format!("the running servers of {name} are unknown")),
         };
         for (server_name, server) in &backend.servers {
             let target = Target::new(name, server_name);
-            let written = || {
-                let mut written = wanted.written().iter();
-                written.find(|written| (&written.backend, &written.name) == (name, server_name))
+            let raw_server = || {
+                let mut raw_server = desired.written().iter();
+                raw_server.find(|raw_server| (&raw_server.backend, &raw_server.name) == (name, server_name))
             };
-            match before.get(server_name) {
-                Some(before) if before == server => {}
-                Some(before) => {
-                    change(draft, backend, target.clone(), before, server)?;
-                    // Who asked something of it has the last word.
-                    let is_asked = written().is_some_and(|written| {
-                        let before = known.asked_of_written(written);
-                        written.asked.or(before).is_some()
+            match previous.get(server_name) {
+                Some(previous) if previous == server => {}
+                Some(previous) => {
+                    change(builder, backend, target.clone(), previous, server)?;
+                    // An override takes precedence over `disabled`.
+                    let has_override = raw_server().is_some_and(|raw_server| {
+                        let previous = applied.asked_of_written(raw_server);
+                        raw_server.asked.or(previous).is_some()
                     });
-                    if before.is_disabled != server.is_disabled && !is_asked {
+                    if previous.is_disabled != server.is_disabled && !has_override {
                         let state = own_state(server);
-                        draft.steps.push(Step::SetState { target, state });
+                        builder.steps.push(Step::SetState { target, state });
                     }
                 }
                 None if running.servers.get(name, server_name).is_some() => {
                     return Err(format!("server {target} already exists"));
                 }
                 None => {
-                    let asked = written().and_then(|written| written.asked);
-                    add(draft, running, backend, target, (server, asked))?;
+                    let requested = raw_server().and_then(|raw_server| raw_server.asked);
+                    add(builder, running, backend, target, (server, requested))?;
                 }
             }
         }
-        let is_to_go = |server: &str| {
+        let is_removed = |server: &str| {
             let target = Target::new(name, server).to_string();
-            before.contains_key(server) || known.leaving.contains(&target)
+            previous.contains_key(server) || applied.leaving.contains(&target)
         };
-        remove(draft, running, (name, backend), is_to_go)?;
+        remove(builder, running, (name, backend), is_removed)?;
     }
     Ok(())
 }
 
 fn change(
-    draft: &mut Draft,
+    builder: &mut Draft,
     backend: &ChangeableBackend,
     target: Target,
-    before: &ChangeableServer,
+    previous: &ChangeableServer,
     server: &ChangeableServer,
 ) -> Result<(), String> {
-    let is_reweighted = before.weight != server.weight;
-    if before.options != server.options || (is_reweighted && !backend.is_weighted) {
+    let is_reweighted = previous.weight != server.weight;
+    if previous.options != server.options || (is_reweighted && !backend.is_weighted) {
         return Err(format!("settings of {target} other than its address changed"));
     }
-    if before.address != server.address {
-        draft.steps.push(Step::SetAddress {
+    if previous.address != server.address {
+        builder.steps.push(Step::SetAddress {
             target: target.clone(),
             address: server.address.ip(),
             port: server.address.port(),
         });
     }
     if is_reweighted {
-        draft.steps.push(Step::SetWeight {
+        builder.steps.push(Step::SetWeight {
             target,
             weight: server.weight,
         });
@@ -96,30 +98,30 @@ fn own_state(server: &ChangeableServer) -> AdminState {
 }
 
 fn add(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
     backend: &ChangeableBackend,
     target: Target,
-    (server, asked): (&ChangeableServer, Option<AdminState>),
+    (server, requested): (&ChangeableServer, Option<AdminState>),
 ) -> Result<(), String> {
     if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
         return Err(format!(
             "server {target} cannot be added at runtime"
         ));
     }
-    let admin = asked.unwrap_or_else(|| own_state(server));
-    draft.add_server(target, server.words(), server.is_checked(), admin);
+    let admin = requested.unwrap_or_else(|| own_state(server));
+    builder.add_server(target, server.words(), server.is_checked(), admin);
     Ok(())
 }
 
 fn remove(
-    draft: &mut Draft,
+    builder: &mut Draft,
     running: &Running,
     (name, backend): (&str, &ChangeableBackend),
-    is_to_go: impl Fn(&str) -> bool,
+    is_removed: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
     for state in running.servers.of_backend(name) {
-        if backend.servers.contains_key(&state.name) || !is_to_go(&state.name) {
+        if backend.servers.contains_key(&state.name) || !is_removed(&state.name) {
             continue;
         }
         let target = Target::new(name, &state.name);
@@ -128,7 +130,7 @@ fn remove(
                 "server {target} cannot be removed at runtime"
             ));
         }
-        draft.steps.push(Step::RemoveServer(target));
+        builder.steps.push(Step::RemoveServer(target));
     }
     Ok(())
 }
