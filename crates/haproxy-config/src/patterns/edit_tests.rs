@@ -90,26 +90,26 @@ proptest! {
     fn applying_the_edit_yields_the_new_content(
         old in "([abc] ?[12]?\r?\n|#a\n|\n){0,8}",
         new in "([abcd] ?[12]?\n|#a\n| d 2\n){0,8}([ab] 1)?",
-        how in prop::sample::select(vec!["map(", "map_end(", "map_ip(", "acl a path -f "]),
+        line_prefix in prop::sample::select(vec!["map(", "map_end(", "map_ip(", "acl a path -f "]),
     ) {
-        let usage = Usage::behind(how);
+        let usage = Usage::behind(line_prefix);
         let new: Arc<str> = new.into();
-        let wanted: Vec<_> = entries(&new, usage.has_values).map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let expected: Vec<_> = entries(&new, usage.has_values).map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let edit = Edit::between(&old, &new, usage);
         let edit = edit.unwrap_or(Edit::Some { more: vec![], set: vec![], less: vec![] });
-        let now = edited(&old, edit, usage.has_values);
+        let actual = edited(&old, edit, usage.has_values);
         if usage.is_ordered {
-            prop_assert_eq!(now, wanted);
+            prop_assert_eq!(actual, expected);
         } else {
             // The first entry of each key wins, and no duplicate is lost.
             let first = |all: &[(String, String)]| {
-                let mut found = std::collections::BTreeMap::new();
+                let mut by_key = std::collections::BTreeMap::new();
                 for (key, value) in all {
-                    found.entry(key.clone()).or_insert((value.clone(), 0)).1 += 1;
+                    by_key.entry(key.clone()).or_insert((value.clone(), 0)).1 += 1;
                 }
-                found
+                by_key
             };
-            prop_assert_eq!(first(&now), first(&wanted));
+            prop_assert_eq!(first(&actual), first(&expected));
         }
     }
 }

@@ -28,7 +28,7 @@ fn invalid_value_is_reported_with_its_path() {
     ];
     for path in expected {
         assert!(
-            paths.iter().any(|found| found == path),
+            paths.iter().any(|reported| reported == path),
             "{path} in {paths:?}"
         );
     }
@@ -90,15 +90,15 @@ fn with_servers(servers: &BTreeMap<u8, (u8, u16)>, interval: u8) -> Spec {
 proptest! {
     #[test]
     fn incremental_rendering_equals_full_rendering(
-        [one, other] in [(); 2].map(|()| proptest::collection::btree_map(0..12_u8, (0..3_u8, 1..3_u16), 0..9)),
+        [first, second] in [(); 2].map(|()| proptest::collection::btree_map(0..12_u8, (0..3_u8, 1..3_u16), 0..9)),
         intervals in (1..3_u8, 1..3_u8),
     ) {
-        let render = |spec: &Spec, last| {
-            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, last).unwrap()
+        let render = |spec: &Spec, previous| {
+            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, previous).unwrap()
         };
-        let last = render(&with_servers(&one, intervals.0), None);
-        let spec = with_servers(&other, intervals.1);
-        prop_assert_eq!(render(&spec, Some(&last)), render(&spec, None));
+        let previous = render(&with_servers(&first, intervals.0), None);
+        let spec = with_servers(&second, intervals.1);
+        prop_assert_eq!(render(&spec, Some(&previous)), render(&spec, None));
     }
 
     #[test]
@@ -106,17 +106,17 @@ proptest! {
         names in Just((0..12_u8).collect::<Vec<_>>()).prop_shuffle(),
         backups in 0..4_u8,
     ) {
-        let render = |spec: &Spec, last: Option<&_>| {
-            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, last).unwrap()
+        let render = |spec: &Spec, previous: Option<&_>| {
+            render_with(spec, &node(), Machine::default(), &Held::default(), &InProcess, previous).unwrap()
         };
         let mut spec = with_servers(&BTreeMap::new(), 1);
-        let mut last = render(&spec, None);
+        let mut previous = render(&spec, None);
         for name in names {
-            let mut one = with_servers(&[(name, (1, 1))].into(), 1).backends.remove(0);
-            server(&mut one, 0).backup = name % 4 < backups;
-            spec.backends[0].servers.append(&mut one.servers);
-            last = render(&spec, Some(&last));
-            prop_assert_eq!(&last, &render(&spec, None));
+            let mut added = with_servers(&[(name, (1, 1))].into(), 1).backends.remove(0);
+            server(&mut added, 0).backup = name % 4 < backups;
+            spec.backends[0].servers.append(&mut added.servers);
+            previous = render(&spec, Some(&previous));
+            prop_assert_eq!(&previous, &render(&spec, None));
         }
     }
 }
@@ -124,25 +124,25 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
     #[test]
-    fn no_value_changes_the_structure(place in 0..24_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
+    fn no_value_changes_the_structure(field in 0..24_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
         static PLAIN: std::sync::LazyLock<Spec> = std::sync::LazyLock::new(|| load(FULL).unwrap().spec);
         let (mut plain, mut spec) = (PLAIN.clone(), PLAIN.clone());
-        put(&mut plain, place, "x");
-        put(&mut spec, place, &value);
-        if let Ok(found) = render(&spec, &node(), &InProcess) {
+        put(&mut plain, field, "x");
+        put(&mut spec, field, &value);
+        if let Ok(config) = render(&spec, &node(), &InProcess) {
             let mut expected = structure(&render(&plain, &node(), &InProcess).unwrap());
-            let mut changed = structure(&found);
-            // Servers are sorted by name, so renaming one moves its line.
+            let mut changed = structure(&config);
+            // Servers are sorted by name, so renaming first moves its line.
             expected.sort();
             changed.sort();
-            prop_assert_eq!(changed, expected, "{}", found.body());
-            for (key, value) in found.maps().iter().flat_map(|map| &map.entries) {
+            prop_assert_eq!(changed, expected, "{}", config.body());
+            for (key, value) in config.maps().iter().flat_map(|map| &map.entries) {
                 prop_assert!(![key, value].iter().any(|word| word.contains(char::is_whitespace)));
                 prop_assert!(!key.starts_with('#'));
             }
         } else {
-            let is_free = matches!(place, 0..=8 | 21..);
-            prop_assert!(!is_free || value.chars().any(char::is_control), "a valid value was rejected");
+            let accepts_any_text = matches!(field, 0..=8 | 21..);
+            prop_assert!(!accepts_any_text || value.chars().any(char::is_control), "a valid value was rejected");
         }
     }
 }

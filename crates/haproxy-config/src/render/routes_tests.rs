@@ -109,8 +109,8 @@ proptest! {
         let tables = compile(&routes, 1000).unwrap();
         for host in ["a.b.c", "b.c", "x.b.c", "y.x.b.c", "a.c", "q.c", "other", ""] {
             for path in ["/", "/p", "/p/", "/p/q", "/p/q/r/s", "/pq", "/z/p", "/n"] {
-                let (expected, found) = (first(&routes, host, path), looked_up(&tables, host, path));
-                prop_assert_eq!(&found, &expected, "{} {} {:?}", host, path, tables);
+                let (expected, actual) = (first(&routes, host, path), looked_up(&tables, host, path));
+                prop_assert_eq!(&actual, &expected, "{} {} {:?}", host, path, tables);
             }
         }
     }

@@ -108,17 +108,17 @@ fn outside(rendered: &Rendered) -> Vec<usize> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn no_value_changes_more_than_its_word(place in 0..32_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
+    fn no_value_changes_more_than_its_word(field in 0..32_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
         static PLAIN: LazyLock<Spec> = LazyLock::new(|| load(ASKING).unwrap().spec);
         let (mut plain, mut spec) = (PLAIN.clone(), PLAIN.clone());
-        put(&mut plain, place, "x");
-        put(&mut spec, place, &value);
-        if let Ok(found) = render(&spec, &node(), &InProcess) {
+        put(&mut plain, field, "x");
+        put(&mut spec, field, &value);
+        if let Ok(config) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
-            prop_assert_eq!(structure(&found), structure(&expected), "{}", found.body());
+            prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
             // Values that precede the condition may legitimately be a brace.
-            let is_before = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&place);
-            prop_assert!(is_before || outside(&found) == outside(&expected), "{}", found.body());
+            let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
+            prop_assert!(precedes_condition || outside(&config) == outside(&expected), "{}", config.body());
         }
     }
 }
