@@ -99,15 +99,15 @@ proptest::proptest! {
         time in proptest::num::u64::ANY,
     ) {
         let slow = SPEC.replace("path: /h", "path: /h, slow_start: 1m");
-        let (known, wanted) = (Known::of(&rendered(&slow)), rendered(&slow));
+        let (applied, desired) = (Known::of(&rendered(&slow)), rendered(&slow));
         let starting = ROW.replace("192.0.2.1 0 0", "192.0.2.1 1 0").replace(" 99 ", &format!(" {time} "));
         for reply in [format!("{head}{rows}"), format!("{EMPTY}{ROW}{rows}"), format!("{EMPTY}{starting}")] {
-            let (carried, _) = carry(&reply, &known, &wanted, &Warming::default(), Instant::now());
+            let (carried, _) = carry(&reply, &applied, &desired, &Warming::default(), Instant::now());
             proptest::prop_assert!(carried.starts_with("1\n# "), "{}", carried);
             for row in carried.lines().skip(2) {
                 let server: Vec<_> = row.split(' ').skip(1).step_by(2).take(2).collect();
-                let is_ours = server == ["app", "a"];
-                proptest::prop_assert!(is_ours || reply.lines().any(|line| line == row), "{}", row);
+                let is_configured = server == ["app", "a"];
+                proptest::prop_assert!(is_configured || reply.lines().any(|line| line == row), "{}", row);
             }
         }
     }

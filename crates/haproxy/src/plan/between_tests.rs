@@ -53,15 +53,15 @@ fn servers() -> impl Strategy<Value = Servers> {
 
 proptest! {
     #[test]
-    fn incremental_plan_equals_full_plan(before in servers(), wanted in servers(), is_static in any::<bool>()) {
+    fn incremental_plan_equals_full_plan(previous in servers(), desired in servers(), is_static in any::<bool>()) {
         let balance = if is_static { "source" } else { "roundrobin" };
-        let (old, new) = (rendered(&before, balance), rendered(&wanted, balance));
-        let mut names = before.keys().filter(|name| wanted.contains_key(name));
-        let is_moved = names.any(|name| before[name].0 != wanted[name].0);
-        let found = between(&old, &new, &Known::of(&old), &BTreeMap::new());
-        if let Some(found) = &found {
-            let asked = plan(Some(&running(&before, &old)), &new);
-            prop_assert_eq!((found.change, &found.steps), (asked.change, &asked.steps));
+        let (old, new) = (rendered(&previous, balance), rendered(&desired, balance));
+        let mut names = previous.keys().filter(|name| desired.contains_key(name));
+        let is_moved = names.any(|name| previous[name].0 != desired[name].0);
+        let incremental = between(&old, &new, &Known::of(&old), &BTreeMap::new());
+        if let Some(incremental) = &incremental {
+            let full = plan(Some(&running(&previous, &old)), &new);
+            prop_assert_eq!((incremental.change, &incremental.steps), (full.change, &full.steps));
         } else {
             prop_assert!(is_moved || is_static);
         }
