@@ -117,7 +117,7 @@ impl Known {
             let pairs = backends.iter().flat_map(|(backend, raw_backend)| {
                 raw_backend.servers
                     .keys()
-                    .map(move |targets_of| Target::new(backend, targets_of))
+                    .map(move |name| Target::new(backend, name))
             });
             pairs.map(|target| target.to_string()).collect()
         };

@@ -119,7 +119,7 @@ impl Proxy {
 async fn looked_up(names: BTreeSet<String>) -> BTreeMap<String, Vec<IpAddr>> {
     let lookups = names.into_iter().map(|name| async move {
         let lookup = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name.as_str(), 0)));
-        let mut addresses: Vec<_> = lookup.await.ok()?.ok()?.map(|addresses| addresses.ip()).collect();
+        let mut addresses: Vec<_> = lookup.await.ok()?.ok()?.map(|address| address.ip()).collect();
         addresses.sort_by_key(IpAddr::is_ipv6);
         Some((name, addresses))
     });

@@ -102,7 +102,7 @@ impl Inspector {
         // Compare only the bind, because the reason contains a PID that may change.
         let bind = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
         let mut omitted = current.left_out.iter();
-        omitted.all(|recorded| unavailable.iter().any(|found_now| bind(found_now) == bind(recorded)))
+        omitted.all(|recorded| unavailable.iter().any(|entry| bind(entry) == bind(recorded)))
     }
 
     /// Returns the parts of the configuration that the active process omits, each with the reason.
