@@ -132,7 +132,7 @@ proptest! {
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let mut expected = structure(&render(&plain, &node(), &InProcess).unwrap());
             let mut changed = structure(&config);
-            // Servers are sorted by name, so renaming first moves its line.
+            // Servers are sorted by name, so renaming a server moves its line.
             expected.sort();
             changed.sort();
             prop_assert_eq!(changed, expected, "{}", config.body());

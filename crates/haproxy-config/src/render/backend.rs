@@ -70,8 +70,8 @@ impl RenderedBackend {
         let mut previous: Option<&Arc<str>> = None;
         let forms = self.servers.iter().map(|server| &server.form);
         forms.filter(move |current| {
-            let previous = previous.replace(current);
-            previous.is_none_or(|previous| !Arc::ptr_eq(previous, current))
+            let prior = previous.replace(current);
+            prior.is_none_or(|prior| !Arc::ptr_eq(prior, current))
         })
     }
 }

@@ -165,7 +165,7 @@ impl fmt::Display for Prelude {
             )?,
             false => writeln!(
                 f,
-                "    # Lua modules: no additional search path."
+                "    # Lua modules: hafleet adds no search path."
             )?,
         }
         writeln!(f)
