@@ -105,7 +105,7 @@ impl Parts {
             let documents = Documents::load(of_store, Clock::of_machine(), limit, of_wake)?;
             let documents = documents.keeping(bytes);
             if let Err(error) = documents.make_room() {
-                tracing::warn!(%error, "old revisions that take too much room stay for now");
+                tracing::warn!(%error, "failed to prune old revisions that exceed the size limit");
             }
             Ok::<_, StoreError>((generation, documents))
         });
@@ -305,16 +305,16 @@ fn spawn_watched(
         let error = tokio::select! {
             ended = &mut driving => match ended {
                 Ok(Ok(())) if stop.is_cancelled() => None,
-                Ok(Ok(())) => Some(ClusterError::Driver { reason: "it returned".to_owned() }),
+                Ok(Ok(())) => Some(ClusterError::Driver { reason: "the task returned unexpectedly".to_owned() }),
                 Ok(Err(error)) => Some(error),
                 Err(error) => Some(ClusterError::Driver { reason: error.to_string() }),
             },
             ended = chitchat.termination_watcher() => Some(ClusterError::Gossip {
-                reason: ended.err().map_or_else(|| "it returned".to_owned(), |error| error.to_string()),
+                reason: ended.err().map_or_else(|| "the task returned unexpectedly".to_owned(), |error| error.to_string()),
             }),
         };
         if let Some(error) = error {
-            tracing::error!(%error, "the cluster cannot go on");
+            tracing::error!(%error, "fatal cluster error");
             failed.send_replace(Some(Arc::new(error)));
         }
         stop.cancelled().await;

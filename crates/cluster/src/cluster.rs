@@ -43,7 +43,8 @@ const FAREWELL: Duration = Duration::from_millis(500);
 pub enum ClusterError {
     /// The certificate is another's.
     #[error(
-        "the certificate is of {found}, but this is node {node} of fleet {fleet}: issue one for it"
+        "the certificate was issued to {found}, but this is node {node} of fleet {fleet}: issue a \
+         certificate for this node"
     )]
     OtherIdentity {
         /// Whom the certificate names.
@@ -55,7 +56,8 @@ pub enum ClusterError {
     },
     /// The certificate does not grant the address that peers are told.
     #[error(
-        "the certificate does not grant {address}, which peers are told to use: issue one that does, or advertise one of {granted}"
+        "the certificate does not include the advertised address {address}: issue a certificate \
+         that includes it, or advertise one of {granted}"
     )]
     AddressNotGranted {
         /// The advertised address.
@@ -67,20 +69,22 @@ pub enum ClusterError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Gossip could not be started, or has ended.
-    #[error("gossip has ended: {reason}")]
+    #[error("gossip stopped: {reason}")]
     Gossip {
         /// What was seen.
         reason: String,
     },
     /// The task that watches the fleet has ended.
-    #[error("the cluster's task has ended: {reason}")]
+    #[error("the cluster task stopped: {reason}")]
     Driver {
         /// What was seen.
         reason: String,
     },
     /// The fleet listens to another run of this node.
     #[error(
-        "the fleet knows a later run of this node (generation {found}, and this is {own}), and does not listen to this one: started again, it is above that. Should this come again and again, two agents run under this node's id"
+        "the fleet knows a newer generation of this node ({found}; this run is {own}) and ignores \
+         this run: a restart selects a higher generation. If this recurs, two agents share this node \
+         ID"
     )]
     LaterRun {
         /// The generation of the later run.
@@ -90,11 +94,13 @@ pub enum ClusterError {
     },
     /// The fleet was told of this run what it never said.
     #[error(
-        "a node told the fleet what this one never said, and the fleet does not hear this run any more: started again, it is heard. Warnings above name who passed it on; find the node that made it up, and revoke its certificate"
+        "another node forged gossip about this node, so the fleet ignores this run until the agent \
+         restarts. The preceding warnings name the peer that relayed it; find the node that forged \
+         it and revoke its certificate"
     )]
     SpokenFor,
     /// No such member.
-    #[error("there is no member {node}")]
+    #[error("unknown member {node}")]
     UnknownMember {
         /// Who was asked for.
         node: NodeId,
@@ -300,7 +306,7 @@ impl Cluster {
             texts: newest.texts().clone(),
             expect: Expect::Revision(revision),
             author: author.to_owned(),
-            comment: format!("{revision} again, so that it stays"),
+            comment: format!("{revision} rewritten to commit it"),
             force: false,
         };
         match self.write(again).await {
@@ -313,7 +319,7 @@ impl Cluster {
                 header: written.header,
             },
             Err(error) => {
-                tracing::info!(%kind, %error, "the newest revision could not be made certain to stay");
+                tracing::info!(%kind, %error, "failed to commit the newest revision");
                 found
             }
         }
@@ -347,7 +353,7 @@ impl Cluster {
             texts: spec.texts().clone(),
             expect: Expect::Revision(spec.revision()),
             author: author.to_owned(),
-            comment: format!("{} again: the fleet gets an identity", spec.revision()),
+            comment: format!("{} rewritten to assign the fleet identity", spec.revision()),
             force: false,
         };
         self.write(again).await.map(drop)
@@ -421,10 +427,10 @@ impl Cluster {
             {
                 Ok(sealed) if accept(&sealed) => return true,
                 Ok(_) => {
-                    tracing::warn!(node = %peer, key = id, "what was sent for a key is not that key");
+                    tracing::warn!(node = %peer, key = id, "peer returned a key other than the requested key");
                 }
                 Err(error) => {
-                    tracing::debug!(node = %peer, key = id, %error, "a key could not be had");
+                    tracing::debug!(node = %peer, key = id, %error, "key request failed");
                 }
             }
         }
@@ -490,7 +496,7 @@ impl Cluster {
         if timeout(HANDOVER, view.wait_for(follows)).await.is_ok() {
             return;
         }
-        tracing::info!("no other node leads yet: the others choose one when this one is gone");
+        tracing::info!("no successor has taken over yet; the other nodes will elect a leader after this node stops");
         // The successor may just be late. A write that went on in this term would be stored here alone.
         self.resign(Some("its agent is stopping"));
         let _ = view.wait_for(follows).await;

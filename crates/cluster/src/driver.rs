@@ -243,7 +243,7 @@ impl Driver {
         };
         if said.report.claim.is_some() {
             let reason = hanging::REASON;
-            tracing::warn!("{reason}: this node leaves leading to others until it does");
+            tracing::warn!("{reason}: giving up leadership until the disk recovers");
         }
         let facts = hanging::say(said);
         self.publish(&facts).await;
@@ -375,7 +375,7 @@ impl Driver {
 
     fn gossip_to(&self, address: SocketAddr) {
         if self.chitchat.gossip(address).is_err() {
-            tracing::debug!(%address, "gossip has ended");
+            tracing::debug!(%address, "cannot send gossip: chitchat has stopped");
         }
     }
 }

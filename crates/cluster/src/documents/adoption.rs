@@ -12,9 +12,9 @@ use crate::terms::is_far_above;
 fn alarm(kind: DocumentKind, stamp: Stamp) {
     if kind.is_observed() {
         // Two leaders of one term that could not see each other have observed. Nobody has written anything.
-        tracing::info!(%kind, %stamp, "two bodies bear the same revision, and the other one is kept");
+        tracing::info!(%kind, %stamp, "two bodies have the same revision number; keeping the other body");
     } else {
-        tracing::error!(%kind, %stamp, "two bodies bear the same revision");
+        tracing::error!(%kind, %stamp, "two bodies have the same revision number");
     }
 }
 
@@ -36,7 +36,7 @@ impl Documents {
     pub fn gather(&self, document: Document) -> Result<Gathered, StoreError> {
         let (kind, stamp) = (document.kind(), document.stamp());
         let history = self.lock_to_change(kind)?;
-        debug_assert!(document.lacking().is_empty(), "{stamp} is not whole");
+        debug_assert!(document.lacking().is_empty(), "{stamp} is missing attached files");
         if kind.is_observed() || history.contains(stamp) || self.is_conflict(kind, stamp) {
             return Ok(Gathered::Known);
         }
@@ -167,12 +167,12 @@ impl Documents {
     ) -> Result<Outcome, AdoptError> {
         let (kind, stamp) = (document.kind(), document.stamp());
         if kind.is_observed() {
-            tracing::info!(%kind, %stamp, "a revision lost against a later one, and is dropped");
+            tracing::info!(%kind, %stamp, "dropping a revision that lost to a later revision");
         } else if !self.is_conflict(kind, stamp) {
             match reason {
                 ConflictReason::Divergent => alarm(kind, stamp),
                 ConflictReason::Fork => {
-                    tracing::warn!(%kind, %stamp, "a revision lost against a later one");
+                    tracing::warn!(%kind, %stamp, "revision lost to a later revision; keeping it as a conflict");
                 }
             }
             let change = Change {

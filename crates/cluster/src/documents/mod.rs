@@ -59,10 +59,10 @@ pub enum Outcome {
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
     /// What is said to come before it cannot.
-    #[error("its ancestry is impossible: {0}")]
+    #[error("invalid ancestry: {0}")]
     Ancestry(#[from] AncestryError),
     /// Header and ancestry do not agree.
-    #[error("its header names {header:?} as parent, its ancestry {ancestry:?}")]
+    #[error("the header's parent is {header:?}, but the ancestry starts with {ancestry:?}")]
     OtherParent {
         /// What the header says.
         header: Option<Stamp>,
@@ -71,12 +71,12 @@ pub enum AdoptError {
     },
     /// This node has just started, and does not know yet whom the fleet has thrown out.
     #[error(
-        "this node has just started, and takes no documents before it has the list of revoked certificates"
+        "this node is starting and accepts no documents until it has the list of revoked certificates"
     )]
     NotVetted,
     /// Its term cannot be true.
     #[error(
-        "{stamp} is of a term far above all that this node knows, the highest of which is {known}"
+        "{stamp} has an implausibly high term; the highest term known to this node is {known}"
     )]
     FarTerm {
         /// The revision.
@@ -85,7 +85,7 @@ pub enum AdoptError {
         known: Term,
     },
     /// Texts are missing that it has beside its body.
-    #[error("{0} is not whole: texts are missing that it has beside its body")]
+    #[error("{0} is incomplete: attached files are missing")]
     NotWhole(Stamp),
     /// The disk refused.
     #[error(transparent)]
@@ -393,7 +393,7 @@ impl Documents {
                 self.changed.notify_one();
             }
             // What was written stands; the list is behind until the next change.
-            Err(error) => tracing::error!(%kind, %error, "the conflicts could not be read"),
+            Err(error) => tracing::error!(%kind, %error, "failed to read the conflicts"),
         }
         Ok(())
     }
@@ -477,7 +477,7 @@ impl Documents {
     pub fn learn_term(&self, term: Term) -> Result<Term, StoreError> {
         let known = self.highest_term()?;
         if is_far_above(term, known) {
-            tracing::warn!(%term, %known, "a term far above all that are known was met, and is not believed");
+            tracing::warn!(%term, %known, "ignoring an implausibly high term");
             return Ok(known);
         }
         self.raise_term(term)

@@ -73,7 +73,7 @@ impl Documents {
         let (kind, stamp) = (document.kind(), document.stamp());
         let origin = document.header().origin.unwrap_or(Origin::NONE);
         if !kind.is_observed() && !self.is_conflict(kind, stamp) {
-            tracing::warn!(%kind, %stamp, %origin, "a revision of another fleet was met, and is kept as a conflict");
+            tracing::warn!(%kind, %stamp, %origin, "received a revision from another fleet; keeping it as a conflict");
             let change = Change {
                 conflict: Some((document.of_fleet(origin), ConflictReason::Fork)),
                 ..self.change(kind)

@@ -107,7 +107,7 @@ impl Documents {
             if emptied.is_empty() && dropped.is_empty() {
                 continue;
             }
-            tracing::info!(%kind, bodies = emptied.len(), conflicts = dropped.len(), "old revisions take too much room, and go");
+            tracing::info!(%kind, bodies = emptied.len(), conflicts = dropped.len(), "evicting old revisions that exceed the size limit");
             has_dropped = true;
             let change = Change {
                 emptied,
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(
             beyond(&stamps, ten, 30),
             [stamp(1)],
-            "the third is gone already"
+            "the third body is already evicted"
         );
         assert_eq!(beyond(&stamps, ten, 40), []);
         assert_eq!(beyond(&stamps, ten, 5), [stamp(4), stamp(2), stamp(1)]);

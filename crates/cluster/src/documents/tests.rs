@@ -205,7 +205,7 @@ fn the_greater_of_two_bodies_under_one_revision_takes_the_place_of_the_lesser() 
     assert_eq!(
         documents.gather(theirs.clone()).unwrap(),
         Gathered::Ahead,
-        "it is to be the newest, not a conflict"
+        "the revision should become the head, not a conflict"
     );
     assert_eq!(
         documents.adopt(theirs, &[], false).unwrap(),
@@ -234,7 +234,7 @@ fn conflicts_of_peers_are_gathered_and_bounded() {
     assert_eq!(
         documents.gather(lost[0].clone()).unwrap(),
         Gathered::Ahead,
-        "nothing to compare it with yet"
+        "the history is still empty"
     );
     let mine = append(&documents, 5, "mine");
     assert_eq!(documents.gather(mine).unwrap(), Gathered::Known);
@@ -370,7 +370,7 @@ fn who_joins_another_fleet_keeps_what_it_had_as_conflicts_and_takes_what_is_lowe
     );
     assert_eq!(bodies(&documents), ["first"]);
     let conflicts = documents.conflicts(KIND);
-    assert_eq!(conflicts.len(), 1, "the first is one no longer");
+    assert_eq!(conflicts.len(), 1, "the adopted revision is no longer a conflict");
     assert_eq!(conflicts[0].header.stamp, tried.stamp());
     assert_eq!(conflicts[0].header.origin, Some(own));
     // Others gather it, though it is above all that they have.
@@ -396,11 +396,11 @@ fn old_bodies_go_where_they_take_too_much_room_and_the_newest_never() {
     assert_eq!(
         documents.history(KIND).unwrap().len(),
         3,
-        "the headers stay"
+        "the headers are retained"
     );
     assert!(
         documents.missing(KIND).unwrap().is_empty(),
-        "it is not fetched again"
+        "an evicted body is not fetched again"
     );
     let huge = append(&documents, 1, &"d".repeat(1000));
     assert!(held(&documents, huge.stamp()));
