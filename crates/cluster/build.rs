@@ -1,10 +1,11 @@
-//! Compiles the agents' protocol with protox, so that no protoc has to be installed.
+//! Compiles the peer protocol with protox, so that building does not require protoc.
 
 use std::error::Error;
 use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Relative to the package, as cargo runs build scripts: several checkouts may share one target directory.
+    // Cargo runs build scripts in the package directory. The path is relative because several checkouts may share one
+    // target directory.
     let root = PathBuf::from("../../proto");
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile([root.join("hafleet/v1/peer.proto")], [root])?;

@@ -1,33 +1,33 @@
-//! Who is counted when a majority is asked for, and is not there: the words for a refusal.
+//! Describes the nodes that are missing from a quorum, for error messages.
 
 use std::fmt;
 use std::time::Duration;
 
-/// A node that a majority is asked of and that is not there.
+/// A node that counts towards the quorum but is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent {
-    /// Its node id; of a seed that was never met, its address as it is configured.
+    /// The node ID, or the configured address of a seed that has never been reached.
     pub name: String,
-    /// What is known of it.
+    /// The reason why the node is unavailable.
     pub reason: String,
-    /// How long ago it was last seen; none of one that was never seen.
+    /// The time since the node was last seen, if it ever was.
     pub unseen_for: Option<Duration>,
 }
 
 impl fmt::Display for Absent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({}", self.name, self.reason)?;
-        if let Some(unseen_for) = self.unseen_for {
-            write!(f, ", last seen {} ago", rough(unseen_for))?;
+        if let Some(elapsed) = self.unseen_for {
+            write!(f, ", last seen {} ago", rough(elapsed))?;
         }
         f.write_str(")")
     }
 }
 
-/// How many are named; of more there is only the number.
+/// The maximum number of nodes listed by name. Further nodes are only counted.
 const MAX_NAMED: usize = 10;
 
-/// The names of `absent`, for a refusal.
+/// Formats `absent` as a comma-separated list.
 pub(crate) fn list(absent: &[Absent]) -> String {
     let mut names: Vec<_> = absent
         .iter()
@@ -44,9 +44,9 @@ pub(crate) fn list(absent: &[Absent]) -> String {
     }
 }
 
-/// A time span as people say it.
-fn rough(span: Duration) -> String {
-    let seconds = span.as_secs();
+/// Formats a duration in whole seconds, minutes or hours.
+fn rough(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_absent_are_named_with_when_they_were_last_seen() {
+    fn list_shows_reason_and_last_seen_time() {
         let seed = Absent {
             name: "lb9:7400".into(),
             reason: "a seed that was never met".into(),
@@ -82,8 +82,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_ends_with_a_number() {
-        let many: Vec<_> = (0..12).map(absent).collect();
-        assert!(list(&many).ends_with(", 2 more"), "{}", list(&many));
+    fn long_list_is_truncated_with_a_count() {
+        let nodes: Vec<_> = (0..12).map(absent).collect();
+        assert!(list(&nodes).ends_with(", 2 more"), "{}", list(&nodes));
     }
 }

@@ -1,4 +1,4 @@
-//! Putting a cluster together: reads the store, makes the parts, starts their tasks.
+//! Cluster startup: loads the store, builds the components and spawns their tasks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -37,23 +37,23 @@ use crate::succession::Successor;
 use crate::view::View;
 use crate::write::Writer;
 
-/// When gossip takes silence for death (the phi of its failure detector).
+/// The threshold of gossip's phi accrual failure detector.
 const PHI: f64 = 8.0;
-/// Over how many of a node's last heartbeats the failure detector takes the mean. Each node keeps 8 bytes for each of every
-/// other's, so that thousands would be megabytes in a large fleet.
+/// The number of heartbeat intervals that the failure detector averages. Each sample takes 8 bytes per peer, so
+/// thousands of samples would take megabytes in a large fleet.
 const SAMPLES: usize = 100;
-/// How long gossip keeps the dead: long enough for all to hear of it, and short enough that an agent that crashes
-/// and restarts every few seconds does not fill everyone's digests with its past generations.
+/// How long gossip retains a dead node. This is long enough for every node to learn of the failure, and short enough
+/// that a crash-looping agent does not fill the digests with its old generations.
 const GOSSIP_GRACE: Duration = Duration::from_secs(300);
-/// Starts a node's part in the cluster.
+/// Starts the cluster's tasks on this node.
 pub(crate) async fn start(
     config: ClusterConfig,
     store: Arc<Store>,
     network: Arc<dyn Network>,
 ) -> Result<(Shared, PeerServer), ClusterError> {
     check_identity(&config, &*network)?;
-    let parts = Parts::new(&config, store, network).await?;
-    parts.run(config).await
+    let components = Parts::new(&config, store, network).await?;
+    components.run(config).await
 }
 
 fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), ClusterError> {
@@ -76,7 +76,7 @@ fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), C
     Ok(())
 }
 
-/// What a cluster is put together from.
+/// The components that the cluster's tasks share.
 struct Parts {
     store: Arc<Store>,
     documents: Arc<Documents>,
@@ -84,7 +84,7 @@ struct Parts {
     network: Arc<dyn Network>,
     generation: u64,
     wake: Arc<Notify>,
-    /// Told whenever gossip has dealt with a message.
+    /// Notified whenever chitchat has processed a message.
     gossiped: Arc<Notify>,
     stop: CancellationToken,
 }
@@ -97,19 +97,19 @@ impl Parts {
     ) -> Result<Self, ClusterError> {
         let (wake, stop) = (Arc::new(Notify::new()), CancellationToken::new());
         let interval = config.timing.gossip_interval;
-        let (node, limit) = (config.node_id.clone(), config.history_limit);
-        let bytes = config.history_bytes;
-        let (of_store, of_wake) = (Arc::clone(&store), Arc::clone(&wake));
-        let read = offload(move || {
-            let generation = of_store.begin_generation(&node, now_ms())?;
-            let documents = Documents::load(of_store, Clock::of_machine(), limit, of_wake)?;
-            let documents = documents.keeping(bytes);
+        let (node, history_limit) = (config.node_id.clone(), config.history_limit);
+        let history_bytes = config.history_bytes;
+        let (task_store, task_wake) = (Arc::clone(&store), Arc::clone(&wake));
+        let load = offload(move || {
+            let generation = task_store.begin_generation(&node, now_ms())?;
+            let documents = Documents::load(task_store, Clock::of_machine(), history_limit, task_wake)?;
+            let documents = documents.keeping(history_bytes);
             if let Err(error) = documents.make_room() {
                 tracing::warn!(%error, "failed to prune old revisions that exceed the size limit");
             }
             Ok::<_, StoreError>((generation, documents))
         });
-        let (generation, documents) = read.await.ok_or(ClusterError::Stopping)??;
+        let (generation, documents) = load.await.ok_or(ClusterError::Stopping)??;
         let links = Links::new(
             Arc::clone(&network),
             config.address,
@@ -140,15 +140,15 @@ impl Parts {
             self.generation,
         );
         let key_shares = config.key_shares.clone();
-        let (inbox, received) = Inbox::new(rules.clone(), self.stop.clone());
+        let (inbox, inbox_receiver) = Inbox::new(rules.clone(), self.stop.clone());
         self.links.hear(inbox.clone());
         let report = own_report(&config, self.generation);
-        let own = OwnReport::new(report, Arc::clone(&self.wake));
-        let membership = self.membership(&config, &own).await?;
+        let local_report = OwnReport::new(report, Arc::clone(&self.wake));
+        let membership = self.membership(&config, &local_report).await?;
         let first_view = membership.first_view()?;
         let membership = Arc::new(parking_lot::Mutex::new(membership));
         let (view_sender, view) = watch::channel(Arc::new(first_view));
-        let chitchat = self.gossip(&config, received.frames).await?;
+        let chitchat = self.gossip(&config, inbox_receiver.frames).await?;
         let seeds = Seeds::start(
             config.seeds.clone(),
             Arc::clone(&self.wake),
@@ -182,7 +182,7 @@ impl Parts {
             membership,
             successor,
             view: view_sender,
-            openings: received.openings,
+            openings: inbox_receiver.openings,
             wake: self.wake,
             gossiped: self.gossiped,
             listener: GossipReader::new(config.timing.gossip_interval),
@@ -197,7 +197,7 @@ impl Parts {
         let shared = Shared {
             documents: self.documents,
             writer,
-            own,
+            own: local_report,
             links: self.links,
             inbox,
             network: self.network,
@@ -212,18 +212,18 @@ impl Parts {
     async fn membership(
         &self,
         config: &ClusterConfig,
-        own: &Arc<OwnReport>,
+        local_report: &Arc<OwnReport>,
     ) -> Result<Membership, ClusterError> {
-        let made_for = MembershipConfig {
+        let membership_config = MembershipConfig {
             me: config.node_id.clone(),
             timing: config.timing,
             retention: config.member_retention,
             removed: config.removed,
         };
         let (store, documents) = (Arc::clone(&self.store), Arc::clone(&self.documents));
-        let own = Arc::clone(own);
-        let made = move || Membership::new(made_for, store, documents, own, Clock::of_machine());
-        Ok(offload(made).await.ok_or(ClusterError::Stopping)??)
+        let local_report = Arc::clone(local_report);
+        let load = move || Membership::new(membership_config, store, documents, local_report, Clock::of_machine());
+        Ok(offload(load).await.ok_or(ClusterError::Stopping)??)
     }
 
     async fn gossip(
@@ -293,7 +293,7 @@ fn serve(
         .max_encoding_message_size(MAX_MESSAGE_LEN)
 }
 
-/// Runs the driver, and reports when it or gossip ends before the agent does.
+/// Spawns the driver, and reports to `failed` if the driver or gossip exits before shutdown.
 fn spawn_watched(
     driver: Driver,
     chitchat: Arc<ChitchatHandle>,
@@ -301,9 +301,9 @@ fn spawn_watched(
     stop: CancellationToken,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let mut driving = tokio::spawn(driver.run());
+        let mut driver_task = tokio::spawn(driver.run());
         let error = tokio::select! {
-            ended = &mut driving => match ended {
+            ended = &mut driver_task => match ended {
                 Ok(Ok(())) if stop.is_cancelled() => None,
                 Ok(Ok(())) => Some(ClusterError::Driver { reason: "the task returned unexpectedly".to_owned() }),
                 Ok(Err(error)) => Some(error),
@@ -319,7 +319,7 @@ fn spawn_watched(
         }
         stop.cancelled().await;
         chitchat.abort();
-        driving.abort();
+        driver_task.abort();
     })
 }
 
@@ -345,7 +345,7 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         cluster_id: config.fleet.to_string(),
         gossip_interval: interval,
         listen_addr: config.address,
-        // The links know the seeds and introduce whoever answers.
+        // `Links` connects to the seeds and introduces those that respond to chitchat.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI,
@@ -356,7 +356,8 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         },
         marked_for_deletion_grace_period: GOSSIP_GRACE * 12,
         catchup_callback: None,
-        // For its watchers alone, for whom it would copy all that all nodes say at each change. There are none.
+        // The predicate only affects chitchat's watchers, of which there are none. Without it, chitchat would copy the
+        // state of all nodes for them on every change.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }

@@ -1,18 +1,19 @@
-//! Time. The wall clock is for what people read and for the generation of a start, and one that is wrong breaks neither.
+//! Time sources. The wall clock is used only for displayed timestamps and for the generation number, and both tolerate
+//! a wrong clock.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since 1970.
+/// Returns the Unix time in milliseconds.
 pub(crate) fn now_ms() -> i64 {
-    let since = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The clocks that the rules are given: the machine's, or a simulation's, in which time goes by differently.
+/// A monotonic clock and a wall clock, which a simulation can replace.
 #[derive(Clone)]
 pub struct Clock {
     monotonic: Arc<dyn Fn() -> Instant + Send + Sync>,
@@ -20,13 +21,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// The machine's.
+    /// Returns the operating system's clocks.
     pub fn of_machine() -> Self {
         Self::new(Instant::now, now_ms)
     }
 
-    /// A clock that only goes forward, and one that says what time of day it is, in milliseconds since 1970, and may be
-    /// set.
+    /// Creates a clock from a monotonic source and a source of Unix time in milliseconds, which may jump.
     pub fn new(
         monotonic: impl Fn() -> Instant + Send + Sync + 'static,
         wall_ms: impl Fn() -> i64 + Send + Sync + 'static,
@@ -37,12 +37,12 @@ impl Clock {
         }
     }
 
-    /// The time by which durations are measured.
+    /// Returns the monotonic time.
     pub fn now(&self) -> Instant {
         (self.monotonic)()
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the Unix time in milliseconds.
     pub fn now_ms(&self) -> i64 {
         (self.wall_ms)()
     }

@@ -1,4 +1,4 @@
-//! The handle by which the rest of the agent uses the cluster, and the ways in which it can fail.
+//! [`Cluster`], the handle through which the rest of the agent uses this crate, and its errors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,106 +30,95 @@ use crate::store::{Conflict, Store, StoreError};
 use crate::view::View;
 use crate::write::{Confirmed, Expect, Holding, WriteError, WriteRequest, Writer, Written};
 
-/// How long a member may take to give a key.
+/// The timeout for requesting an encryption key from one member.
 const KEY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long another node has to lead in place of one that is about to stop.
+/// How long a stopping leader waits for its successor to take over.
 const HANDOVER: Duration = Duration::from_millis(500);
-/// How long a farewell may take.
+/// The time allowed for the shutdown announcement to reach the peers.
 const FAREWELL: Duration = Duration::from_millis(500);
 
-/// Why a cluster could not be started, or came to its end.
+/// An error that prevents the cluster from starting or continuing, or from reaching a member.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// The certificate is another's.
+    /// The certificate was issued to a different node or fleet.
     #[error(
         "the certificate was issued to {found}, but this is node {node} of fleet {fleet}: issue a \
          certificate for this node"
     )]
     OtherIdentity {
-        /// Whom the certificate names.
+        /// The identity in the certificate.
         found: String,
-        /// This node.
         node: NodeId,
-        /// This fleet.
         fleet: FleetName,
     },
-    /// The certificate does not grant the address that peers are told.
+    /// The certificate does not include the advertised address.
     #[error(
         "the certificate does not include the advertised address {address}: issue a certificate \
          that includes it, or advertise one of {granted}"
     )]
     AddressNotGranted {
-        /// The advertised address.
         address: std::net::IpAddr,
-        /// Those in the certificate.
+        /// The addresses in the certificate, separated by commas.
         granted: String,
     },
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Gossip could not be started, or has ended.
     #[error("gossip stopped: {reason}")]
     Gossip {
-        /// What was seen.
         reason: String,
     },
-    /// The task that watches the fleet has ended.
+    /// The driver task exited or panicked.
     #[error("the cluster task stopped: {reason}")]
     Driver {
-        /// What was seen.
         reason: String,
     },
-    /// The fleet listens to another run of this node.
+    /// Peers know a higher generation of this node, and therefore ignore this run.
     #[error(
         "the fleet knows a newer generation of this node ({found}; this run is {own}) and ignores \
          this run: a restart selects a higher generation. If this recurs, two agents share this node \
          ID"
     )]
     LaterRun {
-        /// The generation of the later run.
         found: u64,
-        /// The generation of this one.
         own: u64,
     },
-    /// The fleet was told of this run what it never said.
+    /// Another node forged gossip state for this run.
     #[error(
         "another node forged gossip about this node, so the fleet ignores this run until the agent \
          restarts. The preceding warnings name the peer that relayed it; find the node that forged \
          it and revoke its certificate"
     )]
     SpokenFor,
-    /// No such member.
     #[error("unknown member {node}")]
     UnknownMember {
-        /// Who was asked for.
         node: NodeId,
     },
-    /// No connection.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The agent is stopping.
     #[error("this agent is stopping")]
     Stopping,
 }
 
-/// What [`Cluster::erase_bodies`] came to.
+/// The result of [`Cluster::erase_bodies`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Erased {
-    /// How many bodies went.
+    /// The number of bodies erased.
     pub bodies: usize,
-    /// Whether earlier revisions are yet to be fetched from peers, which may bring such bodies again.
+    /// Whether older revisions remain to be fetched from peers. Their bodies may need erasing too.
     pub more_may_come: bool,
 }
 
-/// A node's part in the cluster. Cheap to clone; when the last clone is dropped, the node falls silent without a
-/// farewell, as if it had died.
+/// A handle to this node's membership in the fleet.
+///
+/// Cloning is cheap. Dropping the last clone stops the tasks without notifying the peers, which looks like a crash to
+/// them.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     shared: Arc<Shared>,
 }
 
-/// What the handle reaches. The tasks hold their own parts of it, and end when it is dropped.
+/// The state behind a [`Cluster`]. Dropping it stops the tasks, which hold their own references to the components.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) documents: Arc<Documents>,
@@ -151,12 +140,13 @@ impl Drop for Shared {
 }
 
 impl Cluster {
-    /// Joins the cluster. The returned service has to be served on `config.address` by the caller, over
-    /// [`hafleet_identity::Incoming`]. Needs a tokio runtime.
+    /// Joins the cluster. Must be called within a tokio runtime.
+    ///
+    /// The caller must serve the returned service on `config.address`, over [`hafleet_identity::Incoming`].
     ///
     /// # Errors
-    /// When the certificate is another node's or does not grant the address, the store cannot be used, or gossip
-    /// cannot be started.
+    /// Fails if the certificate belongs to another node or lacks the address, if the store is unusable, or if gossip
+    /// cannot start.
     pub async fn start(
         config: ClusterConfig,
         store: Arc<Store>,
@@ -165,42 +155,44 @@ impl Cluster {
         Self::start_on(config, store, SecureNetwork::new(credentials)).await
     }
 
-    /// Joins the cluster by a `network` of another kind than TCP and TLS. The returned service has to be served there,
-    /// at `config.address`.
+    /// Joins the cluster over a custom `network` instead of TCP and TLS. The caller must serve the returned service on
+    /// that network, at `config.address`.
     ///
     /// # Errors
-    /// As for [`Cluster::start`].
+    /// See [`Cluster::start`].
     pub async fn start_on(
         config: ClusterConfig,
         store: Arc<Store>,
         network: Arc<dyn Network>,
     ) -> Result<(Self, PeerServer), ClusterError> {
-        let (parts, server) = assembly::start(config, store, network).await?;
+        let (shared, server) = assembly::start(config, store, network).await?;
         Ok((
             Self {
-                shared: Arc::new(parts),
+                shared: Arc::new(shared),
             },
             server,
         ))
     }
 
-    /// The fleet as this node sees it, and how that changes.
+    /// Subscribes to this node's view of the fleet.
     pub fn view(&self) -> watch::Receiver<Arc<View>> {
         self.shared.view.clone()
     }
 
-    /// Whether this node takes documents from others, or has just started and has to learn first whom the fleet has thrown out.
+    /// Returns the gate that keeps a starting node from accepting documents until it has the revocation lists.
     pub fn revocation_check(&self) -> &StartupRevocationCheck {
         self.shared.documents.revocation_check()
     }
 
-    /// The newest revision of a document, and its successors.
+    /// Subscribes to the newest revision of a document.
     pub fn document(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
         self.shared.documents.watch(kind)
     }
 
-    /// Changes what this node says of itself, and publishes it at once. Who and where it is, what it holds and
-    /// whether it claims to lead are the cluster's own to say; changes to those are ignored.
+    /// Updates this node's report and publishes it immediately.
+    ///
+    /// Changes to the fields that the cluster manages, such as the ID, address, held revisions and leadership claim,
+    /// are ignored.
     pub fn report(&self, change: impl FnOnce(&mut NodeReport)) {
         self.shared.own.change(|facts| {
             let before = Arc::clone(&facts.report);
@@ -223,32 +215,34 @@ impl Cluster {
         });
     }
 
-    /// Has this node lead no more, for `reason`, until that is taken back with none: it is about to go.
+    /// Makes this node ineligible to lead for `reason`, typically before it leaves the fleet. `None` makes it eligible
+    /// again.
     pub fn resign(&self, reason: Option<&str>) {
         self.shared.own.resign(reason.map(str::to_owned));
     }
 
-    /// Why documents could not be written down when that was last tried; none if they were, or if it is long ago.
+    /// Returns the error of the last attempt to persist a document, if that attempt failed recently.
     pub fn storage_trouble(&self) -> Option<String> {
         self.shared.documents.trouble()
     }
 
-    /// Where another machine is that wanted to run as this node lately, and was refused.
+    /// Returns the address of another machine that recently tried to run with this node's ID and was rejected.
     pub fn twin(&self) -> Option<SocketAddr> {
         self.shared.links.twin.lately()
     }
 
-    /// Takes note of a term that was met outside the cluster, where a leader leaves its mark. It counts as seen from then
-    /// on: a leader of a lower one claims anew above it. A term that no leader can have come to is let pass.
+    /// Records a term that was found outside the cluster, such as in a DNS ownership record.
+    ///
+    /// A leader of a lower term then claims a term above it. An implausibly high term is ignored.
     ///
     /// # Errors
-    /// When it could not be written down; it does not count then.
+    /// Fails if the term cannot be persisted, in which case it has no effect.
     pub async fn note_term(&self, term: Term) -> Result<(), StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         if let Some(raised) = offload(move || documents.learn_term(term)).await {
             raised?;
         }
-        // The driver looks at once.
+        // The empty change wakes the driver.
         self.shared.own.change(|_| {});
         Ok(())
     }
@@ -261,46 +255,48 @@ impl Cluster {
         self.shared.writer.confirm_term(term).await
     }
 
-    /// Writes a document. Only the leader can; the error names it.
+    /// Writes a new revision of a document.
     ///
     /// # Errors
-    /// When this node does not lead, too few nodes are live, something else is there than was expected, or the store
-    /// fails. Nothing is written then.
+    /// Fails without writing if this node is not the leader, there is no quorum, the precondition does not hold, or the
+    /// store fails. [`WriteError::NotLeader`] names the leader if it is known.
     pub async fn write(&self, request: WriteRequest) -> Result<Written, WriteError> {
         self.shared.writer.write(request).await
     }
 
-    /// Which nodes have stored the revision `stamp`, as its leader or gossip knows. Waits for up to `patience` until it is
-    /// certain to stay, since gossip may lag behind.
-    pub async fn holding(&self, kind: DocumentKind, stamp: Stamp, patience: Duration) -> Holding {
-        let deadline = tokio::time::Instant::now() + patience;
+    /// Returns the nodes that have stored a revision, according to their acknowledgements and gossip.
+    ///
+    /// Waits up to `max_wait` for the revision to be committed, because gossip may lag.
+    pub async fn holding(&self, kind: DocumentKind, revision_id: Stamp, max_wait: Duration) -> Holding {
+        let deadline = tokio::time::Instant::now() + max_wait;
         let mut view = self.view();
         loop {
             view.mark_unchanged();
-            let holding = self.shared.writer.holding(kind, stamp);
-            if holding.is_committed {
-                return holding;
+            let status = self.shared.writer.holding(kind, revision_id);
+            if status.is_committed {
+                return status;
             }
             let changed = tokio::time::timeout_at(deadline, view.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
-                return holding;
+                return status;
             }
         }
     }
 
-    /// As [`Cluster::holding`], of the newest revision. When that is not certain to stay, the leader writes the same again,
-    /// as `author`: what comes after it in its own term makes it so. A revision of an earlier leader has no other way to
-    /// become certain while a node is missing.
-    pub async fn confirm(&self, newest: &Document, author: &str, patience: Duration) -> Confirmed {
+    /// Returns the replication status of `newest`, and tries to commit it if necessary.
+    ///
+    /// If the revision is not known to be committed, the leader writes the same body again as `author`. A committed
+    /// successor in the current term is the only way to commit an earlier leader's revision while a node is down.
+    pub async fn confirm(&self, newest: &Document, author: &str, max_wait: Duration) -> Confirmed {
         let (kind, revision) = (newest.kind(), newest.revision());
-        let found = Confirmed {
+        let current = Confirmed {
             header: newest.header().clone(),
-            holding: self.holding(kind, newest.stamp(), patience).await,
+            holding: self.holding(kind, newest.stamp(), max_wait).await,
         };
-        if found.holding.is_committed {
-            return found;
+        if current.holding.is_committed {
+            return current;
         }
-        let again = WriteRequest {
+        let rewrite = WriteRequest {
             kind,
             body: newest.shared_body(),
             texts: newest.texts().clone(),
@@ -309,27 +305,28 @@ impl Cluster {
             comment: format!("{revision} rewritten to commit it"),
             force: false,
         };
-        match self.write(again).await {
-            Ok(written) => Confirmed {
+        match self.write(rewrite).await {
+            Ok(receipt) => Confirmed {
                 holding: Holding {
-                    nodes: written.stored_by,
-                    known: written.known_members,
-                    is_committed: written.committed,
+                    nodes: receipt.stored_by,
+                    known: receipt.known_members,
+                    is_committed: receipt.committed,
                 },
-                header: written.header,
+                header: receipt.header,
             },
             Err(error) => {
                 tracing::info!(%kind, %error, "failed to commit the newest revision");
-                found
+                current
             }
         }
     }
 
-    /// Gives a fleet an identity that has specs and none yet, by writing the newest spec again, as `author`. Does nothing where
-    /// this node does not lead, or where it is too early: see [`View::may_draw_origin`].
+    /// Gives an identity to a fleet that has a spec but no identity, by rewriting the newest spec as `author`.
+    ///
+    /// Does nothing unless this node is the leader and [`View::can_generate_origin`] holds.
     ///
     /// # Errors
-    /// As for [`Cluster::write`]. It is to be tried again.
+    /// See [`Cluster::write`]. The caller should retry.
     pub async fn draw_origin(&self, author: &str) -> Result<(), WriteError> {
         let view = Arc::clone(&self.shared.view.borrow());
         let spec = self.shared.documents.newest(DocumentKind::Spec);
@@ -338,16 +335,16 @@ impl Cluster {
             return Ok(());
         };
         if let Some(origin) = spec.header().origin {
-            // It names one, and is as good as the next write would be if it is certain to stay.
-            let holding = self.shared.writer.holding(spec.kind(), spec.stamp());
+            // The spec already carries an identity, so no rewrite is needed once the spec is committed.
+            let status = self.shared.writer.holding(spec.kind(), spec.stamp());
             let documents = Arc::clone(&self.shared.documents);
-            if holding.is_committed && documents.origin().is_none() {
-                let settled = offload(move || documents.set_origin(Some(origin)));
-                settled.await.ok_or(WriteError::Stopping)??;
+            if status.is_committed && documents.origin().is_none() {
+                let persist = offload(move || documents.set_origin(Some(origin)));
+                persist.await.ok_or(WriteError::Stopping)??;
             }
             return Ok(());
         }
-        let again = WriteRequest {
+        let rewrite = WriteRequest {
             kind: DocumentKind::Spec,
             body: spec.shared_body(),
             texts: spec.texts().clone(),
@@ -356,21 +353,15 @@ impl Cluster {
             comment: format!("{} rewritten to assign the fleet identity", spec.revision()),
             force: false,
         };
-        self.write(again).await.map(drop)
+        self.write(rewrite).await.map(drop)
     }
 
-    /// The headers of a document's history that this node holds, newest first.
-    ///
-    /// # Errors
-    /// When the store cannot be read.
+    /// Returns the locally stored headers of a document's history, newest first.
     pub fn history(&self, kind: DocumentKind) -> Result<Vec<Header>, StoreError> {
         self.shared.documents.history(kind)
     }
 
-    /// A revision of a document's history, if this node holds it.
-    ///
-    /// # Errors
-    /// When the store cannot be read.
+    /// Returns a revision from a document's history, if this node stores it.
     pub fn revision(
         &self,
         kind: DocumentKind,
@@ -379,34 +370,30 @@ impl Cluster {
         self.shared.documents.revision(kind, revision)
     }
 
-    /// The revisions that were stored anywhere in the fleet and lost against others, lowest first. Every node gathers
-    /// them from its peers.
+    /// Returns the revisions that lost a conflict anywhere in the fleet, lowest first. Every node replicates them from
+    /// its peers.
     pub fn conflicts(&self, kind: DocumentKind) -> Arc<[Conflict]> {
         self.shared.documents.conflicts(kind)
     }
 
-    /// Exactly the revision `stamp`, be it in the history or in conflict.
-    ///
-    /// # Errors
-    /// When the store cannot be read.
+    /// Returns the revision with this exact ID, from either the history or the conflicts.
     pub fn stamped(
         &self,
         kind: DocumentKind,
-        stamp: Stamp,
+        revision_id: Stamp,
     ) -> Result<Option<Document>, StoreError> {
-        self.shared.documents.stamped(kind, stamp)
+        self.shared.documents.stamped(kind, revision_id)
     }
 
-    /// A text that revisions of specs have beside their bodies, by its digest.
-    ///
-    /// # Errors
-    /// When the store cannot be read.
+    /// Returns the content of a spec's attached file, by its digest.
     pub fn text(&self, digest: Digest) -> Result<Option<Arc<str>>, StoreError> {
         self.shared.documents.text(digest)
     }
 
-    /// Asks live members for the key `id`, sealed to `recipient`, one after the other and the leader first, until
-    /// `accept` takes an answer; whether it did.
+    /// Requests the encryption key `id`, sealed to `recipient`, from each live member in turn, starting with the
+    /// leader.
+    ///
+    /// Returns `true` as soon as `accept` accepts a response.
     pub async fn ask_for_key(
         &self,
         id: &str,
@@ -437,33 +424,33 @@ impl Cluster {
         false
     }
 
-    /// Erases the bodies of revisions of `kind` that are not the newest and for which `is_to_go` holds, and leaves
-    /// nothing of them in the file. The revisions stay in history and conflicts.
+    /// Erases the bodies of `kind` that match `should_erase`, except the newest revision's, and removes all traces of
+    /// them from the store file. Their headers remain in the history and the conflicts.
     ///
     /// # Errors
-    /// When the store cannot be read or written; what went is gone all the same.
+    /// Fails if the store cannot be read or written. Bodies that were already erased stay erased.
     pub async fn erase_bodies(
         &self,
         kind: DocumentKind,
-        is_to_go: fn(&str) -> bool,
+        should_erase: fn(&str) -> bool,
     ) -> Result<Erased, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
-            // Before: what comes in between may be found or not.
-            let more_may_come = !documents.missing(kind)?.is_empty();
-            let bodies = documents.erase_bodies(kind, is_to_go)?;
+            // This check comes first, because the erasure may miss a body that arrives in between.
+            let is_backfill_pending = !documents.missing(kind)?.is_empty();
+            let bodies = documents.erase_bodies(kind, should_erase)?;
             Ok(Erased {
                 bodies,
-                more_may_come,
+                more_may_come: is_backfill_pending,
             })
         };
         offload(erase).await.unwrap_or(Ok(Erased::default()))
     }
 
-    /// A channel to a member's gRPC port: the connection that is there, or one that is made when it is used.
+    /// Returns a channel to a member's gRPC port. Reuses the existing connection, or else connects lazily.
     ///
     /// # Errors
-    /// When there is no such member.
+    /// Fails if `node` is not a member.
     pub fn channel(&self, node: &NodeId) -> Result<Channel, ClusterError> {
         if let Some(channel) = self.shared.links.channel(node) {
             return Ok(channel);
@@ -476,55 +463,55 @@ impl Cluster {
         Ok(self.shared.network.connect_lazy(address, node)?)
     }
 
-    /// How many bytes of gossip came from peers.
+    /// Returns the total bytes of gossip received from peers.
     pub fn gossip_received_bytes(&self) -> u64 {
         self.shared.inbox.received_bytes()
     }
 
-    /// How many gossip frames of peers were refused, for metrics.
+    /// Returns the total number of rejected gossip frames.
     pub fn refused_frames(&self) -> u64 {
         self.shared.inbox.refused()
     }
 
-    /// Has another node lead, where this one does, and waits for that. Writes that come meanwhile wait too, and find the next leader.
+    /// Transfers leadership to another node and waits until it has taken over. Concurrent writes block, and then see
+    /// the new leader.
     async fn hand_over(&self) {
-        let _held = self.shared.writer.hold().await;
+        let _write_guards = self.shared.writer.hold().await;
         self.shared.own.hand_over();
         let mut view = self.view();
-        let follows = |view: &Arc<View>| !view.leadership.is_leader();
-        // An end of the view is the end of all.
-        if timeout(HANDOVER, view.wait_for(follows)).await.is_ok() {
+        let has_stepped_down = |view: &Arc<View>| !view.leadership.is_leader();
+        // A closed view channel means that the cluster has stopped, so it also ends the wait.
+        if timeout(HANDOVER, view.wait_for(has_stepped_down)).await.is_ok() {
             return;
         }
         tracing::info!("no successor has taken over yet; the other nodes will elect a leader after this node stops");
-        // The successor may just be late. A write that went on in this term would be stored here alone.
+        // The successor may only be late. A write that proceeded in this term would be stored on this node alone.
         self.resign(Some("its agent is stopping"));
-        let _ = view.wait_for(follows).await;
+        let _ = view.wait_for(has_stepped_down).await;
     }
 
-    /// Leaves leading to another node, says goodbye and leaves: peers see at once that this node is gone. The service answers no
-    /// more.
+    /// Hands over leadership, announces the shutdown so that peers notice immediately, and stops the tasks and the peer
+    /// service.
     pub async fn shutdown(&self) {
         let is_leader = self.shared.view.borrow().leadership.is_leader();
         if is_leader {
-            // A disk that hangs keeps writes and looks from ending.
+            // An unresponsive disk would block pending writes and membership refreshes indefinitely.
             let _ = timeout(2 * HANDOVER, self.hand_over()).await;
         }
         self.shared.own.change(|facts| {
             facts.has_left = true;
             Arc::make_mut(&mut facts.report).claim = None;
         });
-        // The farewell is one push of gossip. There is no answer to it, so it gets a fixed time and no more.
+        // The announcement is a single unacknowledged gossip push, so it gets a fixed delay.
         tokio::time::sleep(FAREWELL).await;
         self.shared.stop.cancel();
         if let Some(driver) = self.shared.driver.lock().await.take() {
-            // It ends by the stop, and a panic was reported by then.
+            // The cancellation stops the driver, and any panic has already been reported.
             let _ = driver.await;
         }
     }
 
-    /// Resolves when something that the cluster cannot do without has died; never otherwise. The agent should end
-    /// then, and be started anew.
+    /// Resolves when an essential task has failed. The agent should then exit and be restarted.
     pub async fn failed(&self) -> Arc<ClusterError> {
         let mut failure = self.shared.failure.clone();
         let failed = failure

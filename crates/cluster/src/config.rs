@@ -1,4 +1,4 @@
-//! What a node has to be told to join a cluster, and how fast that moves.
+//! The configuration and timing parameters of a cluster node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -12,75 +12,73 @@ use hafleet_model::{Document, FleetName, NodeId};
 
 use crate::limits::MAX_BODY_LEN;
 
-/// How long a node that is gone is remembered, unless told otherwise.
+/// The default for [`ClusterConfig::member_retention`].
 pub const MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// How many revisions of each document are kept.
+/// The default for [`ClusterConfig::history_limit`].
 pub const HISTORY_LIMIT: usize = 1000;
-/// How many bytes their texts may take: two of the longest that there can be.
+/// The default for [`ClusterConfig::history_bytes`]: two bodies of the maximum size.
 pub const HISTORY_BYTES: usize = 2 * MAX_BODY_LEN;
 
-/// How the nodes that the fleet has removed are read from the newest overrides.
+/// A function that extracts the set of removed nodes from the overrides document.
 pub type ReadRemoved = fn(&Document) -> Option<BTreeSet<NodeId>>;
 
-/// The keys under which documents are sealed, as far as this node has them. What they look like is not the cluster's
-/// business; it carries them from node to node.
+/// This node's document encryption keys. The cluster transfers them between nodes as opaque strings.
 pub trait KeyShares: Debug + Send + Sync {
-    /// The key `id`, sealed to `recipient`; none when this node does not have it, or nothing can be sealed to that.
+    /// Returns the key `id` sealed to `recipient`, or `None` if this node lacks the key or the recipient is invalid.
     fn share(&self, id: &str, recipient: &str) -> Option<String>;
 }
 
-/// What a node has to be told to join a cluster.
+/// The settings with which a node joins a cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// The fleet, the same as in its certificate.
+    /// The fleet name, which must match the certificate.
     pub fleet: FleetName,
-    /// Its id, the same as in its certificate.
+    /// The node ID, which must match the certificate.
     pub node_id: NodeId,
-    /// Where peers reach its gRPC port.
+    /// The advertised address of the gRPC port.
     pub address: SocketAddr,
-    /// Where clients reach its HAProxy.
+    /// The address at which clients reach this node's HAProxy.
     pub data_address: IpAddr,
-    /// Its addresses that may be published in DNS, as far as they are known when it starts.
+    /// The addresses that may be published in DNS, as far as they are known at startup.
     pub addresses: BTreeMap<NodeAddress, IpAddr>,
-    /// All ports at which its agent listens.
+    /// All ports on which the agent listens.
     pub ports: BTreeSet<u16>,
-    /// Its share of clients where names in DNS spread them by weight.
+    /// This node's weight in weighted DNS records.
     pub weight: u8,
-    /// Whether it runs no HAProxy.
+    /// Whether this node is a witness, which runs no HAProxy.
     pub is_witness: bool,
-    /// The EC2 instance that it runs on, if it knows.
+    /// The EC2 instance that this node runs on, if known.
     pub instance: Option<InstanceName>,
-    /// Its availability zone.
+    /// The availability zone.
     pub zone: Option<String>,
     /// The agent's version.
     pub version: String,
-    /// The public key to which others seal what is for this node.
+    /// The public key to which peers seal secrets for this node.
     pub sealing_key: Option<String>,
-    /// What gives other nodes the keys that this one has; without it they are told that it has none.
+    /// The source of the keys that peers may request. Without it, this node responds that it has none.
     pub key_shares: Option<Arc<dyn KeyShares>>,
-    /// Where to look for the fleet, `host:port` each; resolved again and again.
+    /// The `host:port` addresses used to discover the fleet. They are re-resolved periodically.
     pub seeds: Vec<String>,
-    /// How fast it moves.
     pub timing: Timing,
-    /// How long a node that is gone is remembered after the fleet has removed it; and after how long a node that starts
-    /// takes all that it remembers for outdated.
+    /// How long a removed node is remembered. A starting node that has seen none of its members for this long treats
+    /// its roster as outdated.
     pub member_retention: Duration,
-    /// Reads from the overrides which nodes the fleet has removed: left, forgotten, terminated. None when the document
-    /// cannot be read, which changes nothing.
+    /// Extracts the nodes that have left, been forgotten or been terminated. If it returns `None` for an unreadable
+    /// document, the previous set remains in effect.
     pub removed: ReadRemoved,
-    /// How many revisions of each document are kept, at least 1.
+    /// The number of revisions retained per document, at least 1.
     pub history_limit: usize,
-    /// Whether the node asks first whom the fleet has thrown out, and takes no documents from others until
-    /// [`Cluster::revocation_check`](crate::Cluster::revocation_check) is finished.
+    /// Whether the node rejects documents from peers until
+    /// [`Cluster::revocation_check`](crate::Cluster::revocation_check) has finished.
     pub asks_first: bool,
-    /// How many bytes the texts of each document's revisions may take, and how many those that lost in a conflict. The newest is
-    /// kept however long it is, and of the others at least headers.
+    /// The size limit for each document's history, and separately for its conflicts. The newest revision is retained
+    /// regardless of its size, and older revisions keep at least their headers.
     pub history_bytes: usize,
 }
 
 impl ClusterConfig {
-    /// A node at `address` without seeds, with the default timing and limits. HAProxy is taken to be at the same IP
-    /// address.
+    /// Creates a configuration with no seeds and the default timing and limits. HAProxy is assumed to use the IP of
+    /// `address`.
     pub fn new(fleet: FleetName, node_id: NodeId, address: SocketAddr) -> Self {
         Self {
             fleet,
@@ -107,32 +105,33 @@ impl ClusterConfig {
     }
 }
 
-/// The durations that decide how fast a cluster notices and acts. The defaults were measured: see the decision on
-/// gossip and election in `docs/contributing/design.md`.
+/// The intervals and timeouts of failure detection and leader election.
+///
+/// The defaults are based on measurements; see the sections on gossip and election in `docs/contributing/design.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// How often a node gossips. Membership without other evidence is judged over about five of these (phi 8).
+    /// The interval between gossip rounds. Without other evidence, the failure detector needs about five intervals (phi
+    /// 8).
     pub gossip_interval: Duration,
-    /// How long nobody must have claimed to lead before somebody new does, when the last leader merely fell silent
-    /// or when a node has just started. At least the time that silence takes to be noticed.
+    /// How long leadership must be vacant before a node claims it, after startup or after the leader went silent. Must
+    /// be at least the failure detection time.
     pub settle_silent: Duration,
-    /// The same when the last leader answers nobody: our own connection to it broke so long ago, gossip through others has
-    /// fallen silent since, and a majority is connected. No less than silence takes to be noticed.
+    /// The election delay, counted from the loss of the connection, if the leader's heartbeats have also stopped and a
+    /// majority is connected. Must be at least the failure detection time.
     pub settle_unanswered: Duration,
-    /// The same when the last leader is known to be gone: its process no longer listens, or it said goodbye.
+    /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
+    /// shutdown.
     pub settle_refused: Duration,
-    /// How long a node that hears no leader leaves it to each one before it to take over, before it asks the others itself.
+    /// How long a node defers to each node ahead of it in the election order before it starts a succession attempt.
     pub turn: Duration,
-    /// The longest pause of a node's own loop after which it still trusts what it thought before.
+    /// The longest pause of this node's own loop after which it still trusts its previous observations.
     pub stall: Duration,
     /// How long a write waits for each peer to store it.
     pub push_deadline: Duration,
 }
 
 impl Timing {
-    /// Timing around one gossip interval: settling takes ten of them in general, six after a leader that answers nobody,
-    /// one and a half after one that is known to be gone; a turn takes a quarter, and a pause of one (but at least a second)
-    /// counts as a stall.
+    /// Derives all election timing from the gossip interval.
     pub fn from_interval(gossip_interval: Duration) -> Self {
         Self {
             gossip_interval,

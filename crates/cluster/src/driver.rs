@@ -1,5 +1,5 @@
-//! The one task that watches the fleet and acts on it: it gathers what is to be seen, lets `membership` look at it, and
-//! shows and publishes what came of that.
+//! The cluster's main loop. It collects gossip and connection state, refreshes [`Membership`], and publishes the
+//! resulting view and gossip state.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -27,28 +27,26 @@ use crate::store::Store;
 use crate::succession::Successor;
 use crate::view::{LinkState, Member, View};
 
-/// Changes that come this close together are looked at once.
+/// Changes within this window are handled by a single refresh.
 const COALESCE: Duration = Duration::from_millis(2);
-/// And so much longer for each node, since a look costs more where there are more.
+/// Extends the window per member, because a refresh costs more in a larger fleet.
 const COALESCE_PER_NODE: Duration = Duration::from_micros(100);
-/// Before a look at what gossip says there is at least so much rest for each node: what everybody says at once, such as after a
-/// write, is looked at together.
+/// The minimum interval per member before a refresh caused by gossip. It batches the updates that all nodes send at the
+/// same time, such as after a write.
 const REST_PER_NODE: Duration = Duration::from_millis(2);
 
-/// For how long a node is named that has stopped answering: until everyone has had a look.
+/// How long an unreachable node is advertised as gone, so that every node has time to check it.
 const NEWS_OF_DEATH: Duration = Duration::from_secs(20);
 
-/// What wakes the driver.
+/// A reason for the driver to wake up.
 enum Event {
-    /// Time has passed.
     Tick,
-    /// Something changed: a link, a document, the own report.
+    /// A link, a document or the local report changed.
     Changed,
-    /// Gossip has dealt with a message.
+    /// Chitchat processed a message.
     Gossiped,
-    /// A peer has begun to gossip with us from this address.
+    /// The peer at this address opened a gossip stream.
     Opened(SocketAddr),
-    /// The agent is stopping.
     Stop,
 }
 
@@ -66,18 +64,18 @@ pub(crate) struct Driver {
     pub(crate) wake: Arc<Notify>,
     pub(crate) gossiped: Arc<Notify>,
     pub(crate) listener: GossipReader,
-    /// When the last look began.
+    /// The start time of the last refresh.
     pub(crate) looked_at: Instant,
     pub(crate) stop: CancellationToken,
-    /// The keys and values that gossip has of us.
+    /// The key-value pairs last published to gossip.
     pub(crate) published: BTreeMap<String, String>,
-    /// What this node last said of itself.
+    /// The facts from which `published` was encoded.
     pub(crate) facts: Option<Facts>,
     pub(crate) store: Arc<Store>,
 }
 
 impl Driver {
-    /// Runs until the agent stops, or must not go on.
+    /// Runs until shutdown or a fatal error.
     pub(crate) async fn run(mut self) -> Result<(), ClusterError> {
         let mut ticks = tokio::time::interval(self.gossip_interval / 4);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -104,12 +102,12 @@ impl Driver {
                 Event::Opened(address) => {
                     self.links.ensure(address);
                     self.links.hurry(address);
-                    // There is something to be seen once it is connected.
+                    // The link wakes the driver once it has connected.
                     continue;
                 }
             }
-            if let Some(later) = self.rules.later_run() {
-                return Err(self.overtaken_by(later).await);
+            if let Some(generation) = self.rules.later_run() {
+                return Err(self.overtaken_by(generation).await);
             }
             if self.rules.is_spoken_for() {
                 return Err(ClusterError::SpokenFor);
@@ -118,34 +116,36 @@ impl Driver {
         }
     }
 
-    /// The fleet listens to a later run of this node: one before the store was lost under a clock that has been set
-    /// back since, or another agent under the same id. Nothing that this run says is heard, so it must not go on;
-    /// the next is to be above that one.
-    async fn overtaken_by(&self, found: u64) -> ClusterError {
+    /// Persists the newer generation that peers know, so that the next start exceeds it, and returns the fatal error.
+    ///
+    /// Either the store was lost and the clock was set back, or another agent uses the same node ID. Peers ignore this
+    /// run, so it must exit.
+    async fn overtaken_by(&self, newer_generation: u64) -> ClusterError {
         let store = Arc::clone(&self.store);
-        let own = self
+        let local_generation = self
             .view
             .borrow()
             .own()
-            .map_or(0, |own| own.report.generation);
-        match offload(move || store.raise_generation(found)).await {
+            .map_or(0, |local_generation| local_generation.report.generation);
+        match offload(move || store.raise_generation(newer_generation)).await {
             Some(Err(error)) => ClusterError::Store(error),
-            Some(Ok(())) | None => ClusterError::LaterRun { found, own },
+            Some(Ok(())) | None => ClusterError::LaterRun { found: newer_generation, own: local_generation },
         }
     }
 
-    /// Whether gossip has said more than that nodes are alive, or that a run of this node is over.
+    /// Returns whether gossip changed beyond heartbeats, or revealed that this run must exit.
     async fn has_news(&self) -> bool {
-        let listener = &self.listener;
+        let reader = &self.listener;
         self.rules.later_run().is_some()
             || self.rules.is_spoken_for()
             || self
                 .chitchat
-                .with_chitchat(|chitchat| listener.has_news(chitchat))
+                .with_chitchat(|chitchat| reader.has_news(chitchat))
                 .await
     }
 
-    /// That there is nothing to look at is no stall. Where a look is under way after all, it finds out by itself.
+    /// Records that the driver is running, so that an idle period is not mistaken for a stall. If the lock is held, the
+    /// refresh in progress detects stalls itself.
     fn notice_stall(&mut self) {
         self.listener.awake();
         if let Some(mut membership) = self.membership.try_lock() {
@@ -153,7 +153,8 @@ impl Driver {
         }
     }
 
-    /// Whether time alone is a reason to look. In a large fleet that costs more, and is done less often while somebody leads.
+    /// Returns whether a periodic refresh is due. Refreshes are expensive in a large fleet, so they are less frequent
+    /// there while a leader exists.
     fn is_look_due(&self) -> bool {
         let view = self.view.borrow();
         view.members.len() <= FULL_MESH
@@ -161,168 +162,171 @@ impl Driver {
             || self.looked_at.elapsed() > self.gossip_interval * 5 / 8
     }
 
-    /// Waits for the changes that come with the one that was noticed, and until the last look is as long ago as `rest` for
-    /// each node.
-    async fn coalesce(&self, rest: Duration) {
+    /// Waits for related changes to arrive, and until `debounce` per member has passed since the last refresh.
+    async fn coalesce(&self, debounce: Duration) {
         let members = u32::try_from(self.view.borrow().members.len()).unwrap_or(u32::MAX);
-        let rest = rest.saturating_mul(members).min(self.gossip_interval / 2);
-        let rest = rest.saturating_sub(self.looked_at.elapsed());
-        let coalesce = COALESCE + COALESCE_PER_NODE.saturating_mul(members);
-        tokio::time::sleep(coalesce.max(rest)).await;
+        let debounce = debounce.saturating_mul(members).min(self.gossip_interval / 2);
+        let debounce = debounce.saturating_sub(self.looked_at.elapsed());
+        let window = COALESCE + COALESCE_PER_NODE.saturating_mul(members);
+        tokio::time::sleep(window.max(debounce)).await;
     }
 
     async fn look_and_act(&mut self) {
         self.looked_at = Instant::now();
-        let me = self.me.clone();
-        let unanswered = self.links.unanswered(Instant::now());
-        let (rules, listener) = (&self.rules, &mut self.listener);
-        let heard = self
+        let local_id = self.me.clone();
+        let unreachable = self.links.unanswered(Instant::now());
+        let (rules, reader) = (&self.rules, &mut self.listener);
+        let gossip_state = self
             .chitchat
             .with_chitchat(|chitchat| {
                 rules.set_known(chitchat.node_states().keys());
-                listener.read(chitchat, &me, &unanswered)
+                reader.read(chitchat, &local_id, &unreachable)
             })
             .await;
-        let around = Surroundings {
-            heard,
+        let inputs = Surroundings {
+            heard: gossip_state,
             links: self.links.statuses(),
             own_addresses: self.links.own_addresses(),
             seeds: self.seeds.resolved(),
         };
         let membership = Arc::clone(&self.membership);
-        // What a panic in there leaves behind is not read again: the driver ends with it.
-        let look = move || {
+        // A panic here also stops the driver, so inconsistent state is never read.
+        let refresh = move || {
             let mut membership = membership.lock();
-            membership.look(&around)
+            membership.look(&inputs)
         };
-        let looking = offload(look);
-        tokio::pin!(looking);
-        let looked = loop {
-            match tokio::time::timeout(hanging::PATIENCE, &mut looking).await {
-                Ok(looked) => break looked,
+        let refresh_task = offload(refresh);
+        tokio::pin!(refresh_task);
+        let update = loop {
+            match tokio::time::timeout(hanging::PATIENCE, &mut refresh_task).await {
+                Ok(update) => break update,
                 Err(_) => self.step_back().await,
             }
         };
-        let Some(mut looked) = looked else {
+        let Some(mut update) = update else {
             return;
         };
-        let peers = self.keep_links(&looked);
-        looked.facts.gone = self.gone(&looked.view, &peers);
-        // The view first: what others hear of us, we should know ourselves.
-        self.view.send_if_modified(|shown| {
-            let is_new = **shown != looked.view;
-            if is_new {
-                *shown = Arc::new(looked.view);
+        let peers = self.keep_links(&update);
+        update.facts.gone = self.gone(&update.view, &peers);
+        // Update the view first, so that peers never learn of this node's state before it does.
+        self.view.send_if_modified(|current| {
+            let has_changed = **current != update.view;
+            if has_changed {
+                *current = Arc::new(update.view);
             }
-            is_new
+            has_changed
         });
-        if looked.is_to_ask {
+        if update.is_to_ask {
             self.ask_who_leads();
         }
-        self.publish(&looked.facts).await;
-        self.facts = Some(looked.facts);
+        self.publish(&update.facts).await;
+        self.facts = Some(update.facts);
     }
 
-    /// Nobody is heard to lead here: the others are asked, while this node looks on.
+    /// Starts a succession attempt in the background, because no leader is reachable.
     fn ask_who_leads(&self) {
-        let (successor, stop) = (self.successor.clone(), self.stop.clone());
+        let (runner, stop) = (self.successor.clone(), self.stop.clone());
         let view = Arc::clone(&self.view.borrow());
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = successor.attempt(view) => {}
+                () = runner.attempt(view) => {}
             }
         });
     }
 
-    /// The disk does not answer, and a look waits for it. Gossip goes on meanwhile: so this node says that it leads no more, or
-    /// others would wait for a leader that can write nothing. Whom they follow then, it follows too.
+    /// Withdraws this node's leadership claim while a refresh is blocked on an unresponsive disk.
+    ///
+    /// Gossip keeps running, so peers would otherwise wait for a leader that cannot write. This node then follows the
+    /// leader that they elect.
     async fn step_back(&mut self) {
-        let Some(said) = &self.facts else {
+        let Some(last_facts) = &self.facts else {
             return;
         };
-        if said.report.claim.is_some() {
+        if last_facts.report.claim.is_some() {
             let reason = hanging::REASON;
             tracing::warn!("{reason}: giving up leadership until the disk recovers");
         }
-        let facts = hanging::say(said);
+        let facts = hanging::say(last_facts);
         self.publish(&facts).await;
         self.facts = Some(facts);
-        let (me, listener) = (self.me.clone(), &mut self.listener);
-        let heard = self
+        let (local_id, reader) = (self.me.clone(), &mut self.listener);
+        let gossip_state = self
             .chitchat
-            .with_chitchat(|chitchat| listener.read(chitchat, &me, &HashSet::new()))
+            .with_chitchat(|chitchat| reader.read(chitchat, &local_id, &HashSet::new()))
             .await;
-        self.view.send_if_modified(|shown| {
-            let leadership = hanging::follow(&heard, &me, shown.leadership.term);
-            if shown.leadership == leadership {
+        self.view.send_if_modified(|current| {
+            let leadership = hanging::follow(&gossip_state, &local_id, current.leadership.term);
+            if current.leadership == leadership {
                 return false;
             }
-            Arc::make_mut(shown).leadership = leadership;
+            Arc::make_mut(current).leadership = leadership;
             true
         });
     }
 
-    /// Keeps up the connections that this node should have, and returns to whom.
-    fn keep_links(&self, looked: &Looked) -> PeerSet {
-        let view = &looked.view;
-        let known = |member: &Member| Known {
+    /// Opens and closes links to match the desired peer set, and returns that set.
+    fn keep_links(&self, update: &Looked) -> PeerSet {
+        let view = &update.view;
+        let to_node = |member: &Member| Known {
             id: member.report.id.clone(),
             address: member.report.address,
             is_able: member.liveness.is_live() && member.report.unfit.is_none(),
         };
-        let others: Vec<_> = view.others().map(known).collect();
-        let peers = view.own().map(known).map_or(PeerSet::All, |own| {
-            PeerSet::of(&own, &others, view.leadership.leader.as_ref())
+        let others: Vec<_> = view.others().map(to_node).collect();
+        let peers = view.own().map(to_node).map_or(PeerSet::All, |local_node| {
+            PeerSet::of(&local_node, &others, view.leadership.leader.as_ref())
         });
         let is_large = others.len() >= FULL_MESH;
         let directory = others
             .iter()
             .filter(|_| is_large)
-            .map(|known| (known.id.clone(), known.address));
+            .map(|node| (node.id.clone(), node.address));
         self.links.set_peers(peers.clone(), directory.collect());
-        let found_gone = view.others().filter(|member| {
+        let reported_gone = view.others().filter(|member| {
             let run = (member.report.id.clone(), member.report.generation);
             is_large && self.listener.gone().contains(&run)
         });
-        let found_gone: HashSet<_> = found_gone.map(|member| member.report.address).collect();
-        let members: HashSet<_> = others.iter().map(|known| known.address).collect();
-        let wanted: HashSet<_> = looked
+        let reported_gone: HashSet<_> = reported_gone.map(|member| member.report.address).collect();
+        let members: HashSet<_> = others.iter().map(|node| node.address).collect();
+        let desired: HashSet<_> = update
             .addresses
             .iter()
             .filter(|address| {
-                // Who is no member is a seed that was not met yet.
-                peers.has(**address) || !members.contains(*address) || found_gone.contains(*address)
+                // An address that belongs to no member is a seed that has not been reached yet.
+                peers.has(**address) || !members.contains(*address) || reported_gone.contains(*address)
             })
             .copied()
             .collect();
-        for address in wanted.iter().chain(&self.links.take_callers()) {
+        for address in desired.iter().chain(&self.links.take_callers()) {
             self.links.ensure(*address);
         }
-        self.links.keep_only(&wanted);
+        self.links.keep_only(&desired);
         peers
     }
 
-    /// Whom others should have a look at: in a large fleet most are not connected to a node that is gone, but whoever leads
-    /// is, and says so; without a leader those do that are in line for it.
+    /// Returns the nodes to advertise as gone, with their generations.
+    ///
+    /// In a large fleet, most nodes have no link to a failed node. The leader has one and advertises the failure;
+    /// without a leader, the other hubs do.
     fn gone(&self, view: &View, peers: &PeerSet) -> BTreeMap<NodeId, u64> {
         let has_other_leader = view.leadership.leader.is_some() && !view.leadership.is_leader();
         if view.members.len() <= FULL_MESH || !peers.is_all() || has_other_leader {
             return BTreeMap::new();
         }
-        let just_gone = view.others().filter(|member| match &member.link {
+        let recently_failed = view.others().filter(|member| match &member.link {
             Some(LinkState::Refused { since } | LinkState::Unreachable { since, .. }) => {
                 since.elapsed() < NEWS_OF_DEATH
             }
             _ => false,
         });
-        just_gone
+        recently_failed
             .take(facts::MAX_GONE)
             .map(|member| (member.report.id.clone(), member.report.generation))
             .collect()
     }
 
-    /// Tells gossip what changed about us, and everyone live at once.
+    /// Writes the changed facts to chitchat and pushes them to peers.
     async fn publish(&mut self, facts: &Facts) {
         let values = facts::to_gossip(facts);
         if values == self.published {
@@ -331,12 +335,12 @@ impl Driver {
         let rules = &self.rules;
         self.chitchat
             .with_chitchat(|chitchat| {
-                let own = chitchat.self_node_state();
+                let local_state = chitchat.self_node_state();
                 for (key, value) in &values {
-                    own.set(key, value);
+                    local_state.set(key, value);
                 }
-                // Nobody can hear of the change before gossip's lock is released.
-                rules.set_own_version(own.max_version());
+                // Peers cannot see the change before chitchat's lock is released.
+                rules.set_own_version(local_state.max_version());
             })
             .await;
         let is_urgent = facts::is_urgent(&self.published, &values);
@@ -344,24 +348,24 @@ impl Driver {
         self.push(is_urgent);
     }
 
-    /// Gossips at once with everyone connected: or, of a change in a large fleet that can wait for gossip's own pace, with
-    /// the leader alone, since everyone may have such a change at the same time.
+    /// Gossips immediately with all connected peers. In a large fleet, a change that is not urgent goes only to the
+    /// leader, because all nodes may have such a change at the same time.
     fn push(&self, is_urgent: bool) {
         let view = Arc::clone(&self.view.borrow());
         let live = view.live_peers().map(|peer| peer.report.address);
         let is_large = view.members.len() > FULL_MESH;
-        let told: Vec<_> = if is_large && !is_urgent {
+        let targets: Vec<_> = if is_large && !is_urgent {
             let leader = view.leader().map(|(_, address)| address);
             leader.into_iter().collect()
         } else {
             live.collect()
         };
-        for address in self.links.begin_pushes(told.into_iter()) {
+        for address in self.links.begin_pushes(targets.into_iter()) {
             self.gossip_to(address);
         }
     }
 
-    /// Gossips with those who are connected and not known to chitchat, which has no other way to hear of them.
+    /// Gossips with connected peers that chitchat does not consider live, because it has no other way to discover them.
     async fn introduce(&self) {
         let live = self.chitchat.with_chitchat(|chitchat| {
             let addresses = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);

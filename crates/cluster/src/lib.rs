@@ -1,8 +1,11 @@
-//! Many agents as one: gossip over gRPC, membership, leadership, documents, store.
+//! Membership, leader election and document replication for a fleet of agents.
 //!
-//! A node joins with [`Cluster::start`] and then has a [`View`] of the fleet, the fleet's documents, and a way to
-//! [`write`](Cluster::write) them while it leads. The caller serves the returned [`PeerServer`] beside its other
-//! services, on one port, over [`hafleet_identity::Incoming`]:
+//! Nodes discover each other through gossip over gRPC and elect a leader. The leader writes revisions of opaque
+//! documents, and every node persists them in its [`Store`]. The crate does not interpret the documents.
+//!
+//! [`Cluster::start`] joins the fleet. The [`Cluster`] handle provides the current [`View`] of the members, the
+//! documents, and [`Cluster::write`] for the leader. The caller serves the returned [`PeerServer`] on the same port as
+//! its other services, over [`hafleet_identity::Incoming`]:
 //!
 //! ```no_run
 //! # async fn example(
@@ -17,17 +20,26 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The rules are pure, and a thin layer of tasks drives them:
+//! The protocol logic consists of state machines without network I/O, which a thin layer of tasks drives:
 //!
-//! | rules | tasks |
-//! |---|---|
-//! | [`leadership`]: who leads; `membership`: one look, from what is seen to what is decided and said | `driver`: gathers what is to be seen, shows and publishes |
-//! | [`mod@history`]: what becomes of a revision; the rules of `write`, `repair` and `gather` | their `Writer`, `Repairer` and `Gatherer`: the leader's pushes, everyone's catching up |
-//! | `succession`: what the others have to say before a node takes over | its `Successor`: asks them |
-//! | [`view`]: who is live | `links`, `gossip`: what is seen of others |
-//! | `facts`: gossip to reports and back | `exchange`: the protocol between agents |
+//! | Concern | Logic | Tasks and I/O |
+//! |---|---|---|
+//! | Leader election | [`leadership`], `membership` | `driver` |
+//! | Fast failover | `succession::rules` | `SuccessionRunner` |
+//! | Writes | [`mod@history`], `write::rules` | `Writer` |
+//! | Catching up | `repair::rules` | `Repairer` |
+//! | Conflict replication | `gather::rules` | `ConflictGatherer` |
+//! | Failure detection | [`view`] | `links`, `gossip` |
+//! | Peer protocol | `facts`, `exchange::handlers` | `exchange` |
 //!
-//! [`Store`] keeps what must survive. What the documents mean, and what a node does about them, is left to others.
+//! # Terms
+//!
+//! - A *generation* identifies one run of an agent, and increases at each start.
+//! - A node *claims* a term by announcing in gossip that it is the leader of that term.
+//! - A *promise* is a node's durable vote to accept writes from only one leader of a term, and from no earlier term.
+//! - The *origin* is the fleet's random identity. A document with a different origin is *foreign*.
+//! - A document's *texts* are attached files, which are stored and transferred separately from its body.
+//! - A *conflict* is a revision that was stored but is not an ancestor of the winning revision.
 
 #![cfg_attr(
     test,
@@ -74,10 +86,10 @@ pub mod view;
 mod vote;
 mod write;
 
-/// The rules as state machines, without tasks, wire, clock or disk: for simulations, which run whole fleets of them.
+/// The crate's state machines without tasks, network, clock or disk, for simulations of whole fleets.
 ///
-/// Time comes in with each call, storage is a [`Storage`](machines::Storage), and what is to be sent comes out as a value.
-/// The tasks of this crate drive the same code.
+/// The caller supplies the time and a [`Storage`](machines::Storage), and delivers the messages that the state machines
+/// return. This crate's tasks drive the same code.
 pub mod machines {
     pub use crate::clock::Clock;
     pub use crate::documents::{AdoptError, Documents, Gathered, Outcome};
@@ -97,13 +109,13 @@ pub mod machines {
     pub use crate::vote::TermVote;
     pub use crate::write::rules as write;
 
-    /// What a node says, and whom it follows, while its disk does not answer.
+    /// The behaviour of a node whose disk is unresponsive.
     pub mod hanging {
         pub use crate::hanging::{PATIENCE, follow, say};
     }
 }
 
-/// The generated half of the protocol between agents.
+/// The generated types and stubs of the peer protocol.
 #[allow(
     missing_docs,
     clippy::all,
@@ -130,5 +142,5 @@ pub use twin::find_twin;
 pub use view::{LinkState, Liveness, Member, SeedsShort, Side, Standing, View};
 pub use write::{Confirmed, Expect, Holding, WriteError, WriteRequest, Written};
 
-/// What a node answers its peers: to be added to the agent's tonic server.
+/// The gRPC service for peers, to be added to the agent's tonic server.
 pub type PeerServer = proto::peer_server::PeerServer<PeerService>;

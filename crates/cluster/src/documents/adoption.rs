@@ -1,4 +1,4 @@
-//! Revisions that come from other nodes: which of them enter the history, and which are conflicts.
+//! Adoption of revisions from peers, each of which either enters the history or becomes a conflict.
 
 use hafleet_model::{Document, DocumentKind, Header, Stamp};
 
@@ -8,17 +8,18 @@ use crate::history::{Adoption, History, Judgement, check_ancestry};
 use crate::store::{Change, ConflictReason, StoreError};
 use crate::terms::is_far_above;
 
-/// `stamp` is not in the history, another body bears its revision there.
-fn alarm(kind: DocumentKind, stamp: Stamp) {
+/// Logs that the history holds a different body under the same revision number.
+fn alarm(kind: DocumentKind, revision_id: Stamp) {
     if kind.is_observed() {
-        // Two leaders of one term that could not see each other have observed. Nobody has written anything.
-        tracing::info!(%kind, %stamp, "two bodies have the same revision number; keeping the other body");
+        // Two partitioned leaders of the same term both ran discovery. No user write is affected.
+        tracing::info!(%kind, stamp = %revision_id, "two bodies have the same revision number; keeping the other body");
     } else {
-        tracing::error!(%kind, %stamp, "two bodies have the same revision number");
+        tracing::error!(%kind, stamp = %revision_id, "two bodies have the same revision number");
     }
 }
 
-/// The header's parent and the ancestry's first must be the same, unless no ancestry was sent.
+/// Checks that the header's parent matches the first ancestor, if any was sent, and that only the first revision lacks
+/// a parent.
 fn check_parent(header: &Header, ancestry: &[Stamp]) -> Result<(), AdoptError> {
     let first = ancestry.first().copied();
     let is_root = header.stamp.revision.sequence == 1;
@@ -32,19 +33,19 @@ fn check_parent(header: &Header, ancestry: &[Stamp]) -> Result<(), AdoptError> {
 }
 
 impl Documents {
-    /// Takes in a revision that a peer keeps as a conflict, so that all nodes list it and can bring it back.
+    /// Stores a peer's conflict locally, so that every node can list and restore it.
     pub fn gather(&self, document: Document) -> Result<Gathered, StoreError> {
-        let (kind, stamp) = (document.kind(), document.stamp());
+        let (kind, revision_id) = (document.kind(), document.stamp());
         let history = self.lock_to_change(kind)?;
-        debug_assert!(document.lacking().is_empty(), "{stamp} is missing attached files");
-        if kind.is_observed() || history.contains(stamp) || self.is_conflict(kind, stamp) {
+        debug_assert!(document.lacking().is_empty(), "{revision_id} is missing attached files");
+        if kind.is_observed() || history.contains(revision_id) || self.is_conflict(kind, revision_id) {
             return Ok(Gathered::Known);
         }
-        let is_of_others = is_another(self.origin(), document.header().origin);
-        if !is_of_others && history.head().is_none_or(|head| head < stamp) {
+        let is_foreign = is_another(self.origin(), document.header().origin);
+        if !is_foreign && history.head().is_none_or(|head| head < revision_id) {
             return Ok(Gathered::Ahead);
         }
-        let reason = if history.diverges(stamp) {
+        let reason = if history.diverges(revision_id) {
             ConflictReason::Divergent
         } else {
             ConflictReason::Fork
@@ -57,8 +58,10 @@ impl Documents {
         Ok(Gathered::Kept)
     }
 
-    /// Takes in a revision from a peer. With `is_final` the ancestry is all that there is, and what it does not
-    /// prove to come before counts as lost.
+    /// Adopts a revision from a peer.
+    ///
+    /// If `is_final` is set, no longer ancestry is available, and local revisions that are not proven ancestors become
+    /// conflicts.
     pub fn adopt(
         &self,
         document: Document,
@@ -68,26 +71,26 @@ impl Documents {
         if !self.revocation_check.is_over() {
             return Err(AdoptError::NotVetted);
         }
-        let (kind, stamp) = (document.kind(), document.stamp());
+        let (kind, revision_id) = (document.kind(), document.stamp());
         if !document.lacking().is_empty() {
-            return Err(AdoptError::NotWhole(stamp));
+            return Err(AdoptError::NotWhole(revision_id));
         }
-        check_ancestry(stamp, ancestry)?;
+        check_ancestry(revision_id, ancestry)?;
         check_parent(document.header(), ancestry)?;
-        let known = self.highest_term()?;
-        if is_far_above(stamp.revision.term, known) {
-            return Err(AdoptError::FarTerm { stamp, known });
+        let highest_term = self.highest_term()?;
+        if is_far_above(revision_id.revision.term, highest_term) {
+            return Err(AdoptError::FarTerm { stamp: revision_id, known: highest_term });
         }
         let mut history = self.lock_to_change(kind)?;
         if self.is_of_another_fleet(&history, document.header(), ancestry) {
             return self.keep_of_another_fleet(document);
         }
-        let judged = if is_final {
-            history.judge_finally(stamp, ancestry)
+        let classification = if is_final {
+            history.judge_finally(revision_id, ancestry)
         } else {
-            history.judge(stamp, ancestry)
+            history.judge(revision_id, ancestry)
         };
-        match judged {
+        match classification {
             Judgement::Known => Ok(self.fill(document, &history)?),
             Judgement::NeedsAncestry => Ok(Outcome::NeedsAncestry),
             Judgement::Older => Ok(Outcome::Superseded),
@@ -113,21 +116,21 @@ impl Documents {
         let lost: Vec<_> = adoption
             .lost
             .into_iter()
-            .map(|stamp| match next.diverges(stamp) {
-                true => (stamp, ConflictReason::Divergent),
-                false => (stamp, ConflictReason::Fork),
+            .map(|revision_id| match next.diverges(revision_id) {
+                true => (revision_id, ConflictReason::Divergent),
+                false => (revision_id, ConflictReason::Fork),
             })
             .collect();
         let trimmed = next.trim(self.limit(kind));
-        let count = match kind.is_observed() {
+        let conflict_count = match kind.is_observed() {
             true => 0,
             false => lost.len(),
         };
-        for (stamp, _) in lost
+        for (revision_id, _) in lost
             .iter()
             .filter(|(_, reason)| *reason == ConflictReason::Divergent)
         {
-            alarm(kind, *stamp);
+            alarm(kind, *revision_id);
         }
         let change = Change {
             emptied: self.emptied(kind, &next, Some(&document)),
@@ -140,10 +143,10 @@ impl Documents {
         self.commit(kind, &change)?;
         *history = next;
         self.publish(kind, document);
-        Ok(Outcome::Adopted { lost: count })
+        Ok(Outcome::Adopted { lost: conflict_count })
     }
 
-    /// A revision of the history has come: its body may have been missing.
+    /// Stores the body of a revision that is already in the history, if the body was missing.
     fn fill(&self, document: Document, history: &History) -> Result<Outcome, StoreError> {
         let kind = document.kind();
         let is_missing = history.head() != Some(document.stamp())
@@ -165,14 +168,14 @@ impl Documents {
         reason: ConflictReason,
         outcome: Outcome,
     ) -> Result<Outcome, AdoptError> {
-        let (kind, stamp) = (document.kind(), document.stamp());
+        let (kind, revision_id) = (document.kind(), document.stamp());
         if kind.is_observed() {
-            tracing::info!(%kind, %stamp, "dropping a revision that lost to a later revision");
-        } else if !self.is_conflict(kind, stamp) {
+            tracing::info!(%kind, stamp = %revision_id, "dropping a revision that lost to a later revision");
+        } else if !self.is_conflict(kind, revision_id) {
             match reason {
-                ConflictReason::Divergent => alarm(kind, stamp),
+                ConflictReason::Divergent => alarm(kind, revision_id),
                 ConflictReason::Fork => {
-                    tracing::warn!(%kind, %stamp, "revision lost to a later revision; keeping it as a conflict");
+                    tracing::warn!(%kind, stamp = %revision_id, "revision lost to a later revision; keeping it as a conflict");
                 }
             }
             let change = Change {

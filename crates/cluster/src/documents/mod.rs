@@ -1,7 +1,7 @@
-//! The fleet's documents on this node: memory over store, changed by one rule.
+//! This node's replica of the fleet's documents: an in-memory cache over the store.
 //!
-//! Whatever brings a revision here, a leader's push or an own repair, goes through [`Documents::adopt`], and only the
-//! own writes of a leader through [`Documents::append`]. Calls block for the time of a sync.
+//! Every revision from a peer, whether pushed or fetched, goes through [`Documents::adopt`]. Only the leader's own
+//! writes use [`Documents::append`]. Methods may block on an fsync.
 
 mod adoption;
 mod origin;
@@ -32,77 +32,72 @@ pub(crate) use origin::is_another;
 
 use shelf::{Lost, Shelf, read_document};
 
-/// How many revisions are kept of what is observed: enough to look back, of bodies that may be large and change often.
+/// The history limit for observed documents (endpoints), whose bodies may be large and change often.
 const OBSERVED_HISTORY_LIMIT: usize = 50;
 
-/// What became of a revision that came from a peer.
+/// The result of adopting a revision from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is in the history now, as the newest.
+    /// The revision is now the newest in the history.
     Adopted {
-        /// How many own revisions became conflicts for it. Of what is observed none do: they are dropped.
+        /// The number of local revisions that became conflicts. Always 0 for observed documents, whose losing revisions
+        /// are dropped.
         lost: usize,
     },
-    /// It was in the history before.
+    /// The revision was already in the history.
     Known,
-    /// Older than the history and not in it; kept as a conflict where that can be told.
+    /// The revision is older than the head and not in the history. It is kept as a conflict unless it predates the
+    /// retained history.
     Superseded,
-    /// Another body under the same revision; kept as a conflict.
+    /// The history has a different body under the same revision number. The revision is kept as a conflict.
     Divergent,
-    /// Its ancestry is too short to tell.
+    /// The ancestry is too short to decide.
     NeedsAncestry,
-    /// It is of another fleet, and kept as a conflict.
+    /// The revision belongs to another fleet and is kept as a conflict.
     OtherFleet,
 }
 
-/// Why a revision was not taken in.
+/// An error from [`Documents::adopt`].
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
-    /// What is said to come before it cannot.
     #[error("invalid ancestry: {0}")]
     Ancestry(#[from] AncestryError),
-    /// Header and ancestry do not agree.
+    /// The header and the ancestry name different parents.
     #[error("the header's parent is {header:?}, but the ancestry starts with {ancestry:?}")]
     OtherParent {
-        /// What the header says.
         header: Option<Stamp>,
-        /// The newest of the ancestry.
         ancestry: Option<Stamp>,
     },
-    /// This node has just started, and does not know yet whom the fleet has thrown out.
+    /// This node has just started and does not have the revocation lists yet.
     #[error(
         "this node is starting and accepts no documents until it has the list of revoked certificates"
     )]
     NotVetted,
-    /// Its term cannot be true.
+    /// The revision's term is implausibly high.
     #[error(
         "{stamp} has an implausibly high term; the highest term known to this node is {known}"
     )]
     FarTerm {
-        /// The revision.
         stamp: Stamp,
-        /// The highest term that is known here.
         known: Term,
     },
-    /// Texts are missing that it has beside its body.
     #[error("{0} is incomplete: attached files are missing")]
     NotWhole(Stamp),
-    /// The disk refused.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// The documents of this node.
+/// This node's replica of all documents.
 #[derive(Debug)]
 pub struct Documents {
     store: Arc<dyn Storage>,
     clock: Clock,
     history_limit: usize,
     history_bytes: usize,
-    /// Held from a promise to what is stored under it.
+    /// Held from making a promise until the operation that depends on it has finished.
     promise: Mutex<()>,
     shelves: [Shelf; DocumentKind::ALL.len()],
-    /// Told whenever a newest revision changes.
+    /// Notified whenever a newest revision changes.
     changed: Arc<Notify>,
     trouble: Trouble,
     revocation_check: StartupRevocationCheck,
@@ -110,19 +105,19 @@ pub struct Documents {
     origin: Mutex<Option<Origin>>,
 }
 
-/// What became of a revision that a peer keeps as a conflict.
+/// The result of adopting a conflict from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gathered {
-    /// It is a conflict here too now.
+    /// The revision is now a conflict on this node too.
     Kept,
-    /// It was one, or is in the history.
+    /// The revision was already a conflict or in the history.
     Known,
-    /// The history here ends before it, so that it cannot be told yet.
+    /// The revision is ahead of the local history, so it cannot be classified yet.
     Ahead,
 }
 
 impl Documents {
-    /// Reads what the store has.
+    /// Loads all documents from `store`.
     pub fn load(
         store: Arc<dyn Storage>,
         clock: Clock,
@@ -131,7 +126,7 @@ impl Documents {
     ) -> Result<Self, StoreError> {
         let [spec, endpoints, overrides, secrets, blocks] =
             DocumentKind::ALL.map(|kind| Shelf::load(&*store, kind));
-        let shelves = [spec?, endpoints?, overrides?, secrets?, blocks?];
+        let caches = [spec?, endpoints?, overrides?, secrets?, blocks?];
         Ok(Self {
             origin: Mutex::new(store.origin()?),
             store,
@@ -139,35 +134,35 @@ impl Documents {
             history_limit,
             history_bytes: HISTORY_BYTES,
             promise: Mutex::default(),
-            shelves,
+            shelves: caches,
             changed,
             trouble: Trouble::default(),
             revocation_check: StartupRevocationCheck::default(),
         })
     }
 
-    /// Whether anything is taken from others.
+    /// Returns the gate that controls whether documents from peers are accepted.
     pub fn revocation_check(&self) -> &StartupRevocationCheck {
         &self.revocation_check
     }
 
-    /// The newest revision, and its successors.
+    /// Subscribes to the newest revision of a document.
     pub fn watch(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
         self.shelf(kind).newest.subscribe()
     }
 
-    /// The newest revision.
     pub fn newest(&self, kind: DocumentKind) -> Option<Arc<Document>> {
         self.shelf(kind).newest.borrow().clone()
     }
 
-    /// The stamp of the newest revision of each kind.
+    /// Returns the ID of each document's newest revision.
     pub fn heads(&self) -> Vec<(DocumentKind, Stamp)> {
         let newest = |kind| self.newest(kind).map(|document| (kind, document.stamp()));
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
-    /// `document` with the texts beside its body that are here already. Those of the newest revision are shared with it.
+    /// Adds the locally available attached files to `document`. Files of the newest revision are shared rather than
+    /// copied.
     pub fn complete(&self, document: Document) -> Result<Document, StoreError> {
         if document.lacking().is_empty() {
             return Ok(document);
@@ -180,7 +175,7 @@ impl Documents {
         shelf::complete(&*self.store, document)
     }
 
-    /// The text of that digest, which revisions of specs have beside their bodies.
+    /// Returns the content of a spec's attached file, by its digest.
     pub fn text(&self, digest: Digest) -> Result<Option<Arc<str>>, StoreError> {
         let newest = self.newest(DocumentKind::Spec);
         if let Some(text) = newest
@@ -189,19 +184,19 @@ impl Documents {
         {
             return Ok(Some(Arc::clone(text)));
         }
-        let mut found = Texts::default();
+        let mut texts = Texts::default();
         if let Some(text) = self.store.text(digest)? {
-            found.add(text);
+            texts.add(text);
         }
-        Ok(found.get(digest).cloned())
+        Ok(texts.get(digest).cloned())
     }
 
-    /// What comes before `stamp` in the history, newest first.
-    pub fn ancestry(&self, kind: DocumentKind, stamp: Stamp) -> Vec<Stamp> {
-        self.lock(kind).ancestry(stamp)
+    /// Returns the ancestors of a revision in the history, newest first.
+    pub fn ancestry(&self, kind: DocumentKind, revision_id: Stamp) -> Vec<Stamp> {
+        self.lock(kind).ancestry(revision_id)
     }
 
-    /// The headers that are held, newest first.
+    /// Returns the stored headers of the history, newest first.
     pub fn history(&self, kind: DocumentKind) -> Result<Vec<Header>, StoreError> {
         let records = self.store.history(kind)?;
         Ok(records
@@ -211,7 +206,7 @@ impl Documents {
             .collect())
     }
 
-    /// The revision `revision` of the history, when it is held.
+    /// Returns a revision from the history, if its body is stored.
     pub fn revision(
         &self,
         kind: DocumentKind,
@@ -224,111 +219,109 @@ impl Documents {
         self.read(record.and_then(|record| record.header))
     }
 
-    /// Exactly `stamp`, be it in the history or in conflict.
+    /// Returns the revision with this exact ID, from either the history or the conflicts.
     pub fn stamped(
         &self,
         kind: DocumentKind,
-        stamp: Stamp,
+        revision_id: Stamp,
     ) -> Result<Option<Document>, StoreError> {
         if let Some(document) = self
-            .revision(kind, stamp.revision)?
-            .filter(|document| document.stamp() == stamp)
+            .revision(kind, revision_id.revision)?
+            .filter(|document| document.stamp() == revision_id)
         {
             return Ok(Some(document));
         }
         let conflicts = self.conflicts(kind);
         let conflict = conflicts
             .iter()
-            .find(|conflict| conflict.header.stamp == stamp);
+            .find(|conflict| conflict.header.stamp == revision_id);
         self.read(conflict.map(|conflict| conflict.header.clone()))
     }
 
-    /// The revisions that lost, lowest first.
+    /// Returns the conflicts, lowest revision first.
     pub fn conflicts(&self, kind: DocumentKind) -> Arc<[Conflict]> {
         Arc::clone(&self.shelf(kind).lost.borrow().conflicts)
     }
 
-    /// Of each kind that has conflicts: a digest over which they are.
+    /// Returns a digest of the conflict IDs for each document that has conflicts.
     pub fn lost(&self) -> BTreeMap<DocumentKind, Digest> {
         let digest = |kind| Some((kind, self.shelf(kind).lost.borrow().digest?));
         DocumentKind::ALL.into_iter().filter_map(digest).collect()
     }
 
-    /// Whether `stamp` is in the history.
-    pub fn is_in_history(&self, kind: DocumentKind, stamp: Stamp) -> bool {
-        self.lock(kind).contains(stamp)
+    pub fn is_in_history(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
+        self.lock(kind).contains(revision_id)
     }
 
-    /// Whether `stamp` is in the history or a conflict.
-    pub fn is_known(&self, kind: DocumentKind, stamp: Stamp) -> bool {
-        self.lock(kind).contains(stamp) || self.is_conflict(kind, stamp)
+    /// Returns whether the revision is in the history or is a conflict.
+    pub fn is_known(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
+        self.lock(kind).contains(revision_id) || self.is_conflict(kind, revision_id)
     }
 
-    /// Whether `stamp` is a conflict.
-    pub fn is_conflict(&self, kind: DocumentKind, stamp: Stamp) -> bool {
+    pub fn is_conflict(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
         let conflicts = self.conflicts(kind);
         conflicts
             .iter()
-            .any(|conflict| conflict.header.stamp == stamp)
+            .any(|conflict| conflict.header.stamp == revision_id)
     }
 
-    /// Erases the bodies of revisions that are not the newest and for which `is_to_go` holds; how many went.
+    /// Erases the bodies that match `should_erase`, except the newest revision's, and returns their number.
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
-        is_to_go: fn(&str) -> bool,
+        should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
-        // No revision comes or goes meanwhile.
+        // The lock keeps revisions from being added or removed during the erasure.
         let history = self.lock_to_change(kind)?;
         let Some(newest) = history.head() else {
             return Ok(0);
         };
-        self.store.erase_bodies(kind, newest, is_to_go)
+        self.store.erase_bodies(kind, newest, should_erase)
     }
 
-    /// The stamps of the history whose bodies are yet to be fetched.
+    /// Returns the revisions in the history whose bodies have yet to be fetched.
     pub fn missing(&self, kind: DocumentKind) -> Result<Vec<Stamp>, StoreError> {
         let mut missing = self.shelf(kind).missing.lock();
         if let Some(missing) = &*missing {
             return Ok(missing.clone());
         }
         let records = self.store.history(kind)?.into_iter();
-        let without = records.filter(|record| record.header.is_none());
-        let found: Vec<_> = without.map(|record| record.stamp).collect();
-        Ok(missing.insert(found).clone())
+        let headerless = records.filter(|record| record.header.is_none());
+        let revision_ids: Vec<_> = headerless.map(|record| record.stamp).collect();
+        Ok(missing.insert(revision_ids).clone())
     }
 
-    /// Promises `leader` of `term` to store nothing for another one of that term or of an earlier one, and does `act`; or
-    /// gives the term above which it has to claim, since another was promised that before. Nothing comes between: whoever is
-    /// told under a promise what is newest here would otherwise not be told of what another leader has stored a moment
-    /// later, and counts as committed.
+    /// Promises `term` to `leader` and runs `action`. If an earlier promise prevents that, returns the term that
+    /// `leader` must exceed as the inner error.
+    ///
+    /// The promise and the action are atomic. Otherwise a new leader could read this node's heads just before the
+    /// previous leader stores a revision here and counts it as committed.
     ///
     /// # Errors
-    /// When the promise cannot be made durable.
+    /// Fails if the promise cannot be persisted.
     pub fn promised<T>(
         &self,
         (leader, term): (&NodeId, Term),
-        act: impl FnOnce() -> T,
+        action: impl FnOnce() -> T,
     ) -> Result<Result<T, Term>, StoreError> {
-        // It guards no data, so one left by a panic is as good as any.
-        let _held = self.promise.lock();
+        // The lock guards no data, so it remains usable after a panic.
+        let _guard = self.promise.lock();
         let highest = self.store.promise(term, leader)?;
         Ok(if highest > term {
             Err(highest)
         } else {
-            Ok(act())
+            Ok(action())
         })
     }
 
-    /// Writes the successor of the newest revision, as leader of `term`. `make` gets the stamp of the newest and
-    /// returns what follows it.
+    /// Appends the leader's own write. `build` receives the ID of the newest revision and returns its successor.
     pub fn append<E: From<StoreError>>(
         &self,
         kind: DocumentKind,
-        make: impl FnOnce(Option<Stamp>) -> Result<Document, E>,
+        build: impl FnOnce(Option<Stamp>) -> Result<Document, E>,
     ) -> Result<Arc<Document>, E> {
         let mut history = self.lock_to_change(kind)?;
-        let document = make(history.head())?;
+        let document = build(history.head())?;
         let mut next = history.clone();
         next.adopt(document.stamp(), &Adoption::default());
         let trimmed = next.trim(self.limit(kind));
@@ -343,7 +336,6 @@ impl Documents {
         Ok(self.publish(kind, document))
     }
 
-    /// How many revisions of `kind` are kept.
     fn limit(&self, kind: DocumentKind) -> usize {
         match kind.is_observed() {
             true => self.history_limit.min(OBSERVED_HISTORY_LIMIT),
@@ -351,12 +343,12 @@ impl Documents {
         }
     }
 
-    /// Why documents cannot be written down, as far as is known: none once one was, or when nothing was tried for a while.
+    /// Returns the reason why documents cannot be persisted, or `None` if the last write succeeded or was long ago.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.recent(self.clock.now())
     }
 
-    /// A change that changes nothing yet. Of what is observed no conflicts are kept.
+    /// Returns a change that only sets the timestamp and conflict limit. Observed documents retain no conflicts.
     fn change(&self, kind: DocumentKind) -> Change {
         let conflict_limit = match kind.is_observed() {
             true => 0,
@@ -369,36 +361,36 @@ impl Documents {
         }
     }
 
-    /// Writes `change` down, and shows what it made of the conflicts.
+    /// Persists `change` and refreshes the cached conflicts.
     fn commit(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
-        // What is large takes its time.
-        let begun = self.clock.now() + time_of(change);
-        self.trouble.begin(begun);
-        let written = self.store.change(kind, change);
-        self.trouble.note(&written, begun, self.clock.now());
-        let shelf = self.shelf(kind);
-        if written.is_err() {
-            shelf.is_doubtful.store(true, Ordering::Relaxed);
+        // A large change gets extra time before the disk is considered unresponsive.
+        let started_at = self.clock.now() + time_of(change);
+        self.trouble.begin(started_at);
+        let result = self.store.change(kind, change);
+        self.trouble.note(&result, started_at, self.clock.now());
+        let cache = self.shelf(kind);
+        if result.is_err() {
+            cache.is_doubtful.store(true, Ordering::Relaxed);
         }
-        shelf.note_missing(written.is_ok().then_some(change));
-        written?;
+        cache.note_missing(result.is_ok().then_some(change));
+        result?;
         self.note_lengths(kind, change);
-        let adds = !change.lost.is_empty() || change.conflict.is_some();
-        if !adds && shelf.lost.borrow().conflicts.is_empty() {
+        let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
+        if !adds_conflicts && cache.lost.borrow().conflicts.is_empty() {
             return Ok(());
         }
         match self.conflicts_in_room(kind) {
             Ok(conflicts) => {
-                shelf.lost.send_replace(Lost::of(conflicts));
+                cache.lost.send_replace(Lost::of(conflicts));
                 self.changed.notify_one();
             }
-            // What was written stands; the list is behind until the next change.
+            // The change is durable. The cached conflicts remain stale until the next change.
             Err(error) => tracing::error!(%kind, %error, "failed to read the conflicts"),
         }
         Ok(())
     }
 
-    /// The conflicts that the store has, after the lowest were dropped where they take too much room.
+    /// Drops the lowest conflicts that exceed the size limit, and returns the rest.
     fn conflicts_in_room(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         let mut conflicts = self.store.conflicts(kind)?;
         let dropped = self.too_many(kind, &conflicts);
@@ -440,40 +432,41 @@ impl Documents {
     }
 
     fn lock(&self, kind: DocumentKind) -> MutexGuard<'_, History> {
-        let shelf = self.shelf(kind);
-        debug_assert_eq!(shelf.kind, kind);
-        // A history is replaced whole after the store has it, so one left by a panic is still true.
-        shelf.history.lock()
+        let cache = self.shelf(kind);
+        debug_assert_eq!(cache.kind, kind);
+        // The history is only replaced as a whole, after the store has it, so it remains valid after a panic.
+        cache.history.lock()
     }
 
-    /// The history, to be changed. A change that failed as far as was known may have come down all the same: then what the disk
-    /// has is the truth, as it will be after a restart.
+    /// Locks the history for modification.
+    ///
+    /// A write that reported failure may still have reached the disk. In that case the cache is reloaded first, so that
+    /// it matches the state after a restart.
     fn lock_to_change(&self, kind: DocumentKind) -> Result<MutexGuard<'_, History>, StoreError> {
         let mut history = self.lock(kind);
-        let shelf = self.shelf(kind);
-        if shelf.is_doubtful.load(Ordering::Relaxed) {
-            let found = Shelf::load(&*self.store, kind)?;
-            *history = found.history.into_inner();
-            shelf.newest.send_replace(found.newest.borrow().clone());
-            shelf.lost.send_replace(found.lost.borrow().clone());
-            *shelf.lengths.lock() = found.lengths.into_inner();
-            shelf.is_doubtful.store(false, Ordering::Relaxed);
+        let cache = self.shelf(kind);
+        if cache.is_doubtful.load(Ordering::Relaxed) {
+            let reloaded = Shelf::load(&*self.store, kind)?;
+            *history = reloaded.history.into_inner();
+            cache.newest.send_replace(reloaded.newest.borrow().clone());
+            cache.lost.send_replace(reloaded.lost.borrow().clone());
+            *cache.lengths.lock() = reloaded.lengths.into_inner();
+            cache.is_doubtful.store(false, Ordering::Relaxed);
             self.changed.notify_one();
         }
         Ok(history)
     }
 
-    /// The highest term ever seen.
     pub fn highest_term(&self) -> Result<Term, StoreError> {
         self.store.highest_term()
     }
 
-    /// Makes `term` the highest ever seen, durably, unless a higher one is; returns the highest.
+    /// Durably raises the highest seen term to `term`, and returns the resulting highest term.
     pub fn raise_term(&self, term: Term) -> Result<Term, StoreError> {
         self.store.raise_term(term)
     }
 
-    /// As [`Documents::raise_term`], for a term that somebody else names. One that cannot be true changes nothing.
+    /// Like [`Documents::raise_term`], but for a term reported by another node. An implausibly high term is ignored.
     pub fn learn_term(&self, term: Term) -> Result<Term, StoreError> {
         let known = self.highest_term()?;
         if is_far_above(term, known) {
@@ -484,58 +477,58 @@ impl Documents {
     }
 }
 
-/// How long a failure to write is taken to last when nothing was tried since: longer than any pause of the repair.
+/// How long a write error is reported if no further write is attempted. Longer than the maximum repair backoff.
 const LASTS: Duration = Duration::from_secs(60);
 
-/// A disk that has taken so long over one document hangs.
+/// The duration of a single write after which the disk is considered unresponsive.
 const HANGS: Duration = Duration::from_secs(3);
 
-/// How much a disk writes in a second at least.
+/// The lowest write throughput expected of a healthy disk.
 const BYTES_PER_SECOND: usize = 16 * 1024 * 1024;
 
-/// How long a disk may take over the texts that `change` has beside a body, which may have megabytes.
+/// Returns the extra time allowed for writing the attached files in `change`, which may be many megabytes.
 fn time_of(change: &Change) -> Duration {
     let put = change.put.iter();
     let bytes: usize = put.map(|document| document.texts().bytes()).sum();
     Duration::from_secs(u64::try_from(bytes / BYTES_PER_SECOND).unwrap_or_default())
 }
 
-/// When a document could last not be written down, and why; nothing since one was.
+/// Tracks failed and unresponsive document writes.
 #[derive(Debug, Default)]
 struct Trouble {
+    /// The time and message of the last write's error, if it failed.
     last: Mutex<Option<(Instant, String)>>,
-    /// Since when each document that is being written has been waited for.
+    /// The start time of each write in progress.
     waiting: Mutex<Vec<Instant>>,
 }
 
 impl Trouble {
-    /// One is about to be written at `now`.
     fn begin(&self, now: Instant) {
-        let mut waiting = self.waiting.lock();
-        waiting.push(now);
+        let mut in_flight = self.waiting.lock();
+        in_flight.push(now);
     }
 
-    /// What became at `now` of writing the one that was begun at `begun`.
-    fn note(&self, written: &Result<(), StoreError>, begun: Instant, now: Instant) {
-        let mut waiting = self.waiting.lock();
-        if let Some(at) = waiting.iter().position(|since| *since == begun) {
-            waiting.remove(at);
+    /// Records the result of the write that started at `started_at`.
+    fn note(&self, result: &Result<(), StoreError>, started_at: Instant, now: Instant) {
+        let mut in_flight = self.waiting.lock();
+        if let Some(index) = in_flight.iter().position(|since| *since == started_at) {
+            in_flight.remove(index);
         }
-        drop(waiting);
-        let failure = written.as_ref().err();
+        drop(in_flight);
+        let failure = result.as_ref().err();
         *self.last.lock() = failure.map(|error| (now, error.to_string()));
     }
 
-    /// Why they cannot be, as far as is known at `now`.
+    /// Returns the reason why writes currently fail, if any.
     fn recent(&self, now: Instant) -> Option<String> {
-        let waiting = self.waiting.lock();
-        let mut waiting = waiting.iter();
-        if waiting.any(|since| now.saturating_duration_since(*since) > HANGS) {
+        let in_flight = self.waiting.lock();
+        let mut in_flight = in_flight.iter();
+        if in_flight.any(|since| now.saturating_duration_since(*since) > HANGS) {
             return Some(hanging::REASON.to_owned());
         }
-        let last = self.last.lock();
-        let (at, reason) = last.as_ref()?;
-        (now.saturating_duration_since(*at) < LASTS).then(|| reason.clone())
+        let last_error = self.last.lock();
+        let (failed_at, reason) = last_error.as_ref()?;
+        (now.saturating_duration_since(*failed_at) < LASTS).then(|| reason.clone())
     }
 }
 

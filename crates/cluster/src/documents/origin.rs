@@ -1,4 +1,5 @@
-//! Of which fleet the documents are. What comes from another one never gets into a history: it is kept as a conflict.
+//! Tracks the fleet identity of the local documents. A foreign revision never enters a history; it is kept as a
+//! conflict.
 
 use hafleet_model::{Document, DocumentKind, Header, Origin, Stamp};
 
@@ -6,28 +7,27 @@ use super::{AdoptError, Documents, Outcome};
 use crate::history::History;
 use crate::store::{Change, ConflictReason, StoreError};
 
-/// Whether both are known, and two fleets.
-pub(crate) fn is_another(one: Option<Origin>, other: Option<Origin>) -> bool {
-    one.zip(other).is_some_and(|(one, other)| one != other)
+/// Returns whether both identities are known and differ.
+pub(crate) fn is_another(left: Option<Origin>, right: Option<Origin>) -> bool {
+    left.zip(right).is_some_and(|(left, right)| left != right)
 }
 
 impl Documents {
-    /// The identity of the fleet whose documents these are, once a majority had stored it.
+    /// Returns the fleet identity, once a quorum is known to have stored it.
     pub fn origin(&self) -> Option<Origin> {
         *self.origin.lock()
     }
 
-    /// The identity that is written with what is written here: the fleet's, or as long as no majority is known to have stored
-    /// that, the one that the newest spec names.
+    /// Returns the identity to put in new revisions: the committed identity, or else the one in the newest spec.
     pub fn named_origin(&self) -> Option<Origin> {
         let spec = self.newest(DocumentKind::Spec);
         self.origin().or_else(|| spec?.header().origin)
     }
 
-    /// From now on these are the documents of the fleet `origin`, or of one that has none.
+    /// Persists the fleet identity of the local documents.
     ///
     /// # Errors
-    /// When that cannot be written down; it is not so then.
+    /// Fails if the store cannot be written, in which case the identity is unchanged.
     pub fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError> {
         self.store.set_origin(origin)?;
         *self.origin.lock() = origin;
@@ -35,45 +35,47 @@ impl Documents {
         Ok(())
     }
 
-    /// Whether `stamp` is kept as a conflict of another fleet.
-    pub fn is_of_others(&self, kind: DocumentKind, stamp: Stamp) -> bool {
-        let own = self.named_origin();
+    /// Returns whether the revision is stored as a conflict from another fleet.
+    pub fn is_of_others(&self, kind: DocumentKind, revision_id: Stamp) -> bool {
+        let local_origin = self.named_origin();
         let conflicts = self.conflicts(kind);
-        let mut same = conflicts
+        let mut matching = conflicts
             .iter()
-            .filter(|conflict| conflict.header.stamp == stamp);
-        same.any(|conflict| is_another(own, conflict.header.origin))
+            .filter(|conflict| conflict.header.stamp == revision_id);
+        matching.any(|conflict| is_another(local_origin, conflict.header.origin))
     }
 
-    /// Whether a revision is of another fleet than this node's. One that does not say of which it is, since an earlier version
-    /// wrote it or passed it on, is of another if all that came before it is known and none of that is in the history.
+    /// Returns whether a revision belongs to another fleet.
+    ///
+    /// A revision that an older agent wrote or relayed has no identity. It is foreign if its ancestry is complete and
+    /// shares nothing with the local history.
     pub(super) fn is_of_another_fleet(
         &self,
         history: &History,
         header: &Header,
         ancestry: &[Stamp],
     ) -> bool {
-        let Some(own) = self.origin() else {
+        let Some(local_origin) = self.origin() else {
             return false;
         };
         if history.contains(header.stamp) {
             return false;
         }
         if let Some(origin) = header.origin {
-            return origin != own;
+            return origin != local_origin;
         }
-        let first = ancestry.last().copied().unwrap_or(header.stamp);
+        let oldest = ancestry.last().copied().unwrap_or(header.stamp);
         history.head().is_some()
-            && first.revision.sequence == 1
-            && !ancestry.iter().any(|stamp| history.contains(*stamp))
+            && oldest.revision.sequence == 1
+            && !ancestry.iter().any(|revision_id| history.contains(*revision_id))
     }
 
-    /// Keeps a revision of another fleet as a conflict.
+    /// Stores a foreign revision as a conflict.
     pub(crate) fn keep_of_another_fleet(&self, document: Document) -> Result<Outcome, AdoptError> {
-        let (kind, stamp) = (document.kind(), document.stamp());
+        let (kind, revision_id) = (document.kind(), document.stamp());
         let origin = document.header().origin.unwrap_or(Origin::NONE);
-        if !kind.is_observed() && !self.is_conflict(kind, stamp) {
-            tracing::warn!(%kind, %stamp, %origin, "received a revision from another fleet; keeping it as a conflict");
+        if !kind.is_observed() && !self.is_conflict(kind, revision_id) {
+            tracing::warn!(%kind, stamp = %revision_id, %origin, "received a revision from another fleet; keeping it as a conflict");
             let change = Change {
                 conflict: Some((document.of_fleet(origin), ConflictReason::Fork)),
                 ..self.change(kind)
@@ -83,19 +85,16 @@ impl Documents {
         Ok(Outcome::OtherFleet)
     }
 
-    /// Gives up all documents for those of the fleet `origin`, or of one that has none: they become conflicts, as of another
-    /// fleet. What is interrupted is taken up by the next call.
-    ///
-    /// # Errors
-    /// When that cannot be written down.
+    /// Turns all local documents into foreign conflicts and adopts the identity `origin`. If it is interrupted, the
+    /// next call resumes the work.
     pub fn leave_for(&self, origin: Option<Origin>) -> Result<(), StoreError> {
-        let own = self.named_origin().unwrap_or(Origin::NONE);
+        let old_origin = self.named_origin().unwrap_or(Origin::NONE);
         for kind in DocumentKind::ALL {
             let mut history = self.lock_to_change(kind)?;
             let lost = history.stamps().iter();
             let change = Change {
-                lost: lost.map(|stamp| (*stamp, ConflictReason::Fork)).collect(),
-                lost_of: Some(own),
+                lost: lost.map(|revision_id| (*revision_id, ConflictReason::Fork)).collect(),
+                lost_of: Some(old_origin),
                 ..self.change(kind)
             };
             self.commit(kind, &change)?;

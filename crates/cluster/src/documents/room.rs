@@ -1,7 +1,7 @@
-//! How much room the bodies of a document take, and which of them go where it is too much.
+//! Size limits for stored revisions.
 //!
-//! A body may have megabytes, and a store that keeps a thousand of them is read whole when an agent starts. So there is a limit
-//! in bytes beside that in number. What is beyond it loses its body, and stays in history with its header.
+//! A body may be several megabytes, and the agent reads the whole store at startup, so the history is limited in bytes
+//! as well as in length. A revision beyond the limit loses its body but keeps its header.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ use crate::history::History;
 use crate::storage::Storage;
 use crate::store::{Conflict, StoreError};
 
-/// How large a revision is, in bytes.
+/// The size of a revision in bytes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Size {
     body: usize,
-    /// The texts beside its body.
+    /// The digest and size of each attached file.
     texts: Vec<(Digest, usize)>,
 }
 
@@ -29,33 +29,33 @@ impl Size {
         }
     }
 
-    /// Those of the revisions of `kind` whose bodies `store` has; `headers` are of all.
+    /// Reads the sizes of all revisions of `kind` whose bodies are stored. `headers` must cover all of these revisions.
     pub(super) fn read<'h>(
         store: &dyn Storage,
         kind: DocumentKind,
         headers: impl Iterator<Item = &'h Header>,
     ) -> Result<BTreeMap<Stamp, Self>, StoreError> {
         let bodies = store.body_lengths(kind)?.into_iter();
-        let sized = |(stamp, body)| {
+        let with_size = |(revision_id, body)| {
             (
-                stamp,
+                revision_id,
                 Self {
                     body,
                     texts: Vec::new(),
                 },
             )
         };
-        let mut sizes: BTreeMap<_, _> = bodies.map(sized).collect();
+        let mut sizes: BTreeMap<_, _> = bodies.map(with_size).collect();
         let mut headers = headers.filter(|header| !header.kept.is_empty()).peekable();
         if headers.peek().is_none() {
             return Ok(sizes);
         }
-        let lengths = store.text_lengths()?;
+        let text_lengths = store.text_lengths()?;
         for header in headers {
             if let Some(size) = sizes.get_mut(&header.stamp) {
-                let kept = header.kept.iter();
-                size.texts = kept
-                    .filter_map(|digest| Some((*digest, *lengths.get(digest)?)))
+                let digests = header.kept.iter();
+                size.texts = digests
+                    .filter_map(|digest| Some((*digest, *text_lengths.get(digest)?)))
                     .collect();
             }
         }
@@ -63,41 +63,44 @@ impl Size {
     }
 }
 
-/// Those of `stamps`, the oldest first, whose bodies do not fit into `limit` bytes beside those of all that are newer. The newest
-/// always fits. A text beside several bodies counts once, and not at all if the newest has it, which needs it anyway.
+/// Returns the revisions that do not fit in `limit` bytes together with all newer ones. `revision_ids` is ordered
+/// oldest first.
+///
+/// The newest revision always fits. A file attached to several revisions counts once, and not at all if the newest
+/// revision needs it.
 fn beyond<'s>(
-    stamps: &[Stamp],
+    revision_ids: &[Stamp],
     size: impl Fn(Stamp) -> Option<&'s Size>,
     limit: usize,
 ) -> Vec<Stamp> {
-    let mut taken = 0_usize;
+    let mut total_bytes = 0_usize;
     let mut counted = BTreeSet::new();
-    let mut beyond = Vec::new();
-    for (place, stamp) in stamps.iter().rev().enumerate() {
-        let Some(size) = size(*stamp) else {
+    let mut evicted = Vec::new();
+    for (age, revision_id) in revision_ids.iter().rev().enumerate() {
+        let Some(size) = size(*revision_id) else {
             continue;
         };
-        let new = size.texts.iter();
-        let new = new.filter(|(digest, _)| counted.insert(*digest));
-        let new: usize = new.map(|(_, length)| length).sum();
-        let new = if place > 0 { new } else { 0 };
-        taken = taken.saturating_add(size.body).saturating_add(new);
-        if place > 0 && taken > limit {
-            beyond.push(*stamp);
+        let added = size.texts.iter();
+        let added = added.filter(|(digest, _)| counted.insert(*digest));
+        let added: usize = added.map(|(_, length)| length).sum();
+        let added = if age > 0 { added } else { 0 };
+        total_bytes = total_bytes.saturating_add(size.body).saturating_add(added);
+        if age > 0 && total_bytes > limit {
+            evicted.push(*revision_id);
         }
     }
-    beyond
+    evicted
 }
 
 impl Documents {
-    /// Keeps so many bytes of each document's history, and so many of its conflicts.
+    /// Sets the size limit for each document's history, and separately for its conflicts.
     #[must_use]
     pub fn keeping(mut self, bytes: usize) -> Self {
         self.history_bytes = bytes;
         self
     }
 
-    /// Drops what is beyond the limits, which earlier versions did not know, and gives its room back to the machine.
+    /// Evicts revisions over the size limits, which older versions did not enforce, and compacts the store.
     pub(crate) fn make_room(&self) -> Result<(), StoreError> {
         let mut has_dropped = false;
         for kind in DocumentKind::ALL {
@@ -122,39 +125,39 @@ impl Documents {
         }
     }
 
-    /// The revisions of `history` whose bodies have to go, where that of `document` comes.
+    /// Returns the revisions in `history` whose bodies must be evicted once `document` is stored.
     pub(super) fn emptied(
         &self,
         kind: DocumentKind,
         history: &History,
         document: Option<&Document>,
     ) -> Vec<Stamp> {
-        let lengths = self.shelf(kind).lengths.lock();
-        let coming = document.map(|document| (document.stamp(), Size::of(document)));
-        let size = |stamp: Stamp| match &coming {
-            Some((coming, size)) if *coming == stamp => Some(size),
-            _ => lengths.get(&stamp),
+        let sizes = self.shelf(kind).lengths.lock();
+        let incoming = document.map(|document| (document.stamp(), Size::of(document)));
+        let size = |revision_id: Stamp| match &incoming {
+            Some((incoming, size)) if *incoming == revision_id => Some(size),
+            _ => sizes.get(&revision_id),
         };
         beyond(history.stamps(), size, self.history_bytes)
     }
 
-    /// The lowest of `conflicts` that have to go.
+    /// Returns the lowest `conflicts` that exceed the size limit.
     pub(super) fn too_many(&self, kind: DocumentKind, conflicts: &[Conflict]) -> Vec<Stamp> {
-        let lengths = self.shelf(kind).lengths.lock();
-        let stamps = conflicts.iter().map(|conflict| conflict.header.stamp);
-        let stamps: Vec<_> = stamps.collect();
-        beyond(&stamps, |stamp| lengths.get(&stamp), self.history_bytes)
+        let sizes = self.shelf(kind).lengths.lock();
+        let revision_ids = conflicts.iter().map(|conflict| conflict.header.stamp);
+        let revision_ids: Vec<_> = revision_ids.collect();
+        beyond(&revision_ids, |revision_id| sizes.get(&revision_id), self.history_bytes)
     }
 
-    /// Notes how long the bodies are that are there after `change`.
+    /// Updates the cached revision sizes after `change`.
     pub(super) fn note_lengths(&self, kind: DocumentKind, change: &Change) {
-        let mut lengths = self.shelf(kind).lengths.lock();
-        let come = change.put.iter();
-        let come = come.chain(change.conflict.iter().map(|(document, _)| document));
-        lengths.extend(come.map(|document| (document.stamp(), Size::of(document))));
-        let gone = change.trimmed.iter().chain(&change.emptied);
-        for stamp in gone.chain(&change.dropped) {
-            lengths.remove(stamp);
+        let mut sizes = self.shelf(kind).lengths.lock();
+        let added = change.put.iter();
+        let added = added.chain(change.conflict.iter().map(|(document, _)| document));
+        sizes.extend(added.map(|document| (document.stamp(), Size::of(document))));
+        let removed = change.trimmed.iter().chain(&change.emptied);
+        for revision_id in removed.chain(&change.dropped) {
+            sizes.remove(revision_id);
         }
     }
 }
@@ -166,40 +169,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_go_and_never_the_newest() {
-        let stamp = |sequence| Stamp {
+    fn evicts_oldest_but_never_newest() {
+        let revision_id = |sequence| Stamp {
             revision: Revision::new(Term(1), sequence),
             digest: Digest::of(b""),
         };
-        let stamps: Vec<_> = (1..=5).map(stamp).collect();
+        let revision_ids: Vec<_> = (1..=5).map(revision_id).collect();
         let size = Size {
             body: 10,
             texts: Vec::new(),
         };
-        let ten = |stamp: Stamp| (stamp.revision.sequence != 3).then_some(&size);
+        let size_of = |revision_id: Stamp| (revision_id.revision.sequence != 3).then_some(&size);
         assert_eq!(
-            beyond(&stamps, ten, 30),
-            [stamp(1)],
+            beyond(&revision_ids, size_of, 30),
+            [revision_id(1)],
             "the third body is already evicted"
         );
-        assert_eq!(beyond(&stamps, ten, 40), []);
-        assert_eq!(beyond(&stamps, ten, 5), [stamp(4), stamp(2), stamp(1)]);
+        assert_eq!(beyond(&revision_ids, size_of, 40), []);
+        assert_eq!(beyond(&revision_ids, size_of, 5), [revision_id(4), revision_id(2), revision_id(1)]);
     }
 
     #[test]
-    fn a_text_counts_once_for_all_that_have_it() {
-        let stamp = |sequence| Stamp {
+    fn shared_file_counts_once() {
+        let revision_id = |sequence| Stamp {
             revision: Revision::new(Term(1), sequence),
             digest: Digest::of(b""),
         };
-        let with = |text: &str| Size {
+        let with_text = |text: &str| Size {
             body: 1,
             texts: vec![(Digest::of(text.as_bytes()), 100)],
         };
-        let sizes = [with("old"), with("new"), with("new"), with("new")];
-        let stamps: Vec<_> = (0..4).map(stamp).collect();
-        let size = |stamp: Stamp| sizes.get(usize::try_from(stamp.revision.sequence).ok()?);
-        assert_eq!(beyond(&stamps, size, 103), [stamp(0)]);
-        assert_eq!(beyond(&stamps, size, 104), []);
+        let sizes = [with_text("old"), with_text("new"), with_text("new"), with_text("new")];
+        let revision_ids: Vec<_> = (0..4).map(revision_id).collect();
+        let size = |revision_id: Stamp| sizes.get(usize::try_from(revision_id.revision.sequence).ok()?);
+        assert_eq!(beyond(&revision_ids, size, 103), [revision_id(0)]);
+        assert_eq!(beyond(&revision_ids, size, 104), []);
     }
 }

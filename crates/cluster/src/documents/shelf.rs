@@ -1,4 +1,4 @@
-//! One kind of document in memory, as the store has it.
+//! The in-memory copy of one document's stored state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,63 +13,63 @@ use crate::history::History;
 use crate::storage::Storage;
 use crate::store::{Change, Conflict, HistoryRecord, StoreError};
 
-/// All that is held of one kind.
+/// The cached history, newest revision and conflicts of one document kind.
 #[derive(Debug)]
 pub(super) struct Shelf {
     pub(super) kind: DocumentKind,
     pub(super) history: Mutex<History>,
     pub(super) newest: watch::Sender<Option<Arc<Document>>>,
     pub(super) lost: watch::Sender<Lost>,
-    /// How large each revision is whose body is held.
+    /// The size of each revision whose body is stored.
     pub(super) lengths: Mutex<BTreeMap<Stamp, Size>>,
-    /// The revisions of the history of which only the stamp is known; none where the store has to be asked. Repair wants to know at each
-    /// change, and the history may be long.
+    /// The revisions of which only the ID is known, or `None` if the store must be queried. Cached because repair needs
+    /// the list on every change, and the history may be long.
     pub(super) missing: Mutex<Option<Vec<Stamp>>>,
-    /// Whether a change failed since it was read, so that the disk may have another history.
+    /// Whether a store write has failed since loading, so that the history on disk may differ.
     pub(super) is_doubtful: AtomicBool,
 }
 
 impl Shelf {
-    /// Notes what `change` makes of [`Self::missing`]; none is one that may have come down or not.
+    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may or may not have reached
+    /// the disk.
     pub(super) fn note_missing(&self, change: Option<&Change>) {
         let mut missing = self.missing.lock();
-        let simple = change.filter(|change| change.between.is_empty() && change.lost.is_empty());
-        match (simple, &mut *missing) {
-            (Some(change), Some(missing)) => missing.retain(|stamp| {
+        let simple_change = change.filter(|change| change.between.is_empty() && change.lost.is_empty());
+        match (simple_change, &mut *missing) {
+            (Some(change), Some(missing)) => missing.retain(|revision_id| {
                 let put = change.put.as_ref().map(Document::stamp);
-                put != Some(*stamp) && !change.trimmed.contains(stamp)
+                put != Some(*revision_id) && !change.trimmed.contains(revision_id)
             }),
             (_, missing) => *missing = None,
         }
     }
 
-    /// Reads what the store has.
     pub(super) fn load(store: &dyn Storage, kind: DocumentKind) -> Result<Self, StoreError> {
         let records = store.history(kind)?;
         let newest = records.last().and_then(|record| record.header.clone());
         let newest = newest.map_or(Ok(None), |header| read_document(store, header))?;
         let newest = newest.map(|newest| complete(store, newest)).transpose()?;
-        let lost = store.conflicts(kind)?;
+        let conflicts = store.conflicts(kind)?;
         let headers = records.iter().filter_map(|record| record.header.as_ref());
-        let headers = headers.chain(lost.iter().map(|conflict| &conflict.header));
-        let lengths = Size::read(store, kind, headers)?;
-        let stamps = records
+        let headers = headers.chain(conflicts.iter().map(|conflict| &conflict.header));
+        let sizes = Size::read(store, kind, headers)?;
+        let revision_ids = records
             .iter()
-            .map(|HistoryRecord { stamp, .. }| *stamp)
+            .map(|HistoryRecord { stamp: revision_id, .. }| *revision_id)
             .collect();
         Ok(Self {
             kind,
-            history: Mutex::new(History::new(stamps)),
+            history: Mutex::new(History::new(revision_ids)),
             newest: watch::Sender::new(newest.map(Arc::new)),
-            lost: watch::Sender::new(Lost::of(lost)),
-            lengths: Mutex::new(lengths),
+            lost: watch::Sender::new(Lost::of(conflicts)),
+            lengths: Mutex::new(sizes),
             missing: Mutex::default(),
             is_doubtful: AtomicBool::new(false),
         })
     }
 }
 
-/// The revisions that lost, lowest first, and a digest over which they are.
+/// A document's conflicts, lowest first, and a digest of their IDs.
 #[derive(Debug, Clone)]
 pub(super) struct Lost {
     pub(super) conflicts: Arc<[Conflict]>,
@@ -78,11 +78,11 @@ pub(super) struct Lost {
 
 impl Lost {
     pub(super) fn of(conflicts: Vec<Conflict>) -> Self {
-        let stamps: Vec<_> = conflicts
+        let revision_ids: Vec<_> = conflicts
             .iter()
             .map(|conflict| conflict.header.stamp.to_string())
             .collect();
-        let digest = (!stamps.is_empty()).then(|| Digest::of(stamps.join("\n").as_bytes()));
+        let digest = (!revision_ids.is_empty()).then(|| Digest::of(revision_ids.join("\n").as_bytes()));
         Self {
             conflicts: conflicts.into(),
             digest,
@@ -90,19 +90,19 @@ impl Lost {
     }
 }
 
-/// `document` with the texts that `store` has and it lacks.
+/// Adds the attached files that `document` lacks and `store` has.
 pub(super) fn complete(store: &dyn Storage, document: Document) -> Result<Document, StoreError> {
-    let mut found = Texts::default();
+    let mut texts = Texts::default();
     for digest in document.lacking() {
-        // One that is damaged is as good as missing.
+        // A corrupt file has a different digest, so it remains missing.
         if let Some(text) = store.text(digest)? {
-            found.add(text);
+            texts.add(text);
         }
     }
-    Ok(document.with(&found))
+    Ok(document.with(&texts))
 }
 
-/// A revision without the texts beside its body, where that is held.
+/// Reads a revision without its attached files. Returns `None` if the body is not stored.
 pub(super) fn read_document(
     store: &dyn Storage,
     header: Header,

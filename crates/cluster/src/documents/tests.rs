@@ -1,3 +1,5 @@
+//! Tests of appending, adopting and evicting revisions in a real store.
+//!
 use std::collections::BTreeMap;
 
 use hafleet_model::{Digest, Header, Origin, Revision};
@@ -20,13 +22,13 @@ fn after(parent: Option<Stamp>, term: u64, body: &str) -> Document {
 
 fn after_of(kind: DocumentKind, parent: Option<Stamp>, term: u64, body: &str) -> Document {
     let sequence = parent.map_or(0, |parent| parent.revision.sequence) + 1;
-    let stamp = Stamp {
+    let revision_id = Stamp {
         revision: Revision::new(Term(term), sequence),
         digest: Digest::of(body.as_bytes()),
     };
     let header = Header {
         kind,
-        stamp,
+        stamp: revision_id,
         parent,
         author: "ada".into(),
         comment: String::new(),
@@ -58,7 +60,7 @@ fn bodies(documents: &Documents) -> Vec<String> {
 }
 
 #[test]
-fn own_writes_make_a_line_that_survives() {
+fn appended_history_survives_reopening() {
     let directory = tempfile::tempdir().unwrap();
     {
         let documents = open(&directory, 10);
@@ -79,7 +81,7 @@ fn own_writes_make_a_line_that_survives() {
 }
 
 #[test]
-fn the_line_is_bounded() {
+fn history_length_is_bounded() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 3);
     let first = append(&documents, 1, "0");
@@ -91,13 +93,13 @@ fn the_line_is_bounded() {
 }
 
 #[test]
-fn the_losing_side_of_a_fork_is_kept_with_its_bodies() {
+fn losing_fork_is_kept_with_its_bodies() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let common = append(&documents, 1, "common");
     append(&documents, 1, "mine");
-    let theirs = after(Some(common.stamp()), 2, "theirs");
-    let outcome = documents.adopt(theirs, &[common.stamp()], false).unwrap();
+    let remote = after(Some(common.stamp()), 2, "theirs");
+    let outcome = documents.adopt(remote, &[common.stamp()], false).unwrap();
     assert_eq!(outcome, Outcome::Adopted { lost: 1 });
     drop(documents);
 
@@ -114,7 +116,7 @@ fn the_losing_side_of_a_fork_is_kept_with_its_bodies() {
 }
 
 #[test]
-fn the_losing_side_of_a_fork_of_endpoints_is_dropped() {
+fn losing_fork_of_endpoints_is_dropped() {
     let kind = DocumentKind::Endpoints;
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
@@ -124,15 +126,15 @@ fn the_losing_side_of_a_fork_of_endpoints_is_dropped() {
         });
         appended.unwrap().stamp()
     };
-    let (common, mine) = (append("common"), append("mine"));
-    let theirs = after_of(kind, Some(common), 2, "theirs");
-    let outcome = documents.adopt(theirs, &[common], false).unwrap();
+    let (common, local) = (append("common"), append("mine"));
+    let remote = after_of(kind, Some(common), 2, "theirs");
+    let outcome = documents.adopt(remote, &[common], false).unwrap();
     assert_eq!(outcome, Outcome::Adopted { lost: 0 });
     assert_eq!(documents.newest(kind).unwrap().body(), "theirs");
     assert!(documents.conflicts(kind).is_empty() && documents.lost().is_empty());
-    assert!(documents.stamped(kind, mine).unwrap().is_none());
+    assert!(documents.stamped(kind, local).unwrap().is_none());
 
-    // Neither what a peer of an earlier version keeps, nor what comes late, is a conflict.
+    // Neither a conflict retained by an older peer nor a late revision becomes a conflict here.
     let late = after_of(kind, Some(common), 1, "mine");
     assert_eq!(documents.gather(late.clone()).unwrap(), Gathered::Known);
     documents.adopt(late, &[common], false).unwrap();
@@ -140,7 +142,7 @@ fn the_losing_side_of_a_fork_of_endpoints_is_dropped() {
 }
 
 #[test]
-fn a_gap_is_bridged_at_once_and_filled_later() {
+fn gap_is_adopted_immediately_and_backfilled_later() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let one = append(&documents, 1, "one");
@@ -161,26 +163,26 @@ fn a_gap_is_bridged_at_once_and_filled_later() {
 }
 
 #[test]
-fn two_bodies_under_one_revision_are_both_kept() {
+fn divergent_bodies_are_both_kept() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let mine = append(&documents, 1, "ours");
-    let theirs = after(None, 1, "theirs");
-    assert!(theirs.stamp() < mine.stamp());
+    let local = append(&documents, 1, "ours");
+    let remote = after(None, 1, "theirs");
+    assert!(remote.stamp() < local.stamp());
     assert_eq!(
-        documents.adopt(theirs.clone(), &[], false).unwrap(),
+        documents.adopt(remote.clone(), &[], false).unwrap(),
         Outcome::Divergent
     );
     assert_eq!(
-        documents.adopt(theirs.clone(), &[], false).unwrap(),
+        documents.adopt(remote.clone(), &[], false).unwrap(),
         Outcome::Divergent
     );
     assert_eq!(documents.newest(KIND).unwrap().body(), "ours");
     assert_eq!(documents.conflicts(KIND).len(), 1);
-    // The next revision decides between them.
-    let next = after(Some(theirs.stamp()), 2, "next");
+    // The next revision's ancestry selects the winner.
+    let next = after(Some(remote.stamp()), 2, "next");
     assert_eq!(
-        documents.adopt(next, &[theirs.stamp()], false).unwrap(),
+        documents.adopt(next, &[remote.stamp()], false).unwrap(),
         Outcome::Adopted { lost: 1 }
     );
     assert_eq!(bodies(&documents), ["next", "theirs"]);
@@ -197,18 +199,18 @@ fn two_bodies_under_one_revision_are_both_kept() {
 }
 
 #[test]
-fn the_greater_of_two_bodies_under_one_revision_takes_the_place_of_the_lesser() {
+fn greater_digest_wins_a_divergent_revision() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let mine = append(&documents, 1, "mine");
-    let theirs = after(None, 1, "theirs");
+    let local = append(&documents, 1, "mine");
+    let remote = after(None, 1, "theirs");
     assert_eq!(
-        documents.gather(theirs.clone()).unwrap(),
+        documents.gather(remote.clone()).unwrap(),
         Gathered::Ahead,
         "the revision should become the head, not a conflict"
     );
     assert_eq!(
-        documents.adopt(theirs, &[], false).unwrap(),
+        documents.adopt(remote, &[], false).unwrap(),
         Outcome::Adopted { lost: 1 }
     );
     assert_eq!(bodies(&documents), ["theirs"]);
@@ -217,15 +219,15 @@ fn the_greater_of_two_bodies_under_one_revision_takes_the_place_of_the_lesser() 
     let documents = open(&directory, 10);
     assert_eq!(bodies(&documents), ["theirs"]);
     let conflicts = documents.conflicts(KIND);
-    let kept: Vec<_> = conflicts
+    let stored: Vec<_> = conflicts
         .iter()
         .map(|conflict| (conflict.header.stamp, conflict.reason))
         .collect();
-    assert_eq!(kept, [(mine.stamp(), ConflictReason::Divergent)]);
+    assert_eq!(stored, [(local.stamp(), ConflictReason::Divergent)]);
 }
 
 #[test]
-fn conflicts_of_peers_are_gathered_and_bounded() {
+fn peer_conflicts_are_adopted_and_bounded() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 3);
     let lost: Vec<_> = (1..=5)
@@ -236,19 +238,19 @@ fn conflicts_of_peers_are_gathered_and_bounded() {
         Gathered::Ahead,
         "the history is still empty"
     );
-    let mine = append(&documents, 5, "mine");
-    assert_eq!(documents.gather(mine).unwrap(), Gathered::Known);
+    let local = append(&documents, 5, "mine");
+    assert_eq!(documents.gather(local).unwrap(), Gathered::Known);
     assert!(documents.lost().is_empty());
-    for one in &lost {
-        assert_eq!(documents.gather(one.clone()).unwrap(), Gathered::Kept);
-        assert_eq!(documents.gather(one.clone()).unwrap(), Gathered::Known);
+    for document in &lost {
+        assert_eq!(documents.gather(document.clone()).unwrap(), Gathered::Kept);
+        assert_eq!(documents.gather(document.clone()).unwrap(), Gathered::Known);
     }
     let digest = documents.lost();
     drop(documents);
 
     let documents = open(&directory, 3);
     assert_eq!(documents.lost(), digest);
-    let kept: Vec<_> = documents
+    let stored: Vec<_> = documents
         .conflicts(KIND)
         .iter()
         .map(|conflict| (conflict.header.stamp, conflict.reason))
@@ -258,14 +260,14 @@ fn conflicts_of_peers_are_gathered_and_bounded() {
         (lost[3].stamp(), ConflictReason::Fork),
         (lost[4].stamp(), ConflictReason::Divergent),
     ];
-    assert_eq!(kept, expected);
+    assert_eq!(stored, expected);
     let body = documents.stamped(KIND, lost[2].stamp()).unwrap().unwrap();
     assert_eq!(body.body(), "lost 3");
     assert!(documents.stamped(KIND, lost[0].stamp()).unwrap().is_none());
 }
 
 #[test]
-fn a_header_that_contradicts_its_ancestry_is_refused() {
+fn header_contradicting_its_ancestry_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let one = after(None, 1, "one");
@@ -280,21 +282,21 @@ fn a_header_that_contradicts_its_ancestry_is_refused() {
 }
 
 #[test]
-fn watchers_see_each_newest_revision() {
+fn watchers_see_new_revisions() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let mut watched = documents.watch(KIND);
-    assert!(watched.borrow_and_update().is_none());
+    let mut receiver = documents.watch(KIND);
+    assert!(receiver.borrow_and_update().is_none());
     append(&documents, 1, "one");
-    assert!(watched.has_changed().unwrap());
-    assert_eq!(watched.borrow_and_update().as_ref().unwrap().body(), "one");
+    assert!(receiver.has_changed().unwrap());
+    assert_eq!(receiver.borrow_and_update().as_ref().unwrap().body(), "one");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 24, ..ProptestConfig::default() })]
 
-    /// Two leaders write on two nodes, each hears of some of the other's revisions: whatever was acknowledged
-    /// anywhere is still held there, in the history or among the conflicts, with its body (I4).
+    /// Two leaders write on separate nodes and occasionally adopt each other's revisions. Every acknowledged revision
+    /// must remain on its node with its body, in the history or as a conflict (I4).
     #[test]
     fn no_acknowledged_revision_is_lost(steps in prop::collection::vec((0..2_usize, any::<bool>()), 1..14)) {
         let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -322,48 +324,48 @@ proptest! {
 }
 
 #[test]
-fn what_another_fleet_has_written_becomes_a_conflict_however_high_it_is() {
+fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let (ours, theirs) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
-    let same = append(&documents, 1, "the same text in both");
-    let own = append(&documents, 1, "ours");
-    documents.set_origin(Some(ours)).unwrap();
-    let higher = after(Some(same.stamp()), 7, "theirs").of_fleet(theirs);
+    let (local_origin, foreign_origin) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
+    let common = append(&documents, 1, "the same text in both");
+    let local = append(&documents, 1, "ours");
+    documents.set_origin(Some(local_origin)).unwrap();
+    let higher = after(Some(common.stamp()), 7, "theirs").of_fleet(foreign_origin);
     for is_final in [false, true] {
-        let met = documents.adopt(higher.clone(), &[same.stamp()], is_final);
-        assert_eq!(met.unwrap(), Outcome::OtherFleet);
+        let outcome = documents.adopt(higher.clone(), &[common.stamp()], is_final);
+        assert_eq!(outcome.unwrap(), Outcome::OtherFleet);
     }
-    // An earlier version does not say of which fleet it is: then what came before it does.
-    let unnamed = after(None, 8, "from an old agent");
-    let met = documents.adopt(unnamed.clone(), &[], false).unwrap();
-    assert_eq!(met, Outcome::OtherFleet);
-    assert_eq!(documents.newest(KIND).unwrap().stamp(), own.stamp());
+    // An older agent sends no fleet identity, so the ancestry decides.
+    let without_origin = after(None, 8, "from an old agent");
+    let outcome = documents.adopt(without_origin.clone(), &[], false).unwrap();
+    assert_eq!(outcome, Outcome::OtherFleet);
+    assert_eq!(documents.newest(KIND).unwrap().stamp(), local.stamp());
     assert!(documents.is_of_others(KIND, higher.stamp()));
-    assert!(documents.is_of_others(KIND, unnamed.stamp()));
-    let next = after(Some(own.stamp()), 9, "by an old agent of ours");
-    let adopted = documents.adopt(next, &[own.stamp(), same.stamp()], false);
+    assert!(documents.is_of_others(KIND, without_origin.stamp()));
+    let next = after(Some(local.stamp()), 9, "by an old agent of ours");
+    let adopted = documents.adopt(next, &[local.stamp(), common.stamp()], false);
     assert_eq!(adopted.unwrap(), Outcome::Adopted { lost: 0 });
 }
 
 #[test]
-fn who_joins_another_fleet_keeps_what_it_had_as_conflicts_and_takes_what_is_lower() {
+fn switching_fleets_keeps_old_documents_as_conflicts() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let (theirs, own) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
-    let tried = append(&documents, 7, "tried");
-    documents.set_origin(Some(own)).unwrap();
-    let first = after(None, 1, "first").of_fleet(theirs);
+    let (new_origin, old_origin) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
+    let standalone = append(&documents, 7, "tried");
+    documents.set_origin(Some(old_origin)).unwrap();
+    let first = after(None, 1, "first").of_fleet(new_origin);
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
         Outcome::OtherFleet
     );
-    documents.leave_for(Some(theirs)).unwrap();
+    documents.leave_for(Some(new_origin)).unwrap();
     assert!(documents.newest(KIND).is_none());
     drop(documents);
 
     let documents = open(&directory, 10);
-    assert_eq!(documents.origin(), Some(theirs));
+    assert_eq!(documents.origin(), Some(new_origin));
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
         Outcome::Adopted { lost: 0 }
@@ -371,28 +373,28 @@ fn who_joins_another_fleet_keeps_what_it_had_as_conflicts_and_takes_what_is_lowe
     assert_eq!(bodies(&documents), ["first"]);
     let conflicts = documents.conflicts(KIND);
     assert_eq!(conflicts.len(), 1, "the adopted revision is no longer a conflict");
-    assert_eq!(conflicts[0].header.stamp, tried.stamp());
-    assert_eq!(conflicts[0].header.origin, Some(own));
-    // Others gather it, though it is above all that they have.
+    assert_eq!(conflicts[0].header.stamp, standalone.stamp());
+    assert_eq!(conflicts[0].header.origin, Some(old_origin));
+    // Other nodes adopt the conflict although it is higher than their head.
     let other = tempfile::tempdir().unwrap();
     let other = open(&other, 10);
     other.adopt(first, &[], true).unwrap();
-    other.set_origin(Some(theirs)).unwrap();
-    let tried = documents.stamped(KIND, tried.stamp()).unwrap().unwrap();
-    assert_eq!(other.gather(tried).unwrap(), Gathered::Kept);
+    other.set_origin(Some(new_origin)).unwrap();
+    let standalone = documents.stamped(KIND, standalone.stamp()).unwrap().unwrap();
+    assert_eq!(other.gather(standalone).unwrap(), Gathered::Kept);
 }
 
 #[test]
-fn old_bodies_go_where_they_take_too_much_room_and_the_newest_never() {
+fn size_limit_evicts_old_bodies_but_never_the_newest() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10).keeping(250);
-    let long = |letter: &str| letter.repeat(100);
-    let first = append(&documents, 1, &long("a"));
+    let long_body = |letter: &str| letter.repeat(100);
+    let first = append(&documents, 1, &long_body("a"));
     for letter in ["b", "c"] {
-        append(&documents, 1, &long(letter));
+        append(&documents, 1, &long_body(letter));
     }
-    let held = |documents: &Documents, stamp| documents.stamped(KIND, stamp).unwrap().is_some();
-    assert!(!held(&documents, first.stamp()));
+    let is_stored = |documents: &Documents, revision_id| documents.stamped(KIND, revision_id).unwrap().is_some();
+    assert!(!is_stored(&documents, first.stamp()));
     assert_eq!(
         documents.history(KIND).unwrap().len(),
         3,
@@ -403,32 +405,32 @@ fn old_bodies_go_where_they_take_too_much_room_and_the_newest_never() {
         "an evicted body is not fetched again"
     );
     let huge = append(&documents, 1, &"d".repeat(1000));
-    assert!(held(&documents, huge.stamp()));
-    // Whoever wrote without knowledge of all that makes conflicts of it, and the highest of them stay.
-    let theirs = after(None, 2, "theirs");
-    documents.adopt(theirs, &[], true).unwrap();
+    assert!(is_stored(&documents, huge.stamp()));
+    // An unrelated revision turns the whole history into conflicts, of which only the highest keeps its body.
+    let remote = after(None, 2, "theirs");
+    documents.adopt(remote, &[], true).unwrap();
     let conflicts = documents.conflicts(KIND);
-    let kept: Vec<_> = conflicts
+    let conflict_ids: Vec<_> = conflicts
         .iter()
         .map(|conflict| conflict.header.stamp)
         .collect();
-    assert!(kept.contains(&huge.stamp()) && held(&documents, huge.stamp()));
+    assert!(conflict_ids.contains(&huge.stamp()) && is_stored(&documents, huge.stamp()));
     assert!(conflicts.iter().all(|conflict| {
-        conflict.header.stamp == huge.stamp() || !held(&documents, conflict.header.stamp)
+        conflict.header.stamp == huge.stamp() || !is_stored(&documents, conflict.header.stamp)
     }));
     drop(documents);
 
-    // An earlier version knew no such limit.
+    // An older version did not enforce the size limit.
     let documents = open(&directory, 10);
     for letter in ["e", "f", "g"] {
-        append(&documents, 3, &long(letter));
+        append(&documents, 3, &long_body(letter));
     }
     drop(documents);
     let documents = open(&directory, 10).keeping(250);
     documents.make_room().unwrap();
     let history = documents.history(KIND).unwrap();
-    let held = history
+    let stored = history
         .iter()
-        .filter(|header| held(&documents, header.stamp));
-    assert_eq!(held.count(), 2);
+        .filter(|header| is_stored(&documents, header.stamp));
+    assert_eq!(stored.count(), 2);
 }
