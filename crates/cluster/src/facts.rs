@@ -109,7 +109,7 @@ pub(crate) enum FactsError {
     BadNode(#[from] hafleet_model::NameError),
     #[error("{key} is missing")]
     Missing { key: &'static str },
-    #[error("{key} cannot be read: {reason}")]
+    #[error("invalid {key}: {reason}")]
     BadValue { key: String, reason: String },
 }
 
@@ -468,7 +468,7 @@ fn optional_text(key: &str, value: &str) -> Result<Option<String>, FactsError> {
 fn held(key: &str, value: &str) -> Result<Stamp, FactsError> {
     let stamp: Stamp = from_json(key, value)?;
     if stamp.revision.term > MAX_TERM {
-        return Err(bad(key, "the term is out of bounds"));
+        return Err(bad(key, "the term is out of range"));
     }
     Ok(stamp)
 }
@@ -476,7 +476,7 @@ fn held(key: &str, value: &str) -> Result<Stamp, FactsError> {
 fn term(value: &str) -> Result<Term, FactsError> {
     let term = Term(parse::<u64>(CLAIM, value)?);
     if term > MAX_TERM {
-        Err(bad(CLAIM, "the term is out of bounds"))
+        Err(bad(CLAIM, "the term is out of range"))
     } else {
         Ok(term)
     }
@@ -484,7 +484,7 @@ fn term(value: &str) -> Result<Term, FactsError> {
 
 fn text(key: &str, value: &str) -> Result<String, FactsError> {
     if value.len() > MAX_VALUE_LEN {
-        Err(bad(key, "it is too long"))
+        Err(bad(key, "too long"))
     } else {
         Ok(value.to_owned())
     }

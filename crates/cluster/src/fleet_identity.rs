@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(
             judge(one, &[], &[other, other], 5),
             Verdict::Stay,
-            "two are missing"
+            "two nodes are down"
         );
     }
 
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(
             judge(empty, &[], &[named], 3),
             Verdict::Stay,
-            "who knows who that is"
+            "a single peer is not enough evidence"
         );
         assert_eq!(judge(empty, &[], &[named, named], 3), Verdict::Learn(a));
         let apart = of(None, spec(3, 3));
@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(
             scene(None, spec(9, 9), &[later], 3),
             Verdict::Stay,
-            "one is missing"
+            "one node is down"
         );
         // A majority has the same, and nobody has yet written down that it is the fleet's.
         let same = of(None, spec(1, 1));

@@ -109,6 +109,6 @@ mod tests {
         let alone = look(&[2, 3], &[], &[]);
         assert_eq!(alone.seeds_short.unwrap().of, 3);
         assert_eq!(alone.unmet_seeds.len(), 2);
-        assert!(look(&[], &[], &[]).seeds_short.is_none(), "a fleet of one");
+        assert!(look(&[], &[], &[]).seeds_short.is_none(), "a single-node fleet");
     }
 }

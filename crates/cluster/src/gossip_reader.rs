@@ -107,7 +107,7 @@ impl GossipReader {
         );
         // Normal for a node of which only the heartbeat has come so far.
         let facts = facts.inspect_err(
-            |error| tracing::trace!(node = ?id, %error, "gossip of a node is no report"),
+            |error| tracing::trace!(node = ?id, %error, "gossip state is not a valid report"),
         );
         let facts = facts.ok().map(Arc::new);
         self.parsed.insert(id.clone(), (version, facts.clone()));

@@ -14,7 +14,7 @@ use crate::view::Standing;
 /// How long a look may wait for the disk before others are told.
 pub const PATIENCE: Duration = Duration::from_secs(2);
 /// What they are told.
-pub(crate) const REASON: &str = "the disk of the agent's store does not answer";
+pub(crate) const REASON: &str = "the disk that holds the agent's store is not responding";
 
 /// What a node says while its disk hangs, where `said` is what it said last. It claims nothing, or others would wait for a
 /// leader that can write nothing.

@@ -44,7 +44,7 @@ pub struct Adoption {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AncestryError {
     /// Not in order.
-    #[error("{earlier} cannot come right before {later}")]
+    #[error("{earlier} cannot be the parent of {later}")]
     OutOfOrder {
         /// The one that is said to be the parent.
         earlier: Stamp,
@@ -55,7 +55,7 @@ pub enum AncestryError {
     #[error("a revision has sequence 0")]
     SequenceZero,
     /// The first of a history has no parent.
-    #[error("{first} is the first of its history, and yet something is said to come before it")]
+    #[error("{first} is the first revision of its history, but has a parent")]
     BeforeTheFirst {
         /// The revision with sequence 1.
         first: Stamp,

@@ -14,16 +14,16 @@ use crate::terms::is_far_above;
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     /// It has promised another leader not to: who wants to write here has to claim a term above this one.
-    #[error("this node knows term {0}")]
+    #[error("this node has already seen term {0}")]
     LaterTerm(Term),
     /// It does not hold that revision.
-    #[error("this node does not hold that revision")]
+    #[error("revision not found on this node")]
     NotFound,
     /// It takes nothing yet.
     #[error("{}", AdoptError::NotVetted)]
     NotVetted,
     /// What it knows may be outdated.
-    #[error("this agent was stalled, and looks around first")]
+    #[error("this agent stalled and is refreshing its view of the fleet")]
     Stalled,
     /// What came makes no sense.
     #[error("{0}")]
@@ -82,7 +82,7 @@ pub fn store(
     let Leader { id, term, origin } = leader;
     if document.revision().term > term {
         return Err(Refusal::Invalid(
-            "the revision is of a later term than its leader".to_owned(),
+            "the revision's term is higher than its leader's term".to_owned(),
         ));
     }
     check_term(documents, term)?;
@@ -99,7 +99,7 @@ pub fn store(
             AdoptError::Store(error) => Refusal::Store(error),
             other => Refusal::Invalid(other.to_string()),
         })?;
-    tracing::debug!(%kind, %stamp, %term, ?outcome, "a revision was pushed");
+    tracing::debug!(%kind, %stamp, %term, ?outcome, "received a pushed revision");
     Ok(outcome)
 }
 
@@ -108,7 +108,7 @@ fn check_term(documents: &Documents, term: Term) -> Result<(), Refusal> {
     let known = documents.highest_term()?;
     match is_far_above(term, known) {
         true => Err(Refusal::Invalid(format!(
-            "term {term} is far above all that this node knows, the highest of which is {known}"
+            "term {term} is implausibly high; the highest term known to this node is {known}"
         ))),
         false => Ok(()),
     }

@@ -18,22 +18,22 @@ use crate::proto::store_part::Content;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AskError {
     /// Nothing came in time. What was asked may have been done.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
     /// It has promised another leader not to, and takes nothing before a term above this one.
-    #[error("it knows term {0}")]
+    #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
     /// It does not hold what was asked for.
-    #[error("it does not hold that")]
+    #[error("not found on the peer")]
     NotFound,
     /// It cannot answer now, in its own words: it has just started, or is stopping.
     #[error("{0}")]
     Unavailable(String),
     /// Something else, in its own words. What was asked may have been done.
-    #[error("it failed: {0}")]
+    #[error("request failed: {0}")]
     Failed(String),
     /// Its answer is no answer.
-    #[error("its answer makes no sense: {0}")]
+    #[error("invalid response: {0}")]
     Nonsense(String),
 }
 
@@ -195,7 +195,7 @@ impl Peer {
         if document.kind() != kind || stamp.is_some_and(|stamp| stamp != document.stamp()) {
             return Err(WireError::Bad {
                 field: "document",
-                reason: "another one was asked for".into(),
+                reason: "not the requested revision".into(),
             }
             .into());
         }
@@ -211,7 +211,7 @@ impl Peer {
             };
             let reply = within(self.deadline, self.client.fetch_text(request)).await?;
             if texts.add(reply.text) != *digest {
-                return Err(AskError::Nonsense("it is another text".to_owned()));
+                return Err(AskError::Nonsense("file content does not match the requested digest".to_owned()));
             }
         }
         Ok(texts)

@@ -128,16 +128,16 @@ impl Peer for PeerService {
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.content);
         let Some(Content::Document(document)) = first else {
-            return Err(Status::invalid_argument("the document has to come first"));
+            return Err(Status::invalid_argument("the first part must be the document"));
         };
         let (mut texts, mut bytes) = (Vec::new(), 0);
         while let Some(part) = parts.message().await? {
             let Some(Content::Text(text)) = part.content else {
-                return Err(Status::invalid_argument("a text has to follow"));
+                return Err(Status::invalid_argument("every part after the first must be a file"));
             };
             bytes += text.len();
             if bytes > Texts::MAX_BYTES {
-                let words = format!("its texts have more than {} bytes", Texts::MAX_BYTES);
+                let words = format!("the attached files exceed {} bytes", Texts::MAX_BYTES);
                 return Err(Status::invalid_argument(words));
             }
             texts.push(text);
@@ -197,12 +197,12 @@ impl Peer for PeerService {
         let (caller, _) = node(&request)?;
         let proto::ShareKeyRequest { key, recipient } = request.into_inner();
         if key.len() > MAX_KEY_TEXT_LEN || recipient.len() > MAX_KEY_TEXT_LEN {
-            return Err(Status::invalid_argument("that is no key"));
+            return Err(Status::invalid_argument("the key ID or recipient is too long"));
         }
         let shares = self.key_shares.as_ref();
         let shared = shares.and_then(|shares| shares.share(&key, &recipient));
         let sealed_key = shared.ok_or_else(|| Status::not_found("this node has no such key"))?;
-        tracing::info!(node = %caller, key, "a key was sealed to a node that asked for it");
+        tracing::info!(node = %caller, key, "sent a sealed key to the requesting node");
         Ok(Response::new(proto::ShareKeyReply { sealed_key }))
     }
 }
@@ -289,7 +289,7 @@ impl PeerService {
         }
         if self.links.is_self(&caller) {
             self.links.twin.note(address);
-            return Err(Status::already_exists(format!("node {caller} runs here")));
+            return Err(Status::already_exists(format!("node {caller} is already running here")));
         }
         let delivery = self.inbox.open(caller, address).ok_or_else(stopping)?;
         Ok((frames, delivery, address))
@@ -309,11 +309,11 @@ impl PeerService {
                 Refusal::NotFound => Status::not_found(refusal.to_string()),
                 Refusal::NotVetted | Refusal::Stalled => Status::unavailable(refusal.to_string()),
                 Refusal::Invalid(reason) => {
-                    tracing::warn!(reason, "a peer sent a message that makes no sense");
+                    tracing::warn!(reason, "peer sent an invalid message");
                     Status::invalid_argument(reason)
                 }
                 Refusal::Store(error) => {
-                    tracing::error!(%error, "the store failed");
+                    tracing::error!(%error, "store operation failed");
                     Status::internal(error.to_string())
                 }
             })
@@ -323,15 +323,15 @@ impl PeerService {
 /// The node that calls, and the addresses that its certificate grants.
 fn node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
     let caller = request.extensions().get::<Caller>();
-    let caller = caller.ok_or_else(|| Status::unauthenticated("the caller is not known"))?;
+    let caller = caller.ok_or_else(|| Status::unauthenticated("the caller is not authenticated"))?;
     let id = caller.identity.node_id().cloned();
-    let id = id.ok_or_else(|| Status::permission_denied("only nodes may speak as peers"))?;
+    let id = id.ok_or_else(|| Status::permission_denied("only nodes may use the peer protocol"))?;
     Ok((id, caller.addresses.clone()))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
 fn invalid(error: wire::WireError) -> Status {
-    tracing::warn!(%error, "a peer sent a message that makes no sense");
+    tracing::warn!(%error, "peer sent an invalid message");
     Status::invalid_argument(error.to_string())
 }
 

@@ -208,17 +208,17 @@ async fn malformed_gossip_is_refused_and_everything_goes_on() {
         (
             vec![opening(ours); 9],
             Code::InvalidArgument,
-            "a second opening",
+            "duplicate opening frame",
         ),
         (
             after(opening(ours), proto::Frame { content: None }),
             Code::InvalidArgument,
-            "it is empty",
+            "empty frame",
         ),
         (
             after(opening(ours), gossip(vec![7; 20])),
             Code::InvalidArgument,
-            "not a gossip message",
+            "malformed gossip message",
         ),
         (
             after(opening(ours), gossip(vec![0; 65_508])),
@@ -231,7 +231,7 @@ async fn malformed_gossip_is_refused_and_everything_goes_on() {
         assert_eq!(status.code(), code, "{status:?}");
         assert!(
             status.message().contains(words),
-            "{status:?} does not say {words:?}"
+            "{status:?} does not contain {words:?}"
         );
     }
     assert_eq!(scene.cluster.refused_frames(), 4 * 8);
@@ -321,42 +321,42 @@ impl proto::peer_server::Peer for Terse {
         &self,
         _: Request<proto::StoreDocumentRequest>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     async fn store_whole(
         &self,
         _: Request<Streaming<proto::StorePart>>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     async fn fetch_text(
         &self,
         _: Request<proto::FetchTextRequest>,
     ) -> Result<Response<proto::FetchTextReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     async fn conflicts(
         &self,
         _: Request<proto::ConflictsRequest>,
     ) -> Result<Response<proto::ConflictsReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     async fn share_key(
         &self,
         _: Request<proto::ShareKeyRequest>,
     ) -> Result<Response<proto::ShareKeyReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 
     async fn fetch_document(
         &self,
         _: Request<proto::FetchDocumentRequest>,
     ) -> Result<Response<proto::FetchDocumentReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        Err(Status::unimplemented("unused in these tests"))
     }
 }
 

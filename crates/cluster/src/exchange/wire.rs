@@ -16,7 +16,7 @@ use crate::proto;
 pub(crate) enum WireError {
     #[error("{field} is missing")]
     Missing { field: &'static str },
-    #[error("{field} cannot be read: {reason}")]
+    #[error("invalid {field}: {reason}")]
     Bad { field: &'static str, reason: String },
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn known_kinds(kinds: &[String]) -> Vec<DocumentKind> {
 
 pub(crate) fn term(number: u64) -> Result<Term, WireError> {
     if number > MAX_TERM.0 {
-        Err(bad("term", "it is out of bounds"))
+        Err(bad("term", "out of range"))
     } else {
         Ok(Term(number))
     }
@@ -74,7 +74,7 @@ pub(crate) fn later_term(highest: Term) -> Status {
     metadata.insert(TERM_KEY, MetadataValue::from(highest.0));
     Status::with_metadata(
         Code::FailedPrecondition,
-        format!("this node knows term {highest}"),
+        format!("this node has already seen term {highest}"),
         metadata,
     )
 }
@@ -100,7 +100,7 @@ pub(crate) fn digest(text: &str) -> Result<Digest, WireError> {
 /// The digests of texts that a revision has beside its body.
 pub(crate) fn digests(texts: &[String]) -> Result<Vec<Digest>, WireError> {
     if texts.len() > MAX_TEXTS {
-        return Err(bad("kept", format!("it has more than {MAX_TEXTS} texts")));
+        return Err(bad("kept", format!("more than {MAX_TEXTS} attached files")));
     }
     texts.iter().map(|text| digest(text)).collect()
 }
@@ -132,7 +132,7 @@ pub(crate) fn ancestry(messages: &[proto::Stamp]) -> Result<Vec<Stamp>, WireErro
     if messages.len() > MAX_ANCESTRY {
         return Err(bad(
             "ancestry",
-            format!("it has more than {MAX_ANCESTRY} stamps"),
+            format!("more than {MAX_ANCESTRY} revision IDs"),
         ));
     }
     messages.iter().map(stamp).collect()
@@ -157,7 +157,7 @@ pub(crate) fn document(message: Option<proto::Document>) -> Result<Document, Wir
         return Err(bad(
             "body",
             format!(
-                "it has {} bytes, and {MAX_BODY_LEN} are allowed",
+                "{} bytes exceeds the limit of {MAX_BODY_LEN}",
                 message.body.len()
             ),
         ));
@@ -185,7 +185,7 @@ pub(crate) fn document_message(document: &Document) -> proto::Document {
 fn header(message: &proto::Header) -> Result<Header, WireError> {
     let text = |field: &'static str, text: &String| {
         if text.len() > MAX_COMMENT_LEN {
-            Err(bad(field, "it is too long"))
+            Err(bad(field, "too long"))
         } else {
             Ok(text.clone())
         }

@@ -29,10 +29,10 @@ const DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
     /// Nobody could be asked.
-    #[error("it is not connected")]
+    #[error("the peer is not connected")]
     NotConnected,
     /// It cannot be told yet what that conflict is here.
-    #[error("this node's own history is behind")]
+    #[error("the local history has not caught up yet")]
     Behind,
     /// The answer is of no use.
     #[error(transparent)]

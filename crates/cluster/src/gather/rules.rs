@@ -73,7 +73,7 @@ impl Visit {
         let (kind, stamp) = (self.kind, document.stamp());
         match documents.gather(document)? {
             Gathered::Kept => {
-                tracing::warn!(%kind, %stamp, found_by = %self.from, "a revision lost against a later one");
+                tracing::warn!(%kind, %stamp, found_by = %self.from, "revision lost to a later revision; keeping it as a conflict");
             }
             Gathered::Known => {}
             Gathered::Ahead => return Err(GatherError::Behind),
@@ -146,7 +146,7 @@ impl Gathering {
         match result {
             Ok(()) => drop(self.settled.insert((from, kind), digest)),
             Err(error) => {
-                tracing::debug!(%kind, node = %from, %error, "its conflicts could not be had, and are asked for again");
+                tracing::debug!(%kind, node = %from, %error, "failed to fetch the peer's conflicts; will retry");
                 self.paused.insert((from, kind), now + self.pause);
             }
         }

@@ -47,21 +47,21 @@ const COUNTERS_LEN: usize = 24;
 /// Why a frame was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("it has {len} bytes, and {MAX_FRAME_LEN} are allowed")]
+    #[error("frame of {len} bytes exceeds the limit of {MAX_FRAME_LEN}")]
     TooLarge { len: usize },
-    #[error("it is not a gossip message: {reason}")]
+    #[error("malformed gossip message: {reason}")]
     Malformed { reason: String },
-    #[error("it is of fleet {found:?}")]
+    #[error("message from another fleet, {found:?}")]
     OtherFleet { found: String },
-    #[error("{what} is out of bounds")]
+    #[error("{what} is out of range")]
     OutOfBounds { what: &'static str },
-    #[error("it names a node that cannot be: {0}")]
+    #[error("invalid node ID: {0}")]
     BadNode(#[from] hafleet_model::NameError),
-    #[error("it says of this very node what that never said")]
+    #[error("message contains state for this node that it never published")]
     SpeaksForUs,
-    #[error("it knows a later run of this node, {generation}")]
+    #[error("message refers to a newer generation of this node, {generation}")]
     LaterRun { generation: u64 },
-    #[error("it names more nodes than gossip can carry")]
+    #[error("message lists more nodes than fit in a gossip digest")]
     TooManyNodes,
 }
 
@@ -146,7 +146,7 @@ impl FrameRules {
         }
         let kind = *bytes
             .get(PREAMBLE_LEN - 1)
-            .ok_or_else(|| malformed("it is too short"))?;
+            .ok_or_else(|| malformed("too short"))?;
         let mut rest = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
         // Syn, SynAck, Ack, BadCluster; chitchat itself checks what comes before.
         match kind {
@@ -171,7 +171,7 @@ impl FrameRules {
         if whole.is_empty() {
             Ok(message)
         } else {
-            Err(malformed("something follows it"))
+            Err(malformed("trailing bytes"))
         }
     }
 
@@ -222,21 +222,21 @@ impl FrameRules {
                     highest = Some(0);
                 }
                 1 => {
-                    let before = highest.ok_or_else(|| malformed("a value belongs to no node"))?;
+                    let before = highest.ok_or_else(|| malformed("a value precedes its node"))?;
                     highest = Some(check_limit(check_value(&mut rest, before)?, limit)?);
                 }
                 2 => {
                     let before =
-                        highest.ok_or_else(|| malformed("a version belongs to no node"))?;
+                        highest.ok_or_else(|| malformed("a version precedes its node"))?;
                     let version = check_count(read(&mut rest)?, "a version")?;
                     if version < before {
                         return Err(FrameError::OutOfBounds {
-                            what: "a last version",
+                            what: "a maximum version",
                         });
                     }
                     highest = Some(check_limit(version, limit)?);
                 }
-                _ => return Err(malformed("an unknown operation")),
+                _ => return Err(malformed("unknown operation")),
             }
         }
         Ok(())
@@ -325,14 +325,14 @@ fn written_id<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     let ip_len = match read::<u8>(rest)? {
         4 => 4,
         6 => 16,
-        _ => return Err(malformed("an address of no kind")),
+        _ => return Err(malformed("unknown address family")),
     };
     skip(rest, ip_len + 2)?;
     Ok(whole.get(..whole.len() - rest.len()).unwrap_or_default())
 }
 
 fn skip(rest: &mut &[u8], len: usize) -> Result<(), FrameError> {
-    let after = rest.get(len..).ok_or_else(|| malformed("it is cut off"))?;
+    let after = rest.get(len..).ok_or_else(|| malformed("truncated"))?;
     *rest = after;
     Ok(())
 }
@@ -353,16 +353,16 @@ fn unpack(rest: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
         let len = usize::from(read::<u16>(rest)?);
         let (bytes, after) = rest
             .split_at_checked(len)
-            .ok_or_else(|| malformed("a block is cut off"))?;
+            .ok_or_else(|| malformed("truncated block"))?;
         *rest = after;
         match block {
             1 => unpacked.extend(decompress(bytes).map_err(malformed)?),
             2 => unpacked.extend_from_slice(bytes),
-            _ => return Err(malformed("an unknown block")),
+            _ => return Err(malformed("unknown block type")),
         }
         if unpacked.len() > MAX_UNPACKED_LEN {
             return Err(FrameError::OutOfBounds {
-                what: "the unpacked length",
+                what: "the decompressed length",
             });
         }
     }

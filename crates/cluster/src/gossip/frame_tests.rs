@@ -86,7 +86,7 @@ impl Operation<'_> {
 
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "reads better where it is called"
+    reason = "simplifies the call sites"
 )]
 fn refused(message: Message) -> FrameError {
     rules().check(&message.0).unwrap_err()
@@ -122,7 +122,7 @@ fn a_last_version_below_its_values_is_refused() {
     assert_eq!(
         refused(Message::new(2).delta(&changes)),
         FrameError::OutOfBounds {
-            what: "a last version"
+            what: "a maximum version"
         }
     );
 }
@@ -328,7 +328,7 @@ fn a_bomb_is_not_unpacked() {
     assert_eq!(
         refused(message),
         FrameError::OutOfBounds {
-            what: "the unpacked length"
+            what: "the decompressed length"
         }
     );
 }

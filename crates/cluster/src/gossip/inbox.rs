@@ -23,11 +23,11 @@ const MAX_REFUSED_IN_A_ROW: u32 = 8;
 /// Why a peer's stream of gossip ended before the peer ended it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refused {
-    #[error("a gossip frame was refused: {0}")]
+    #[error("rejected a gossip frame: {0}")]
     Frame(#[from] FrameError),
     #[error("this agent is stopping")]
     Stopping,
-    #[error("the stream broke: {0}")]
+    #[error("the stream failed: {0}")]
     Broken(Box<tonic::Status>),
 }
 
@@ -139,10 +139,10 @@ impl Delivery {
                 self.inbox.rules.check(&bytes)
             }
             Some(proto::frame::Content::Opening(_)) => Err(FrameError::Malformed {
-                reason: "a second opening".to_owned(),
+                reason: "duplicate opening frame".to_owned(),
             }),
             None => Err(FrameError::Malformed {
-                reason: "it is empty".to_owned(),
+                reason: "empty frame".to_owned(),
             }),
         };
         let message = match checked {
@@ -179,7 +179,7 @@ impl Delivery {
     fn count(&self, error: &dyn std::fmt::Display) {
         let count = self.inbox.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() || count.is_multiple_of(1000) {
-            tracing::warn!(peer = %self.peer, %error, count, "a gossip frame was refused");
+            tracing::warn!(peer = %self.peer, %error, count, "rejected a gossip frame");
         }
     }
 }

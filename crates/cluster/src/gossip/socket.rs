@@ -44,7 +44,7 @@ impl<C: Carrier> GossipTransport<C> {
 impl<C: Carrier> Transport for GossipTransport<C> {
     async fn open(&self, _listen_addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let frames = self.frames.lock().take();
-        let frames = frames.ok_or_else(|| anyhow::anyhow!("gossip was opened before"))?;
+        let frames = frames.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
         Ok(Box::new(GossipSocket {
             carrier: Arc::clone(&self.carrier),
             frames,
@@ -67,7 +67,7 @@ impl<C: Carrier> Socket for GossipSocket<C> {
         if bytes.len() > MAX_FRAME_LEN {
             tracing::warn!(
                 len = bytes.len(),
-                "a gossip message of our own is too large, and is dropped"
+                "dropping an oversized outgoing gossip message"
             );
             return Ok(());
         }
