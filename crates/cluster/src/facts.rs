@@ -1,7 +1,7 @@
-//! A node's report as gossip carries it: one small value under each key.
+//! Encodes a node's report as small gossip key-value pairs, and decodes it.
 //!
-//! The one place where what others say of themselves is parsed. A value that cannot be understood spoils the whole
-//! report, which is then as good as absent; unknown keys are let pass, for later versions.
+//! This is the only place that parses the gossip state of peers. One invalid value invalidates the whole report, which
+//! is then treated as absent. Unknown keys are ignored for forward compatibility.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,15 +15,15 @@ use hafleet_model::{Digest, DocumentKind, NodeId, Stamp, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The longest value, in bytes. A larger one could keep a node's other keys from ever being sent.
+/// The maximum length of a value, in bytes. A larger value could starve the node's other keys.
 pub(crate) const MAX_VALUE_LEN: usize = 1024;
-/// No term can be higher: one that is, is made up, and would leave no room for the next.
+/// The highest valid term. A higher term must be forged, and could leave no room for its successors.
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
-/// The longest text inside a value.
+/// The maximum length of a string within a value.
 const MAX_TEXT_LEN: usize = 480;
-/// The longest words for one trouble of a machine.
+/// The maximum length of a node condition's message.
 const MAX_TROUBLE_LEN: usize = 240;
-/// What one trouble takes besides its words: its name and quotes, and what JSON makes of odd characters.
+/// The bytes reserved per node condition for its name, quotes and JSON escapes.
 const TROUBLE_FRAME: usize = 40;
 
 const DATA_ADDRESS: &str = "data_address";
@@ -73,36 +73,36 @@ const GONE: &str = "gone";
 const COUNTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
 
-/// The keys of which everyone is to hear at once: they decide who leads and who is counted on.
+/// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
 const URGENT: [&str; 5] = [CLAIM, UNFIT, LEFT, GONE, SUCCESSOR];
-/// How many nodes are named as gone at once.
+/// The maximum number of nodes advertised as gone at one time.
 pub(crate) const MAX_GONE: usize = 8;
-/// How many new nodes are told at once that they were counted.
+/// The maximum number of new nodes admitted at one time.
 pub(crate) const MAX_COUNTED: usize = 8;
-/// At more ports no agent listens.
+/// An upper bound on the number of ports that an agent listens on.
 const MAX_PORTS: usize = 16;
-/// How many addresses of a machine are told: of IPv6, so many have room in a value.
+/// The maximum number of advertised machine addresses. This many IPv6 addresses fit in one value.
 const MAX_MACHINE: usize = 20;
 
-/// What a node says, beyond its report.
+/// A node's complete gossip state: its report and the cluster's own metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// Its report.
     pub report: Arc<NodeReport>,
-    /// It has said goodbye.
+    /// Whether the node has announced its shutdown.
     pub has_left: bool,
-    /// Of each kind of which it keeps conflicts: a digest over which they are.
+    /// A digest of the conflict IDs for each document that has conflicts.
     pub lost: BTreeMap<DocumentKind, Digest>,
-    /// The runs of nodes that have just stopped answering it, by their generation. Nobody believes that: it is a reason to
-    /// go and see.
+    /// The nodes that recently became unreachable from this node, with their generations. Peers treat this only as a
+    /// hint to check for themselves.
     pub gone: BTreeMap<NodeId, u64>,
-    /// New nodes that this one, as an established leader, has counted in a majority: they are established with that.
+    /// The new nodes that this node admits, as an established leader with a quorum. They become established when they
+    /// see this.
     pub counted: BTreeSet<NodeId>,
-    /// Who is to lead in place of this node, which is about to stop.
+    /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
 }
 
-/// Gossip that is no report.
+/// The reason why a node's gossip state is not a valid report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FactsError {
     #[error("{0}")]
@@ -113,7 +113,7 @@ pub(crate) enum FactsError {
     BadValue { key: String, reason: String },
 }
 
-/// A report that says nothing but who and where.
+/// Returns a report that contains only the node's identity and address.
 pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeReport {
     NodeReport {
         id,
@@ -165,15 +165,17 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
     }
 }
 
-/// The keys and values of `facts`. What is absent has an empty value, so that no key is ever deleted: gossip's deletion
-/// needs a grace period and a reset of peers that missed it. Texts that are too long are cut.
+/// Encodes `facts` as key-value pairs, truncating long strings.
+///
+/// An absent field gets an empty value so that no key is ever deleted: deletion in chitchat needs a grace period, and
+/// resets the peers that missed it.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(cut_certificate);
     let own_configuration = report.own_configuration.as_ref().map(cut_own);
     let served = fitting(&report.served, TroubledCertificates::leave_out_one);
     let paces = fitting(&report.paces, |paces| paces.pop().is_some());
-    let given = [
+    let required = [
         (DATA_ADDRESS, report.data_address.to_string()),
         (ADDRESSES, json(&report.addresses)),
         (WEIGHT, report.weight.to_string()),
@@ -219,7 +221,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
     ];
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
-    let values = given.into_iter().chain(optional);
+    let values = required.into_iter().chain(optional);
     let mut values: BTreeMap<_, _> = values.map(|(key, value)| (key.to_owned(), value)).collect();
     if report.knows_origins {
         let origin = report.origin.map(|origin| origin.to_string());
@@ -243,8 +245,8 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     if let Some(analysis) = &report.analysis {
         values.insert(ANALYSIS.to_owned(), fitting(analysis, shorten_analysis));
     }
-    for (kind, stamp) in &report.held {
-        values.insert(format!("{HELD}{kind}"), json(stamp));
+    for (kind, revision_id) in &report.held {
+        values.insert(format!("{HELD}{kind}"), json(revision_id));
     }
     for kind in DocumentKind::ALL {
         let digest = facts.lost.get(&kind).map(ToString::to_string);
@@ -253,7 +255,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     values
 }
 
-/// Reads what a node says of itself. Who it is and where is gossip's own knowledge, and comes apart.
+/// Decodes a node's key-value pairs. The ID, generation and address come from chitchat's own node ID.
 pub(crate) fn from_gossip<'a>(
     id: &str,
     generation: u64,
@@ -263,9 +265,9 @@ pub(crate) fn from_gossip<'a>(
     let mut report = blank_report(NodeId::new(id)?, generation, address);
     let mut data_address = None;
     let mut has_left = false;
-    let mut lost = BTreeMap::new();
+    let mut conflict_digests = BTreeMap::new();
     let mut gone = BTreeMap::new();
-    let mut counted = BTreeSet::new();
+    let mut admitted = BTreeSet::new();
     let mut successor = None;
     for (key, value) in values {
         match key {
@@ -320,13 +322,13 @@ pub(crate) fn from_gossip<'a>(
             CLOCK => report.clock = from_json(key, value)?,
             LEFT => has_left = !value.is_empty(),
             GONE => gone = self::gone(value)?,
-            COUNTED => counted = self::counted(value)?,
+            COUNTED => admitted = self::counted(value)?,
             SUCCESSOR => successor = optional(key, value)?,
             _ => {
                 if let Some(kind) = kind_after(HELD, key) {
                     report.held.insert(kind, held(key, value)?);
                 } else if let (Some(kind), Some(digest)) = (kind_after(LOST, key), present(value)) {
-                    lost.insert(kind, parse(key, digest)?);
+                    conflict_digests.insert(kind, parse(key, digest)?);
                 }
             }
         }
@@ -335,14 +337,14 @@ pub(crate) fn from_gossip<'a>(
     Ok(Facts {
         report: Arc::new(report),
         has_left,
-        lost,
+        lost: conflict_digests,
         gone,
-        counted,
+        counted: admitted,
         successor,
     })
 }
 
-/// Whether everyone is to hear at once of the change from `before` to `after`.
+/// Returns whether the change from `before` to `after` must be pushed to all peers immediately.
 pub(crate) fn is_urgent(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
@@ -350,21 +352,21 @@ pub(crate) fn is_urgent(
     URGENT.iter().any(|key| before.get(*key) != after.get(*key))
 }
 
-/// As many of the backends as one value has room for.
+/// Encodes as many backends as fit in one value, and counts the rest.
 fn backends_text(backends: &TroubledBackends) -> String {
-    fitting(backends, |told| {
-        let is_shorter = told.worst.pop().is_some();
-        told.more = told.more.saturating_add(u32::from(is_shorter));
+    fitting(backends, |backends| {
+        let is_shorter = backends.worst.pop().is_some();
+        backends.more = backends.more.saturating_add(u32::from(is_shorter));
         is_shorter
     })
 }
 
-/// `value` as a text that has room, after as many times `shorten` as that takes.
+/// Encodes `value` as JSON, calling `shorten` until the result fits in one value or `shorten` returns `false`.
 fn fitting<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool) -> String {
-    let mut told = value.clone();
+    let mut shortened = value.clone();
     loop {
-        let text = json(&told);
-        if text.len() <= MAX_VALUE_LEN || !shorten(&mut told) {
+        let text = json(&shortened);
+        if text.len() <= MAX_VALUE_LEN || !shorten(&mut shortened) {
             return text;
         }
     }
@@ -375,63 +377,62 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
     }
-    let reasons = analysis.conclusion.iter_mut().map(|one| &mut one.reason);
+    let reasons = analysis.conclusion.iter_mut().map(|conclusion| &mut conclusion.reason);
     let texts = (analysis.alarms.iter_mut())
         .flat_map(|alarm| alarm.names.iter_mut().chain([&mut alarm.description]));
     let longest = reasons.chain(texts).max_by_key(|text| text.len());
     longest.is_some_and(|text| text.pop().is_some())
 }
 
-/// Leaves out why a node has an address; whether it was said of any.
-fn leave_out_cause(moving: &mut BTreeMap<IpAddr, Option<Had>>) -> bool {
-    let mut had = moving.values_mut().flatten();
-    let longest = had.by_ref().max_by_key(|had| had.cause.len());
-    longest.is_some_and(|had| !std::mem::take(&mut had.cause).is_empty())
+/// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
+fn leave_out_cause(vips: &mut BTreeMap<IpAddr, Option<Had>>) -> bool {
+    let mut assignments = vips.values_mut().flatten();
+    let longest = assignments.by_ref().max_by_key(|assignment| assignment.cause.len());
+    longest.is_some_and(|assignment| !std::mem::take(&mut assignment.cause).is_empty())
 }
 
-/// Leaves out why one is where it is; or where that is said of none any more, one of them.
+/// Clears the longest cause of an Elastic IP move, or drops an address once all causes are empty.
 fn leave_out_placed(elastic_ips: &mut BTreeMap<Ipv4Addr, Placed>) -> bool {
     let longest = elastic_ips
         .values_mut()
-        .max_by_key(|placed| placed.cause.len());
-    let is_shorter = longest.is_some_and(|placed| !std::mem::take(&mut placed.cause).is_empty());
+        .max_by_key(|placement| placement.cause.len());
+    let is_shorter = longest.is_some_and(|placement| !std::mem::take(&mut placement.cause).is_empty());
     is_shorter || elastic_ips.pop_last().is_some()
 }
 
-/// As many addresses as are told.
 fn few(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
     addresses.iter().copied().take(MAX_MACHINE).collect()
 }
 
-fn troubles_text(troubles: &BTreeMap<MachineTrouble, String>) -> String {
-    // All of them share the room of a value.
-    let room = MAX_VALUE_LEN / troubles.len().max(1);
-    let limit = room.saturating_sub(TROUBLE_FRAME).min(MAX_TROUBLE_LEN);
-    let short = |words: &String| cut_to(words, limit);
-    let told = troubles.iter().map(|(kind, words)| (kind, short(words)));
-    json(&told.collect::<BTreeMap<_, _>>())
+fn troubles_text(conditions: &BTreeMap<MachineTrouble, String>) -> String {
+    // All conditions share one value.
+    let budget = MAX_VALUE_LEN / conditions.len().max(1);
+    let limit = budget.saturating_sub(TROUBLE_FRAME).min(MAX_TROUBLE_LEN);
+    let shorten = |message: &String| cut_to(message, limit);
+    let shortened = conditions.iter().map(|(kind, message)| (kind, shorten(message)));
+    json(&shortened.collect::<BTreeMap<_, _>>())
 }
 
 fn gone_text(gone: &BTreeMap<NodeId, u64>) -> String {
-    let runs = gone.iter().take(MAX_GONE);
-    let runs: Vec<_> = runs.map(|(id, run)| format!("{id}/{run}")).collect();
-    runs.join(",")
+    let entries = gone.iter().take(MAX_GONE);
+    let entries: Vec<_> = entries.map(|(id, generation)| format!("{id}/{generation}")).collect();
+    entries.join(",")
 }
 
 fn gone(value: &str) -> Result<BTreeMap<NodeId, u64>, FactsError> {
-    let runs = value.split(',').filter(|run| !run.is_empty());
+    let entries = value.split(',').filter(|run| !run.is_empty());
     let mut gone = BTreeMap::new();
-    for run in runs.take(MAX_GONE) {
-        let (id, run) = run
+    for entry in entries.take(MAX_GONE) {
+        let (id, generation) = entry
             .split_once('/')
             .ok_or_else(|| bad(GONE, "a generation is missing"))?;
-        gone.insert(NodeId::new(id)?, parse(GONE, run)?);
+        gone.insert(NodeId::new(id)?, parse(GONE, generation)?);
     }
     Ok(gone)
 }
 
-fn counted_text(counted: &BTreeSet<NodeId>) -> String {
-    let ids: Vec<_> = counted
+fn counted_text(admitted: &BTreeSet<NodeId>) -> String {
+    let ids: Vec<_> = admitted
         .iter()
         .take(MAX_COUNTED)
         .map(NodeId::as_str)
@@ -445,7 +446,7 @@ fn counted(value: &str) -> Result<BTreeSet<NodeId>, FactsError> {
     Ok(ids.collect::<Result<_, _>>()?)
 }
 
-/// The kind that a key names after `prefix`.
+/// Parses the document kind that follows `prefix` in `key`.
 fn kind_after(prefix: &str, key: &str) -> Option<DocumentKind> {
     key.strip_prefix(prefix)?.parse().ok()
 }
@@ -466,11 +467,11 @@ fn optional_text(key: &str, value: &str) -> Result<Option<String>, FactsError> {
 }
 
 fn held(key: &str, value: &str) -> Result<Stamp, FactsError> {
-    let stamp: Stamp = from_json(key, value)?;
-    if stamp.revision.term > MAX_TERM {
+    let revision_id: Stamp = from_json(key, value)?;
+    if revision_id.revision.term > MAX_TERM {
         return Err(bad(key, "the term is out of range"));
     }
-    Ok(stamp)
+    Ok(revision_id)
 }
 
 fn term(value: &str) -> Result<Term, FactsError> {
@@ -510,22 +511,22 @@ fn bad(key: &str, reason: &str) -> FactsError {
     }
 }
 
-/// JSON of a type that always has one.
+/// Encodes a value whose serialization cannot fail.
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-/// Cuts a text, at a boundary of characters, so that it stays short even when every character is escaped.
+/// Truncates `text` at a character boundary so that it fits in [`MAX_TEXT_LEN`] even after escaping.
 pub(crate) fn cut(text: &str) -> String {
     cut_to(text, MAX_TEXT_LEN)
 }
 
 fn cut_to(text: &str, limit: usize) -> String {
     let mut end = 0;
-    let mut written = 0;
+    let mut escaped_len = 0;
     for (start, character) in text.char_indices() {
-        written += character.escape_default().count().max(character.len_utf8());
-        if written > limit {
+        escaped_len += character.escape_default().count().max(character.len_utf8());
+        if escaped_len > limit {
             break;
         }
         end = start + character.len_utf8();
@@ -548,13 +549,13 @@ fn cut_apply(apply: &ApplyState) -> ApplyState {
     }
 }
 
-/// Three texts share the room of a value.
-fn cut_own(own: &OwnConfiguration) -> OwnConfiguration {
+/// Truncates the three strings so that together they fit in one value.
+fn cut_own(configuration: &OwnConfiguration) -> OwnConfiguration {
     OwnConfiguration {
-        author: cut_to(&own.author, MAX_TEXT_LEN / 4),
-        comment: cut_to(&own.comment, MAX_TEXT_LEN / 4),
-        since_ms: own.since_ms,
-        error: own.error.as_deref().map(cut),
+        author: cut_to(&configuration.author, MAX_TEXT_LEN / 4),
+        comment: cut_to(&configuration.comment, MAX_TEXT_LEN / 4),
+        since_ms: configuration.since_ms,
+        error: configuration.error.as_deref().map(cut),
     }
 }
 
@@ -572,16 +573,16 @@ fn cut_certificate(certificate: &CertificateState) -> CertificateState {
     }
 }
 
-/// Three short words share the room of a value with a text.
+/// Truncates the handover message and three short strings so that together they fit in one value.
 fn cut_data_plane(data_plane: &DataPlane) -> DataPlane {
-    let word = |word: &String| cut_to(word, 40);
+    let shorten = |shorten: &String| cut_to(shorten, 40);
     DataPlane {
         handover: cut(&data_plane.handover),
-        version: data_plane.version.as_ref().map(word),
-        installed: data_plane.installed.as_ref().map(word),
-        ends: data_plane.ends.as_ref().map(|ends| RepeatedEnds {
-            how: word(&ends.how),
-            ..ends.clone()
+        version: data_plane.version.as_ref().map(shorten),
+        installed: data_plane.installed.as_ref().map(shorten),
+        ends: data_plane.ends.as_ref().map(|exits| RepeatedEnds {
+            how: shorten(&exits.how),
+            ..exits.clone()
         }),
         ..data_plane.clone()
     }

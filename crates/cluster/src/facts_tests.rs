@@ -1,3 +1,5 @@
+//! Tests of the gossip encoding of node reports.
+//!
 use hafleet_model::report::{
     Answers, BackendPace, BackendTrouble, Change, ClockOffset, EndingCertificate, NamelessFrontend,
     Standstill, Tries, Unanswered,
@@ -23,6 +25,7 @@ fn read(values: &BTreeMap<String, String>) -> Result<Facts, FactsError> {
     )
 }
 
+/// Returns facts in which nearly every field has a non-default value.
 fn full() -> Facts {
     let revision = Revision::new(Term(2), 5);
     let report = NodeReport {
@@ -184,7 +187,7 @@ fn full() -> Facts {
 }
 
 #[test]
-fn facts_read_back_as_written() {
+fn facts_round_trip() {
     assert_eq!(read(&to_gossip(&full())).unwrap(), full());
     let blank = Facts {
         report: Arc::new(blank_report(NodeId::new("lb1").unwrap(), 3, address())),
@@ -198,19 +201,19 @@ fn facts_read_back_as_written() {
 }
 
 #[test]
-fn every_value_stays_small() {
+fn values_stay_within_the_size_limit() {
     let mut facts = full();
     let report = Arc::make_mut(&mut facts.report);
     report.unfit = Some("\"\\\u{1}ü".repeat(4000));
-    let long = (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
-    report.machine = long.collect();
-    let had = Had {
+    let long_addresses = (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
+    report.machine = long_addresses.collect();
+    let assignment = Had {
         since_ms: 9_999_999_999_999,
         cause: "\u{1}".repeat(40),
     };
-    let long = report.machine.iter().take(MovingAddress::MOST);
-    report.moving = long.map(|address| (*address, Some(had.clone()))).collect();
-    for trouble in [
+    let vips = report.machine.iter().take(MovingAddress::MOST);
+    report.moving = vips.map(|address| (*address, Some(assignment.clone()))).collect();
+    for condition in [
         MachineTrouble::Disk,
         MachineTrouble::Address,
         MachineTrouble::Path,
@@ -226,7 +229,7 @@ fn every_value_stays_small() {
         MachineTrouble::Lists,
         MachineTrouble::Lines,
     ] {
-        report.troubles.insert(trouble, "\u{1}".repeat(4000));
+        report.troubles.insert(condition, "\u{1}".repeat(4000));
     }
     report.data_plane = DataPlane {
         handover: "\u{1}".repeat(4000),
@@ -253,13 +256,13 @@ fn every_value_stays_small() {
         error: "\u{7f}\n".repeat(9000),
         running: None,
     };
-    let trouble = facts.report.backends.worst[0].clone();
-    let long = BackendTrouble {
+    let backend = facts.report.backends.worst[0].clone();
+    let long_backend = BackendTrouble {
         cause: "\u{1}".repeat(160),
-        ..trouble
+        ..backend
     };
     let report = Arc::make_mut(&mut facts.report);
-    report.backends.worst = vec![long; 8];
+    report.backends.worst = vec![long_backend; 8];
     report.paces = vec![report.paces[0].clone(); 99];
     let answers = report.answers.as_mut().unwrap();
     answers.unanswered = vec![answers.unanswered[0].clone(); 99];
@@ -274,14 +277,14 @@ fn every_value_stays_small() {
 }
 
 #[test]
-fn a_term_that_leaves_no_room_is_refused() {
+fn out_of_range_term_is_rejected() {
     let mut values = to_gossip(&full());
     values.insert(CLAIM.into(), u64::MAX.to_string());
     assert!(read(&values).is_err());
 }
 
 #[test]
-fn keys_of_later_versions_are_let_pass() {
+fn unknown_keys_are_ignored() {
     let mut values = to_gossip(&full());
     values.insert("held.dreams".into(), "?".into());
     values.insert("mood".into(), "good".into());
@@ -292,7 +295,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_input_panics(values in prop::collection::btree_map("(data_address|addresses|moving|elastic_ips|weight|zone|witness|instance|settling|sealing_key|claim|apply|own_configuration|tries|endpoints|data_plane|backends|served|answers|analysis|paces|certificate|revocations|join|ports|machine|clock|held.spec|lost.spec|left)", "\\PC*|[0-9]{0,30}", 0..8)) {
+    fn decoding_never_panics(values in prop::collection::btree_map("(data_address|addresses|moving|elastic_ips|weight|zone|witness|instance|settling|sealing_key|claim|apply|own_configuration|tries|endpoints|data_plane|backends|served|answers|analysis|paces|certificate|revocations|join|ports|machine|clock|held.spec|lost.spec|left)", "\\PC*|[0-9]{0,30}", 0..8)) {
         let _ = read(&values);
     }
 }

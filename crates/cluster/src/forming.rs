@@ -1,4 +1,4 @@
-//! What a node that has never been part of a majority makes of its seeds: they are all that it knows of its fleet.
+//! Quorum rules for a node that has never been part of a quorum, and therefore knows its fleet only through its seeds.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,41 +8,41 @@ use hafleet_model::NodeId;
 use crate::membership::Surroundings;
 use crate::view::{PeerObservation, SeedsShort};
 
-/// How seeds weigh on majorities.
+/// The effect of the seeds on the quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Forming {
-    /// The seeds of which nothing is known: each may be a node, and counts as one that is not there.
+    /// The seeds that have never been reached. Each may be a node, and counts as a dead member.
     pub(crate) unmet_seeds: Vec<String>,
-    /// When too few seeds are live for anything to be a majority.
+    /// Set if too few seeds are live for any quorum.
     pub(crate) seeds_short: Option<SeedsShort>,
 }
 
 impl Forming {
     pub(crate) fn look(
         observations: &BTreeMap<NodeId, PeerObservation>,
-        around: &Surroundings,
+        inputs: &Surroundings,
     ) -> Self {
-        let sighting_at = |address: SocketAddr| {
-            let link = around.links.get(&address);
+        let observation_at = |address: SocketAddr| {
+            let link = inputs.links.get(&address);
             let peer = link.and_then(|link| link.peer.as_ref());
-            let mut all = observations.values();
+            let mut peers = observations.values();
             peer.and_then(|peer| observations.get(peer))
-                .or_else(|| all.find(|observation| observation.report.address == address))
+                .or_else(|| peers.find(|observation| observation.report.address == address))
         };
-        let is_own = |address: SocketAddr| around.own_addresses.contains(&address);
-        let is_met = |address| is_own(address) || sighting_at(address).is_some();
+        let is_local = |address: SocketAddr| inputs.own_addresses.contains(&address);
+        let is_reached = |address| is_local(address) || observation_at(address).is_some();
         let is_live = |address| {
             let is_live = |observation: &PeerObservation| observation.liveness().is_live();
-            is_own(address) || sighting_at(address).is_some_and(is_live)
+            is_local(address) || observation_at(address).is_some_and(is_live)
         };
-        let seeds = around.seeds.len();
-        let is_seed = around.seeds.none_of(is_own).len() < seeds;
-        let silent = around.seeds.none_of(is_live);
-        // Nodes may name each other and leave themselves out.
-        let of = seeds + usize::from(!is_seed);
+        let seed_count = inputs.seeds.len();
+        let is_seed = inputs.seeds.none_of(is_local).len() < seed_count;
+        let unreachable = inputs.seeds.none_of(is_live);
+        // A node's seeds may list only the other nodes, so this node counts in addition.
+        let total = seed_count + usize::from(!is_seed);
         Self {
-            unmet_seeds: around.seeds.none_of(is_met),
-            seeds_short: (silent.len() * 2 >= of).then_some(SeedsShort { silent, of }),
+            unmet_seeds: inputs.seeds.none_of(is_reached),
+            seeds_short: (unreachable.len() * 2 >= total).then_some(SeedsShort { silent: unreachable, of: total }),
         }
     }
 }
@@ -60,8 +60,8 @@ mod tests {
         SocketAddr::from(([192, 0, 2, number], 7400))
     }
 
-    /// What node 1 makes of it that `seeds` are its seeds, `met` were met, and `live` of them are there.
-    fn look(seeds: &[u8], met: &[u8], live: &[u8]) -> Forming {
+    /// Evaluates the `seeds` of node 1, which has reached the nodes in `reached`, of which those in `live` are up.
+    fn look(seeds: &[u8], reached: &[u8], live: &[u8]) -> Forming {
         let id = |number: u8| NodeId::new(format!("n{number}")).unwrap();
         let observation = |number: u8| PeerObservation {
             report: crate::facts::blank_report(id(number), 1, address(number)).into(),
@@ -79,32 +79,32 @@ mod tests {
             let status = LinkStatus::new(LinkState::Connecting, Some(id(*number)));
             (address(*number), status)
         };
-        let observations = met.iter().map(|number| (id(*number), observation(*number)));
+        let observations = reached.iter().map(|number| (id(*number), observation(*number)));
         let seeds = seeds
             .iter()
             .map(|number| (format!("n{number}:7400"), vec![address(*number)]));
-        let around = Surroundings {
-            links: met.iter().map(connected).collect::<HashMap<_, _>>(),
+        let inputs = Surroundings {
+            links: reached.iter().map(connected).collect::<HashMap<_, _>>(),
             own_addresses: HashSet::from([address(1)]),
             seeds: ResolvedSeeds::new(seeds),
             ..Surroundings::default()
         };
-        Forming::look(&observations.collect(), &around)
+        Forming::look(&observations.collect(), &inputs)
     }
 
     #[test]
-    fn more_than_half_of_the_seeds_have_to_be_live_and_not_only_met() {
-        let short = |forming: Forming| forming.seeds_short.map(|short| short.silent.len());
-        assert_eq!(short(look(&[1, 2, 3], &[2], &[2])), None);
-        assert_eq!(short(look(&[1, 2, 3], &[2, 3], &[])), Some(2));
-        // However many others there are: another half of the fleet may have the other seeds.
+    fn majority_of_seeds_must_be_live() {
+        let shortfall = |status: Forming| status.seeds_short.map(|shortfall| shortfall.silent.len());
+        assert_eq!(shortfall(look(&[1, 2, 3], &[2], &[2])), None);
+        assert_eq!(shortfall(look(&[1, 2, 3], &[2, 3], &[])), Some(2));
+        // Other live nodes do not help, because the other side of a partition may have the remaining seeds.
         let others = [2, 4, 5, 6, 7];
-        assert_eq!(short(look(&[2, 3, 8], &others, &others)), Some(2));
-        assert_eq!(short(look(&[2, 3, 8], &[2, 3], &[2, 3])), None);
+        assert_eq!(shortfall(look(&[2, 3, 8], &others, &others)), Some(2));
+        assert_eq!(shortfall(look(&[2, 3, 8], &[2, 3], &[2, 3])), None);
     }
 
     #[test]
-    fn nodes_that_name_each_other_count_themselves() {
+    fn node_counts_itself_when_not_among_its_seeds() {
         assert!(look(&[2, 3], &[2], &[2]).seeds_short.is_none());
         let alone = look(&[2, 3], &[], &[]);
         assert_eq!(alone.seeds_short.unwrap().of, 3);

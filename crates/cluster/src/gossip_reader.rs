@@ -1,4 +1,4 @@
-//! What gossip knows of the others, read from chitchat's state.
+//! Converts chitchat's state into a [`GossipState`] snapshot.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -13,21 +13,22 @@ use crate::facts::{self, Facts};
 use crate::heartbeats::HeartbeatMonitor;
 use crate::roster::{GossipNode, GossipState};
 
-/// Reads chitchat's state again and again. In a large fleet most messages of gossip carry heartbeats and nothing else, so
-/// what a node says of itself is parsed once for each version of it.
+/// A caching reader of chitchat's state.
+///
+/// In a large fleet most gossip messages carry only heartbeats, so each node's facts are parsed once per version.
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     silence: HeartbeatMonitor,
-    /// What each node said at a version; none of what is no report.
+    /// Each node's last parsed version and its facts, or `None` if they were invalid.
     parsed: HashMap<ChitchatId, (u64, Option<Arc<Facts>>)>,
-    /// Over all that was there at the last look.
+    /// The fingerprint of chitchat's state at the last read.
     last: u64,
-    /// The runs of nodes that live ones have just found gone.
+    /// The nodes and generations that live peers advertise as gone.
     gone: BTreeSet<(NodeId, u64)>,
 }
 
 impl GossipReader {
-    /// For a node that gossips each `interval`.
+    /// Creates a reader for the given gossip interval.
     pub(crate) fn new(interval: Duration) -> Self {
         Self {
             silence: HeartbeatMonitor::new(interval),
@@ -37,65 +38,66 @@ impl GossipReader {
         }
     }
 
-    /// This node runs, and reads nothing: a longer pause between calls of this and of [`GossipReader::read`] is a pause of its own.
+    /// Records that this node is running. A long gap between calls to this method or [`GossipReader::read`] counts as a
+    /// local stall.
     pub(crate) fn awake(&mut self) {
         self.silence.awake(Instant::now());
     }
 
-    /// Whether anything but heartbeats is new since the last [`GossipReader::read`].
+    /// Returns whether anything other than heartbeats has changed since the last [`GossipReader::read`].
     pub(crate) fn has_news(&self, chitchat: &Chitchat) -> bool {
         fingerprint(chitchat) != self.last
     }
 
-    /// The runs of nodes of which live ones said, at the last look, that they are gone.
+    /// Returns the nodes and generations that live peers advertised as gone at the last read.
     pub(crate) fn gone(&self) -> &BTreeSet<(NodeId, u64)> {
         &self.gone
     }
 
-    /// Reads chitchat's state, where `unanswered` are the addresses that do not answer us.
+    /// Takes a snapshot of chitchat's state. `unreachable` holds the addresses that do not respond to this node.
     pub(crate) fn read(
         &mut self,
         chitchat: &Chitchat,
-        me: &NodeId,
-        unanswered: &HashSet<SocketAddr>,
+        local_id: &NodeId,
+        unreachable: &HashSet<SocketAddr>,
     ) -> GossipState {
         let now = Instant::now();
         self.silence.look(chitchat, now);
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
-        let fading: HashSet<&ChitchatId> = chitchat.scheduled_for_deletion_nodes().collect();
-        let mut heard = GossipState::default();
+        let expiring: HashSet<&ChitchatId> = chitchat.scheduled_for_deletion_nodes().collect();
+        let mut snapshot = GossipState::default();
         self.gone.clear();
         for (id, state) in chitchat.node_states() {
-            if *id.node_id == *me.as_str() {
+            if *id.node_id == *local_id.as_str() {
                 continue;
             }
             let Some(facts) = self.facts(id, state) else {
                 continue;
             };
             if live.contains(id) {
-                let gone = facts.gone.iter().map(|(id, run)| (id.clone(), *run));
+                let gone = facts.gone.iter().map(|(id, generation)| (id.clone(), *generation));
                 self.gone.extend(gone);
             }
-            heard.add(GossipNode {
-                is_alive: live.contains(id) && !self.silence.is_total(id, unanswered, now),
+            snapshot.add(GossipNode {
+                is_alive: live.contains(id) && !self.silence.is_total(id, unreachable, now),
                 is_beating: self.silence.is_beating(id, now),
-                is_fading: fading.contains(id),
+                is_fading: expiring.contains(id),
                 facts,
             });
         }
-        // Our own is among the states, and not among the parsed.
+        // The states include this node, but the cache does not.
         if self.parsed.len() >= chitchat.node_states().len() {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));
         }
         self.last = fingerprint(chitchat);
-        heard
+        snapshot
     }
 
     fn facts(&mut self, id: &ChitchatId, state: &NodeState) -> Option<Arc<Facts>> {
         let version = state.max_version();
-        if let Some((parsed, facts)) = self.parsed.get(id)
-            && *parsed == version
+        if let Some((parsed_version, facts)) = self.parsed.get(id)
+            && *parsed_version == version
         {
             return facts.clone();
         }
@@ -105,7 +107,7 @@ impl GossipReader {
             id.gossip_advertise_addr,
             state.key_values(),
         );
-        // Normal for a node of which only the heartbeat has come so far.
+        // Parsing normally fails for a node of which only the heartbeat has arrived so far.
         let facts = facts.inspect_err(
             |error| tracing::trace!(node = ?id, %error, "gossip state is not a valid report"),
         );
@@ -115,24 +117,24 @@ impl GossipReader {
     }
 }
 
-/// A number over which nodes there are, in which version, and whether each is alive: equal as long as nothing changes.
+/// Returns a hash of every node's identity, version and liveness.
 fn fingerprint(chitchat: &Chitchat) -> u64 {
-    let mut all = DefaultHasher::new();
+    let mut hasher = DefaultHasher::new();
     for (id, state) in chitchat.node_states() {
-        (id.generation_id, &id.node_id, state.max_version()).hash(&mut all);
+        (id.generation_id, &id.node_id, state.max_version()).hash(&mut hasher);
     }
-    // Sets have no order: what is of each is added up.
-    let of = |id: &ChitchatId| {
-        let mut one = DefaultHasher::new();
-        (id.generation_id, &id.node_id).hash(&mut one);
-        one.finish()
+    // The sets are unordered, so their elements' hashes are summed.
+    let hash_id = |id: &ChitchatId| {
+        let mut id_hasher = DefaultHasher::new();
+        (id.generation_id, &id.node_id).hash(&mut id_hasher);
+        id_hasher.finish()
     };
-    let live = chitchat.live_nodes().map(of);
-    let fading = chitchat.scheduled_for_deletion_nodes().map(of);
-    let (live, fading) = (
+    let live = chitchat.live_nodes().map(hash_id);
+    let expiring = chitchat.scheduled_for_deletion_nodes().map(hash_id);
+    let (live, expiring) = (
         live.fold(0, u64::wrapping_add),
-        fading.fold(0, u64::wrapping_add),
+        expiring.fold(0, u64::wrapping_add),
     );
-    (live, fading).hash(&mut all);
-    all.finish()
+    (live, expiring).hash(&mut hasher);
+    hasher.finish()
 }

@@ -1,4 +1,5 @@
-//! A disk that does not answer: nothing can be written down then, so this node leaves leading to others until it does.
+//! The behaviour of a node whose disk is unresponsive. It cannot persist anything, so it gives up leadership until the
+//! disk recovers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +12,15 @@ use crate::leadership::Role;
 use crate::roster::GossipState;
 use crate::view::Standing;
 
-/// How long a look may wait for the disk before others are told.
+/// How long a membership refresh may block on the disk before peers are notified.
 pub const PATIENCE: Duration = Duration::from_secs(2);
-/// What they are told.
+/// The reason that the node reports to its peers.
 pub(crate) const REASON: &str = "the disk that holds the agent's store is not responding";
 
-/// What a node says while its disk hangs, where `said` is what it said last. It claims nothing, or others would wait for a
-/// leader that can write nothing.
-pub fn say(said: &Facts) -> Facts {
-    let mut facts = said.clone();
+/// Returns the facts to publish while the disk is unresponsive. They withdraw any leadership claim, because peers would
+/// otherwise wait for a leader that cannot write.
+pub fn say(last_facts: &Facts) -> Facts {
+    let mut facts = last_facts.clone();
     let report = Arc::make_mut(&mut facts.report);
     report.claim = None;
     report.unfit = Some(REASON.to_owned());
@@ -29,11 +30,12 @@ pub fn say(said: &Facts) -> Facts {
     facts
 }
 
-/// Whom the node `me` follows meanwhile: whoever is heard to lead. `term` is the last one that it knew.
-pub fn follow(heard: &GossipState, me: &NodeId, term: Term) -> Standing {
+/// Returns the leadership status in the meantime, which follows any leader seen in gossip. `term` is the last known
+/// term.
+pub fn follow(gossip_state: &GossipState, local_id: &NodeId, term: Term) -> Standing {
     let reason = REASON.to_owned();
-    let role = heard.leader().map_or(Role::Unfit { reason }, |(id, term)| {
+    let role = gossip_state.leader().map_or(Role::Unfit { reason }, |(id, term)| {
         Role::Follower(id.clone(), term)
     });
-    Standing::of(&role, me, term)
+    Standing::of(&role, local_id, term)
 }

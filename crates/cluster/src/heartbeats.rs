@@ -1,8 +1,8 @@
-//! Nodes that have fallen silent: our own connection to them does not answer, and no heartbeat of theirs has reached anybody since.
+//! Fast failure detection for peers that are unreachable and whose heartbeats have also stopped.
 //!
-//! Gossip's failure detector takes five to ten intervals of silence for death, since it has nothing else to go by. Together with
-//! a connection on which nothing comes back, less is enough: heartbeats come through everybody else, so one that still beats
-//! is heard of even when the way between the two of us is broken.
+//! Chitchat's failure detector needs five to ten intervals, because heartbeats are its only evidence. Combined with a
+//! broken connection, a shorter silence is enough: other nodes relay heartbeats, so a live peer's heartbeats arrive
+//! even if the direct path is down.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -10,17 +10,18 @@ use std::time::{Duration, Instant};
 
 use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
-/// For how many intervals nobody must have heard of a node that does not answer.
+/// The number of intervals without a heartbeat after which an unreachable peer is considered dead.
 const SILENT_INTERVALS: u32 = 4;
-/// For how many of them it is enough to ask the others. A pause of a second can make it as long, but does not break a connection.
+/// The number of intervals without a heartbeat that justifies querying other peers. A one-second pause can cause this
+/// much silence, but does not break a connection.
 const QUIET_INTERVALS: u32 = 2;
 
-/// When each node's heart was last heard of.
+/// Tracks when each peer's heartbeat last advanced.
 #[derive(Debug)]
 pub(crate) struct HeartbeatMonitor {
     interval: Duration,
     heard: HashMap<ChitchatId, (Heartbeat, Instant)>,
-    /// When this node was last seen to run.
+    /// The last time at which this node was known to be running.
     awake_at: Option<Instant>,
 }
 
@@ -33,41 +34,41 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// This node runs. A pause of our own is nobody else's silence.
+    /// Records that this node is running. After a local stall, all timers restart so that peers do not appear silent.
     pub(crate) fn awake(&mut self, now: Instant) {
         let gap = self
             .awake_at
-            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+            .map_or(Duration::ZERO, |active_at| now.saturating_duration_since(active_at));
         self.awake_at = Some(now);
         if gap > self.interval {
             self.heard.clear();
         }
     }
 
-    /// Takes note of all heartbeats.
+    /// Records the current heartbeats of all nodes.
     pub(crate) fn look(&mut self, chitchat: &Chitchat, now: Instant) {
         let states = chitchat.node_states();
-        let beats = states.iter();
-        self.note(beats.map(|(id, state)| (id, state.heartbeat())), now);
+        let heartbeats = states.iter();
+        self.note(heartbeats.map(|(id, state)| (id, state.heartbeat())), now);
         if self.heard.len() > states.len() {
             self.heard.retain(|id, _| states.contains_key(id));
         }
     }
 
-    fn note<'a>(&mut self, beats: impl Iterator<Item = (&'a ChitchatId, Heartbeat)>, now: Instant) {
+    fn note<'a>(&mut self, heartbeats: impl Iterator<Item = (&'a ChitchatId, Heartbeat)>, now: Instant) {
         self.awake(now);
-        for (id, beat) in beats {
+        for (id, heartbeat) in heartbeats {
             match self.heard.get_mut(id) {
-                Some((last, _)) if *last == beat => {}
-                Some(known) => *known = (beat, now),
+                Some((last, _)) if *last == heartbeat => {}
+                Some(entry) => *entry = (heartbeat, now),
                 None => {
-                    self.heard.insert(id.clone(), (beat, now));
+                    self.heard.insert(id.clone(), (heartbeat, now));
                 }
             }
         }
     }
 
-    /// Whether a heartbeat of `id` has just come.
+    /// Returns whether a heartbeat from `id` arrived recently.
     pub(crate) fn is_beating(&self, id: &ChitchatId, now: Instant) -> bool {
         self.silence(id, now) <= self.interval * QUIET_INTERVALS
     }
@@ -78,15 +79,15 @@ impl HeartbeatMonitor {
         })
     }
 
-    /// Whether `id` has fallen silent, where `unanswered` are the addresses that do not answer us.
+    /// Returns whether `id` is both silent and among the `unreachable` addresses.
     pub(crate) fn is_total(
         &self,
         id: &ChitchatId,
-        unanswered: &HashSet<SocketAddr>,
+        unreachable: &HashSet<SocketAddr>,
         now: Instant,
     ) -> bool {
         let is_silent = self.silence(id, now) > self.interval * SILENT_INTERVALS;
-        is_silent && unanswered.contains(&id.gossip_advertise_addr)
+        is_silent && unreachable.contains(&id.gossip_advertise_addr)
     }
 }
 
@@ -109,38 +110,39 @@ mod tests {
             }
         }
 
-        /// Whether the node is silent after looks each quarter of a second from `from` to `to`, with `beat` as its last.
-        fn is_silent(&mut self, from_ms: u64, to_ms: u64, beat: Heartbeat, answers: bool) -> bool {
+        /// Records the same heartbeat every 250 ms from `from_ms` to `to_ms`, and returns whether the peer is then
+        /// considered dead.
+        fn is_silent(&mut self, from_ms: u64, to_ms: u64, heartbeat: Heartbeat, is_reachable: bool) -> bool {
             let address = "10.0.0.1:1".parse().unwrap();
             let id = ChitchatId::new("a", 1, address);
-            let unanswered = HashSet::from_iter((!answers).then_some(address));
-            let mut is_silent = false;
-            for at in (from_ms..=to_ms).step_by(250) {
-                let now = self.start + Duration::from_millis(at);
-                self.silence.note([(&id, beat)].into_iter(), now);
-                is_silent = self.silence.is_total(&id, &unanswered, now);
+            let unreachable = HashSet::from_iter((!is_reachable).then_some(address));
+            let mut is_dead = false;
+            for elapsed_ms in (from_ms..=to_ms).step_by(250) {
+                let now = self.start + Duration::from_millis(elapsed_ms);
+                self.silence.note([(&id, heartbeat)].into_iter(), now);
+                is_dead = self.silence.is_total(&id, &unreachable, now);
             }
-            is_silent
+            is_dead
         }
     }
 
     #[test]
-    fn it_takes_both_a_silent_heart_and_no_answer() {
-        let beat = Heartbeat::default();
-        assert!(!World::new().is_silent(0, 4_000, beat, false));
-        assert!(World::new().is_silent(0, 4_250, beat, false));
-        assert!(!World::new().is_silent(0, 60_000, beat, true));
+    fn peer_is_dead_only_if_silent_and_unreachable() {
+        let heartbeat = Heartbeat::default();
+        assert!(!World::new().is_silent(0, 4_000, heartbeat, false));
+        assert!(World::new().is_silent(0, 4_250, heartbeat, false));
+        assert!(!World::new().is_silent(0, 60_000, heartbeat, true));
     }
 
     #[test]
-    fn a_pause_of_our_own_is_not_held_against_others() {
-        let beat = Heartbeat::default();
-        let mut world = World::new();
-        assert!(!world.is_silent(0, 3_000, beat, false));
+    fn local_stall_resets_the_silence_timer() {
+        let heartbeat = Heartbeat::default();
+        let mut fixture = World::new();
+        assert!(!fixture.is_silent(0, 3_000, heartbeat, false));
         assert!(
-            !world.is_silent(9_000, 13_000, beat, false),
+            !fixture.is_silent(9_000, 13_000, heartbeat, false),
             "paused for 6 s"
         );
-        assert!(world.is_silent(13_250, 13_500, beat, false));
+        assert!(fixture.is_silent(13_250, 13_500, heartbeat, false));
     }
 }

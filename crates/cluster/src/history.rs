@@ -1,122 +1,113 @@
-//! A document's history: which revisions came one after the other, and what a new one means for them.
+//! A document's linear history, and the rules for merging an incoming revision into it.
 //!
-//! Stamps are ordered: by revision, and where two bodies bear one revision, by their digests, so that all nodes prefer the
-//! same. But order alone does not say whether one was written with knowledge of another. That is what ancestry is for: the stamps before a revision, newest first. A node that adopts a revision whose ancestry
-//! lacks some of its own has found a fork, and those of its own become conflicts. Pure: values in, values out.
+//! Revision IDs are ordered by revision number and then by digest, so all nodes choose the same winner. Order alone
+//! does not show whether one revision descends from another, so each revision travels with its *ancestry*: the IDs of
+//! its predecessors, newest first. If a node adopts a revision whose ancestry lacks some local revisions, the history
+//! has forked and those revisions become conflicts. This module performs no I/O.
 
 use hafleet_model::Stamp;
 
-/// The stamps of a document's revisions, oldest first. Each is the parent of the next; the oldest may have a parent
-/// that is no longer kept.
+/// The IDs of a document's revisions, oldest first. Each is the parent of the next, and the oldest one's parent may
+/// have been trimmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
     stamps: Vec<Stamp>,
 }
 
-/// What a revision that arrives means for a history.
+/// The relation of an incoming revision to a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Judgement {
-    /// It is in the history.
+    /// The revision is already in the history.
     Known,
-    /// It is older than what the history still keeps, and may well have been in it.
+    /// The revision predates the retained history, and may once have been part of it.
     Older,
-    /// It is older than the newest and not in the history: it lost, and belongs to the conflicts.
+    /// The revision is older than the head and not in the history, so it is a conflict.
     Lost,
-    /// The history has another digest under the same revision (invariant I3), which stays: it is the greater one, or another
-    /// revision has come after it.
+    /// The history has a different digest under the same revision number. The local revision wins, because its digest
+    /// is greater or it has a successor (invariant I3).
     Divergent,
-    /// Newer, but the ancestry is too short to tell what becomes of the history.
+    /// The revision is newer, but its ancestry is too short to find the common ancestor.
     NeedsAncestry,
-    /// Newer: the history becomes what it was up to `base`, then `between`, then the newcomer.
+    /// The revision is newer. The new history is the common prefix, then [`Adoption::between`], then the revision.
     Adopt(Adoption),
 }
 
-/// How a history changes to end in a newer revision.
+/// The changes that make a newer revision the head of a history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Adoption {
-    /// Revisions that come before the newcomer and are not held, oldest first.
+    /// The incoming revision's ancestors that the history lacks, oldest first.
     pub between: Vec<Stamp>,
-    /// Own revisions that do not come before the newcomer, oldest first: the losing side of a fork.
+    /// The local revisions that are not its ancestors, oldest first: the losing side of a fork.
     pub lost: Vec<Stamp>,
 }
 
-/// Stamps that cannot be an ancestry.
+/// An invalid ancestry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AncestryError {
-    /// Not in order.
     #[error("{earlier} cannot be the parent of {later}")]
     OutOfOrder {
-        /// The one that is said to be the parent.
         earlier: Stamp,
-        /// The one that is said to be its child.
         later: Stamp,
     },
-    /// Sequences begin at 1.
+    /// Sequence numbers start at 1.
     #[error("a revision has sequence 0")]
     SequenceZero,
-    /// The first of a history has no parent.
+    /// The revision with sequence number 1 has a parent.
     #[error("{first} is the first revision of its history, but has a parent")]
     BeforeTheFirst {
-        /// The revision with sequence 1.
         first: Stamp,
     },
 }
 
-/// Checks that `ancestry` (newest first) can be what came before `stamp`: sequences fall by one, terms never rise.
-///
-/// # Errors
-/// When it cannot.
-pub fn check_ancestry(stamp: Stamp, ancestry: &[Stamp]) -> Result<(), AncestryError> {
-    if stamp.revision.sequence == 0 {
+/// Checks that `ancestry` (newest first) is valid for a revision: at each step the sequence number decreases by one and
+/// the term does not increase.
+pub fn check_ancestry(revision_id: Stamp, ancestry: &[Stamp]) -> Result<(), AncestryError> {
+    if revision_id.revision.sequence == 0 {
         return Err(AncestryError::SequenceZero);
     }
-    let mut later = stamp;
-    for &earlier in ancestry {
-        if later.revision.sequence == 1 {
-            return Err(AncestryError::BeforeTheFirst { first: later });
+    let mut child = revision_id;
+    for &parent in ancestry {
+        if child.revision.sequence == 1 {
+            return Err(AncestryError::BeforeTheFirst { first: child });
         }
-        let follows = earlier.revision.sequence.checked_add(1) == Some(later.revision.sequence)
-            && earlier.revision.sequence > 0
-            && earlier.revision.term <= later.revision.term;
-        if !follows {
-            return Err(AncestryError::OutOfOrder { earlier, later });
+        let is_valid_parent = parent.revision.sequence.checked_add(1) == Some(child.revision.sequence)
+            && parent.revision.sequence > 0
+            && parent.revision.term <= child.revision.term;
+        if !is_valid_parent {
+            return Err(AncestryError::OutOfOrder { earlier: parent, later: child });
         }
-        later = earlier;
+        child = parent;
     }
     Ok(())
 }
 
 impl History {
-    /// A history of `stamps`, oldest first.
-    pub fn new(stamps: Vec<Stamp>) -> Self {
-        Self { stamps }
+    /// Creates a history from revision IDs, oldest first.
+    pub fn new(revision_ids: Vec<Stamp>) -> Self {
+        Self { stamps: revision_ids }
     }
 
-    /// The newest.
     pub fn head(&self) -> Option<Stamp> {
         self.stamps.last().copied()
     }
 
-    /// All, oldest first.
     pub fn stamps(&self) -> &[Stamp] {
         &self.stamps
     }
 
-    /// Whether it has exactly this stamp.
-    pub fn contains(&self, stamp: Stamp) -> bool {
-        self.position(stamp).is_some()
+    pub fn contains(&self, revision_id: Stamp) -> bool {
+        self.position(revision_id).is_some()
     }
 
-    /// What comes before `stamp`, newest first; empty when the history does not have it.
-    pub fn ancestry(&self, stamp: Stamp) -> Vec<Stamp> {
-        let before = self
-            .position(stamp)
+    /// Returns the ancestors of a revision, newest first. The result is empty if the revision is not in the history.
+    pub fn ancestry(&self, revision_id: Stamp) -> Vec<Stamp> {
+        let ancestors = self
+            .position(revision_id)
             .and_then(|position| self.stamps.get(..position));
-        before.unwrap_or_default().iter().rev().copied().collect()
+        ancestors.unwrap_or_default().iter().rev().copied().collect()
     }
 
-    /// What `incoming` means for this history, given the stamps before it, newest first. The ancestry must have passed
-    /// [`check_ancestry`].
+    /// Classifies `incoming`. Its `ancestry` is ordered newest first, and must have passed [`check_ancestry`].
     pub fn judge(&self, incoming: Stamp, ancestry: &[Stamp]) -> Judgement {
         let Some(head) = self.head() else {
             return self.judge_newer(incoming, ancestry);
@@ -137,11 +128,11 @@ impl History {
     }
 
     fn judge_newer(&self, incoming: Stamp, ancestry: &[Stamp]) -> Judgement {
-        let common = ancestry.iter().position(|stamp| self.contains(*stamp));
+        let common = ancestry.iter().position(|revision_id| self.contains(*revision_id));
         if let Some(common) = common {
             let base = ancestry
                 .get(common)
-                .and_then(|stamp| self.position(*stamp))
+                .and_then(|revision_id| self.position(*revision_id))
                 .unwrap_or_default();
             let between = oldest_first(ancestry.get(..common).unwrap_or_default());
             let lost = self.stamps.get(base + 1..).unwrap_or_default().to_vec();
@@ -157,50 +148,50 @@ impl History {
         })
     }
 
-    /// As [`History::judge`], for an ancestry that nobody can lengthen: what it does not prove to come before
-    /// `incoming` counts as lost, so that nothing is dropped silently (invariant I4).
+    /// Like [`History::classify`], but for an ancestry that cannot be extended. Local revisions that are not proven
+    /// ancestors become conflicts, so that nothing is dropped silently (invariant I4).
     pub fn judge_finally(&self, incoming: Stamp, ancestry: &[Stamp]) -> Judgement {
         match self.judge(incoming, ancestry) {
             Judgement::NeedsAncestry => Judgement::Adopt(Adoption {
                 between: oldest_first(ancestry),
                 lost: self.stamps.clone(),
             }),
-            judged => judged,
+            classification => classification,
         }
     }
 
-    /// Carries out what [`History::judge`] decided for `incoming`.
+    /// Applies the adoption that [`History::classify`] returned for `incoming`.
     pub fn adopt(&mut self, incoming: Stamp, adoption: &Adoption) {
-        self.stamps.retain(|stamp| !adoption.lost.contains(stamp));
+        self.stamps.retain(|revision_id| !adoption.lost.contains(revision_id));
         self.stamps.extend(&adoption.between);
         self.stamps.push(incoming);
     }
 
-    /// Drops the oldest beyond `limit` and returns them.
+    /// Removes and returns the oldest revisions beyond `limit`.
     pub fn trim(&mut self, limit: usize) -> Vec<Stamp> {
         let excess = self.stamps.len().saturating_sub(limit.max(1));
         self.stamps.drain(..excess).collect()
     }
 
-    /// Whether it has another digest under the revision of `stamp`.
-    pub fn diverges(&self, stamp: Stamp) -> bool {
-        let bears_it = |own: &Stamp| own.revision == stamp.revision && *own != stamp;
-        self.stamps.iter().any(bears_it)
+    /// Returns whether the history has a different digest under the same revision number.
+    pub fn diverges(&self, revision_id: Stamp) -> bool {
+        let is_divergent = |local: &Stamp| local.revision == revision_id.revision && *local != revision_id;
+        self.stamps.iter().any(is_divergent)
     }
 
-    fn position(&self, stamp: Stamp) -> Option<usize> {
+    fn position(&self, revision_id: Stamp) -> Option<usize> {
         let position = self
             .stamps
-            .binary_search_by_key(&stamp.revision, |own| own.revision)
+            .binary_search_by_key(&revision_id.revision, |local| local.revision)
             .ok()?;
-        (self.stamps.get(position) == Some(&stamp)).then_some(position)
+        (self.stamps.get(position) == Some(&revision_id)).then_some(position)
     }
 
-    /// Whether a revision that is older than the newest would be in the history if it belonged to it.
-    fn is_within(&self, stamp: Stamp) -> bool {
+    /// Returns whether an older revision falls within the retained range, so that its absence proves a fork.
+    fn is_within(&self, revision_id: Stamp) -> bool {
         self.stamps
             .first()
-            .is_some_and(|first| first.revision.sequence == 1 || stamp.revision > first.revision)
+            .is_some_and(|first| first.revision.sequence == 1 || revision_id.revision > first.revision)
     }
 }
 

@@ -1,3 +1,5 @@
+//! Tests of fork detection and convergence in [`History`].
+//!
 use std::collections::BTreeSet;
 
 use hafleet_model::{Digest, Revision, Term};
@@ -16,8 +18,8 @@ fn stamp_of(term: u64, sequence: u64, body: &str) -> Stamp {
     }
 }
 
-fn history(stamps: &[Stamp]) -> History {
-    History::new(stamps.to_vec())
+fn history(revision_ids: &[Stamp]) -> History {
+    History::new(revision_ids.to_vec())
 }
 
 fn adopt(between: &[Stamp], lost: &[Stamp]) -> Judgement {
@@ -28,63 +30,63 @@ fn adopt(between: &[Stamp], lost: &[Stamp]) -> Judgement {
 }
 
 #[test]
-fn a_child_of_the_newest_extends_the_line() {
-    let own = history(&[stamp(1, 1), stamp(1, 2)]);
-    assert_eq!(own.judge(stamp(1, 3), &[stamp(1, 2)]), adopt(&[], &[]));
+fn child_of_the_head_extends_the_history() {
+    let local = history(&[stamp(1, 1), stamp(1, 2)]);
+    assert_eq!(local.judge(stamp(1, 3), &[stamp(1, 2)]), adopt(&[], &[]));
 }
 
 #[test]
-fn revisions_that_were_missed_are_named() {
-    let own = history(&[stamp(1, 1)]);
-    let judged = own.judge(stamp(2, 4), &[stamp(1, 3), stamp(1, 2), stamp(1, 1)]);
-    assert_eq!(judged, adopt(&[stamp(1, 2), stamp(1, 3)], &[]));
+fn missed_revisions_are_listed() {
+    let local = history(&[stamp(1, 1)]);
+    let classification = local.judge(stamp(2, 4), &[stamp(1, 3), stamp(1, 2), stamp(1, 1)]);
+    assert_eq!(classification, adopt(&[stamp(1, 2), stamp(1, 3)], &[]));
 }
 
 #[test]
-fn own_revisions_outside_the_ancestry_are_lost_not_forgotten() {
-    let own = history(&[stamp(1, 1), stamp(2, 2), stamp(2, 3)]);
+fn local_revisions_outside_the_ancestry_become_conflicts() {
+    let local = history(&[stamp(1, 1), stamp(2, 2), stamp(2, 3)]);
     assert_eq!(
-        own.judge(stamp(3, 2), &[stamp(1, 1)]),
+        local.judge(stamp(3, 2), &[stamp(1, 1)]),
         adopt(&[], &[stamp(2, 2), stamp(2, 3)])
     );
 }
 
 #[test]
-fn a_line_with_nothing_in_common_is_lost_whole() {
-    let own = history(&[stamp(1, 1), stamp(1, 2)]);
-    let judged = own.judge(stamp(3, 2), &[stamp(3, 1)]);
-    assert_eq!(judged, adopt(&[stamp(3, 1)], &[stamp(1, 1), stamp(1, 2)]));
+fn unrelated_history_loses_entirely() {
+    let local = history(&[stamp(1, 1), stamp(1, 2)]);
+    let classification = local.judge(stamp(3, 2), &[stamp(3, 1)]);
+    assert_eq!(classification, adopt(&[stamp(3, 1)], &[stamp(1, 1), stamp(1, 2)]));
 }
 
 #[test]
-fn a_short_ancestry_is_not_taken_for_a_fork() {
-    let own = history(&[stamp(1, 1)]);
+fn short_ancestry_is_not_mistaken_for_a_fork() {
+    let local = history(&[stamp(1, 1)]);
     assert_eq!(
-        own.judge(stamp(1, 9), &[stamp(1, 8)]),
+        local.judge(stamp(1, 9), &[stamp(1, 8)]),
         Judgement::NeedsAncestry
     );
     assert_eq!(
-        own.judge_finally(stamp(1, 9), &[stamp(1, 8)]),
+        local.judge_finally(stamp(1, 9), &[stamp(1, 8)]),
         adopt(&[stamp(1, 8)], &[stamp(1, 1)])
     );
 }
 
 #[test]
-fn an_empty_line_asks_for_all_that_came_before() {
-    let own = History::default();
-    assert_eq!(own.judge(stamp(1, 1), &[]), adopt(&[], &[]));
+fn empty_history_needs_the_full_ancestry() {
+    let local = History::default();
+    assert_eq!(local.judge(stamp(1, 1), &[]), adopt(&[], &[]));
     assert_eq!(
-        own.judge(stamp(1, 3), &[stamp(1, 2)]),
+        local.judge(stamp(1, 3), &[stamp(1, 2)]),
         Judgement::NeedsAncestry
     );
     assert_eq!(
-        own.judge(stamp(1, 2), &[stamp(1, 1)]),
+        local.judge(stamp(1, 2), &[stamp(1, 1)]),
         adopt(&[stamp(1, 1)], &[])
     );
 }
 
 #[test]
-fn of_two_bodies_under_the_newest_revision_all_prefer_the_same() {
+fn greater_digest_wins_at_the_head() {
     let mut both = [stamp_of(1, 2, "one"), stamp_of(1, 2, "other")];
     both.sort();
     let [lesser, greater] = both;
@@ -101,24 +103,24 @@ fn of_two_bodies_under_the_newest_revision_all_prefer_the_same() {
 }
 
 #[test]
-fn an_earlier_revision_with_another_digest_does_not_come_back() {
-    let own = history(&[stamp(1, 1), stamp(1, 2)]);
+fn divergent_older_revision_is_not_adopted() {
+    let local = history(&[stamp(1, 1), stamp(1, 2)]);
     for body in ["one", "other"] {
-        assert_eq!(own.judge(stamp_of(1, 1, body), &[]), Judgement::Divergent);
+        assert_eq!(local.judge(stamp_of(1, 1, body), &[]), Judgement::Divergent);
     }
 }
 
 #[test]
-fn an_older_revision_is_known_lost_or_too_old_to_tell() {
-    let own = history(&[stamp(1, 1), stamp(3, 2)]);
-    assert_eq!(own.judge(stamp(1, 1), &[]), Judgement::Known);
-    assert_eq!(own.judge(stamp(2, 2), &[stamp(1, 1)]), Judgement::Lost);
+fn older_revision_is_known_lost_or_out_of_range() {
+    let local = history(&[stamp(1, 1), stamp(3, 2)]);
+    assert_eq!(local.judge(stamp(1, 1), &[]), Judgement::Known);
+    assert_eq!(local.judge(stamp(2, 2), &[stamp(1, 1)]), Judgement::Lost);
     let trimmed = history(&[stamp(1, 5), stamp(1, 6)]);
     assert_eq!(trimmed.judge(stamp(1, 3), &[]), Judgement::Older);
 }
 
 #[test]
-fn ancestries_that_cannot_be_are_refused() {
+fn invalid_ancestries_are_rejected() {
     assert!(check_ancestry(stamp(2, 3), &[stamp(2, 2), stamp(1, 1)]).is_ok());
     assert!(check_ancestry(stamp(1, 0), &[]).is_err());
     assert!(check_ancestry(stamp(1, 3), &[stamp(2, 2)]).is_err());
@@ -127,19 +129,20 @@ fn ancestries_that_cannot_be_are_refused() {
     assert!(check_ancestry(stamp(1, u64::MAX), &[stamp(1, 0)]).is_err());
 }
 
-/// A tree of revisions: each names its parent by position and raises the term by 0 to 2.
+/// Generates a tree of revisions. Each entry is the index of its parent and a term increment from 0 to 2.
 fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
+/// Returns the path from the root to each revision of `tree`.
 fn grow(tree: &[(usize, u64)]) -> Vec<Vec<Stamp>> {
     let mut paths: Vec<Vec<Stamp>> = vec![Vec::new()];
-    for (number, (parent, rise)) in tree.iter().enumerate() {
+    for (number, (parent, term_increment)) in tree.iter().enumerate() {
         let mut path = paths.get(parent % paths.len()).unwrap().clone();
         let (term, sequence) = path.last().map_or((1, 0), |last| {
             (last.revision.term.0, last.revision.sequence)
         });
-        path.push(stamp_of(term + rise, sequence + 1, &number.to_string()));
+        path.push(stamp_of(term + term_increment, sequence + 1, &number.to_string()));
         paths.push(path);
     }
     paths.into_iter().skip(1).collect()
@@ -148,8 +151,8 @@ fn grow(tree: &[(usize, u64)]) -> Vec<Vec<Stamp>> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever arrives in whatever order: what was once stored is in the history or among the conflicts (I4), the
-    /// history stays one of parents and children, and its newest never goes back.
+    /// For any arrival order, every stored revision stays in the history or the conflicts (I4), the history stays a
+    /// chain of parents and children, and its head never decreases.
     #[test]
     fn nothing_stored_is_ever_lost(tree in trees(), order in prop::collection::vec(0..20_usize, 1..60), cut in 0..4_usize) {
         let paths = grow(&tree);
@@ -189,8 +192,8 @@ proptest! {
         }
     }
 
-    /// Two nodes that have seen the same revisions end in the same one, whatever the order, even where two bodies bear
-    /// the highest revision.
+    /// Nodes that have seen the same revisions reach the same head in any order, even if two bodies share the highest
+    /// revision number.
     #[test]
     fn order_of_arrival_does_not_matter(tree in trees(), order in prop::collection::vec(0..20_usize, 20..40)) {
         let paths = grow(&tree);

@@ -1,16 +1,16 @@
-//! How large things may be. The fuzz targets build this file in.
+//! Size limits of the peer protocol. The fuzz targets include this file by path.
 
-/// The longest body of a document, in bytes: 32 MiB. A larger one is refused when it is written.
+/// The maximum length of a document body in bytes. Larger writes are rejected.
 pub const MAX_BODY_LEN: usize = 32 * 1024 * 1024;
-/// The most texts that it may have there.
+/// The maximum number of files attached to a document.
 pub(crate) const MAX_TEXTS: usize = 1000;
-/// The longest author or comment, in bytes.
+/// The maximum length of an author or comment, in bytes.
 pub const MAX_COMMENT_LEN: usize = 4096;
-/// The most stamps that travel with a document.
+/// The maximum number of ancestor IDs sent with a document.
 pub(crate) const MAX_ANCESTRY: usize = 20_000;
-/// The longest message between agents: a body, its header and its ancestry.
+/// The maximum size of a peer message, which holds a body, its header and its ancestry.
 pub(crate) const MAX_MESSAGE_LEN: usize = MAX_BODY_LEN + 4 * 1024 * 1024;
-/// The longest gossip message, in bytes: what chitchat made for UDP can produce.
+/// The maximum size of a gossip message. Chitchat limits its messages to the largest UDP payload.
 pub(crate) const MAX_FRAME_LEN: usize = 65_507;
-/// The most addresses to which connections are kept.
+/// The maximum number of peer connections.
 pub(crate) const MAX_LINKS: usize = 2_000;

@@ -1,4 +1,4 @@
-//! The way to peers: the one port between a cluster and what carries its bytes.
+//! The transport abstraction through which a node connects to its peers.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -10,31 +10,33 @@ use hafleet_identity::{
 use hafleet_model::NodeId;
 use tonic::transport::Channel;
 
-/// Takes a node to its peers, and says who they are. The other direction is not here: whoever starts a cluster serves
-/// its [`crate::PeerServer`] on connections that carry a [`hafleet_identity::Caller`].
+/// Opens authenticated outgoing connections to peers.
+///
+/// Incoming connections are the caller's responsibility: it serves the [`crate::PeerServer`] on connections that carry
+/// a [`hafleet_identity::Caller`].
 #[tonic::async_trait]
 pub trait Network: fmt::Debug + Send + Sync + 'static {
-    /// Who this node is to others.
+    /// Returns the identity that this node presents to peers.
     fn identity(&self) -> Identity;
 
-    /// The addresses at which others let this node be; none when that is left open.
+    /// Returns the addresses that this node's certificate permits. An empty list permits any address.
     fn granted(&self) -> Vec<IpAddr>;
 
-    /// Connects to whichever node is at `address`, and waits until that has succeeded or failed.
+    /// Connects to any node at `address`, and waits for the result.
     ///
     /// # Errors
-    /// Why there is no connection. [`ConnectError::Refused`] only where nothing listens: it is taken for proof that
-    /// the other process is gone.
+    /// An implementation must return [`ConnectError::Refused`] only if nothing listens on the port, because the cluster
+    /// treats it as proof that the peer's process has exited.
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError>;
 
-    /// A channel to `node` at `address`, which connects when it is first used, and to no other node.
+    /// Returns a channel that connects to `address` on first use, and accepts only `node`.
     ///
     /// # Errors
-    /// When this node itself cannot connect to anybody.
+    /// Fails if this node cannot make any outgoing connections.
     fn connect_lazy(&self, address: SocketAddr, node: &NodeId) -> Result<Channel, ConnectError>;
 }
 
-/// TCP and mutual TLS: what agents use.
+/// The production network: TCP with mutual TLS.
 #[derive(Debug)]
 pub(crate) struct SecureNetwork {
     credentials: Arc<Credentials>,

@@ -1,6 +1,6 @@
-//! What a node answers its peers about documents: the rules behind the calls of `exchange`, without the wire.
+//! Transport-independent handlers for the peer protocol's document RPCs.
 //!
-//! Each answer is one step that nothing comes between: what is promised holds for what is stored.
+//! Each handler is atomic: no other request can intervene between a promise and the read or write that depends on it.
 
 use std::sync::Arc;
 
@@ -10,30 +10,27 @@ use crate::documents::{AdoptError, Documents, Outcome, is_another};
 use crate::store::StoreError;
 use crate::terms::is_far_above;
 
-/// Why a node does not do what a peer asks.
+/// The reason why a node rejects a peer's request.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// It has promised another leader not to: who wants to write here has to claim a term above this one.
+    /// This node has made a conflicting promise. The caller must claim a term above the given one.
     #[error("this node has already seen term {0}")]
     LaterTerm(Term),
-    /// It does not hold that revision.
     #[error("revision not found on this node")]
     NotFound,
-    /// It takes nothing yet.
     #[error("{}", AdoptError::NotVetted)]
     NotVetted,
-    /// What it knows may be outdated.
+    /// This node's view may be outdated after a stall.
     #[error("this agent stalled and is refreshing its view of the fleet")]
     Stalled,
-    /// What came makes no sense.
+    /// The request is malformed or implausible.
     #[error("{0}")]
     Invalid(String),
-    /// The disk refused.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Who does not know yet whom the fleet has thrown out promises nothing either.
+/// Rejects requests, including those for promises, until this node has the revocation lists.
 fn vetted(documents: &Documents) -> Result<(), Refusal> {
     match documents.revocation_check().is_over() {
         true => Ok(()),
@@ -41,11 +38,10 @@ fn vetted(documents: &Documents) -> Result<(), Refusal> {
     }
 }
 
-/// Promises `leader` not to store for another one of `term`, nor for one of an earlier term, and says what is the newest of
-/// each document.
+/// Promises `term` to `leader`, and returns the ID of each document's newest revision.
 ///
 /// # Errors
-/// When another leader of that term or one of a later was promised that before, or the promise cannot be made durable.
+/// Fails if this term or a later one was promised to another leader, or if the promise cannot be persisted.
 pub fn heads(
     documents: &Documents,
     leader: &NodeId,
@@ -57,21 +53,19 @@ pub fn heads(
     heads.map_err(Refusal::LaterTerm)
 }
 
-/// Who hands out a revision.
+/// The leader that pushes a revision.
 #[derive(Debug, Clone, Copy)]
 pub struct Leader<'l> {
-    /// The node.
     pub id: &'l NodeId,
-    /// The term in which it leads.
     pub term: Term,
-    /// The identity of its fleet, if it has one.
+    /// The identity of the leader's fleet, if it has one.
     pub origin: Option<Origin>,
 }
 
-/// Stores what `leader` has written. What is of another fleet becomes a conflict.
+/// Stores a revision pushed by `leader`. A revision from another fleet becomes a conflict.
 ///
 /// # Errors
-/// When another leader of that term or one of a later was promised not to, the revision is impossible, or the disk refuses.
+/// Fails if this term or a later one was promised to another leader, if the revision is invalid, or if the store fails.
 pub fn store(
     documents: &Documents,
     leader: Leader<'_>,
@@ -86,7 +80,7 @@ pub fn store(
         ));
     }
     check_term(documents, term)?;
-    let (kind, stamp) = (document.kind(), document.stamp());
+    let (kind, revision_id) = (document.kind(), document.stamp());
     let adopted = documents.promised((id, term), || {
         match is_another(documents.named_origin(), origin) {
             true => documents.keep_of_another_fleet(document),
@@ -99,11 +93,11 @@ pub fn store(
             AdoptError::Store(error) => Refusal::Store(error),
             other => Refusal::Invalid(other.to_string()),
         })?;
-    tracing::debug!(%kind, %stamp, %term, ?outcome, "received a pushed revision");
+    tracing::debug!(%kind, stamp = %revision_id, %term, ?outcome, "received a pushed revision");
     Ok(outcome)
 }
 
-/// Refuses a term that nobody can have come to: a promise would hold for ever.
+/// Rejects an implausibly high term, because a promise for it could never be undone.
 fn check_term(documents: &Documents, term: Term) -> Result<(), Refusal> {
     let known = documents.highest_term()?;
     match is_far_above(term, known) {
@@ -114,40 +108,42 @@ fn check_term(documents: &Documents, term: Term) -> Result<(), Refusal> {
     }
 }
 
-/// The revision `stamp`, be it in the history or in conflict, or the newest, with what comes before it in the history. What is in
-/// the history is this fleet's, also what it took from another one before it had an identity.
+/// Returns the requested revision, or else the newest, together with its ancestry. The revision may be a conflict.
+///
+/// A revision in the history is labelled with this fleet's identity, even if it was adopted from another fleet before
+/// this fleet had an identity.
 ///
 /// # Errors
-/// When it is not held, or the disk refuses.
+/// Fails if the revision is not stored, or if the store fails.
 pub fn fetch(
     documents: &Documents,
     kind: DocumentKind,
-    stamp: Option<Stamp>,
+    revision_id: Option<Stamp>,
 ) -> Result<(Document, Vec<Stamp>), Refusal> {
-    // Before the history is looked at: it is emptied before it becomes another fleet's.
-    let own = documents.origin();
-    let found = match stamp {
-        Some(stamp) => documents.stamped(kind, stamp)?,
+    // Read the identity before the history, because a switch of fleets clears the history first.
+    let local_origin = documents.origin();
+    let stored = match revision_id {
+        Some(revision_id) => documents.stamped(kind, revision_id)?,
         None => documents.newest(kind).map(|document| (*document).clone()),
     };
-    let document = found.ok_or(Refusal::NotFound)?;
-    let document = match own.filter(|_| documents.is_in_history(kind, document.stamp())) {
-        Some(own) => document.of_fleet(own),
+    let document = stored.ok_or(Refusal::NotFound)?;
+    let document = match local_origin.filter(|_| documents.is_in_history(kind, document.stamp())) {
+        Some(local_origin) => document.of_fleet(local_origin),
         None => document,
     };
     let ancestry = documents.ancestry(kind, document.stamp());
     Ok((document, ancestry))
 }
 
-/// The text of that digest, which revisions have beside their bodies.
+/// Returns the content of an attached file, by its digest.
 ///
 /// # Errors
-/// When it is not held, or the disk refuses.
+/// Fails if the file is not stored, or if the store fails.
 pub fn text(documents: &Documents, digest: Digest) -> Result<Arc<str>, Refusal> {
     documents.text(digest)?.ok_or(Refusal::NotFound)
 }
 
-/// The revisions of `kind` that are kept as conflicts.
+/// Returns the IDs of the conflicts of `kind`.
 pub fn conflicts(documents: &Documents, kind: DocumentKind) -> Vec<Stamp> {
     let conflicts = documents.conflicts(kind);
     conflicts

@@ -1,4 +1,4 @@
-//! Asking peers.
+//! The client side of the peer protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,25 +14,23 @@ use crate::proto;
 use crate::proto::peer_client::PeerClient;
 use crate::proto::store_part::Content;
 
-/// Why a peer's answer is of no use.
+/// An error from an RPC to a peer.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AskError {
-    /// Nothing came in time. What was asked may have been done.
+    /// The RPC timed out, but the peer may have executed it.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
-    /// It has promised another leader not to, and takes nothing before a term above this one.
+    /// The peer has made a conflicting promise, and requires a term above the given one.
     #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
-    /// It does not hold what was asked for.
     #[error("not found on the peer")]
     NotFound,
-    /// It cannot answer now, in its own words: it has just started, or is stopping.
+    /// The peer is temporarily unable to respond, for example during startup or shutdown.
     #[error("{0}")]
     Unavailable(String),
-    /// Something else, in its own words. What was asked may have been done.
+    /// Any other gRPC error. The peer may have executed the request.
     #[error("request failed: {0}")]
     Failed(String),
-    /// Its answer is no answer.
     #[error("invalid response: {0}")]
     Nonsense(String),
 }
@@ -54,28 +52,27 @@ impl From<tonic::Status> for AskError {
     }
 }
 
-/// How fast a body travels at least, on a path that is slow or between machines that are busy.
+/// The lowest transfer rate expected on a slow network or between busy machines.
 const BYTES_PER_SECOND: u32 = 1024 * 1024;
 
 fn travel_time(bytes: usize) -> Duration {
     Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / BYTES_PER_SECOND
 }
 
-/// A peer, and how long it may take to answer.
+/// A client for one peer, with a timeout per RPC.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
     client: PeerClient<Channel>,
     deadline: Duration,
 }
 
-/// A peer's answer to a push.
+/// A peer's response to a pushed revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PushOutcome {
-    /// It has stored it.
     Stored,
-    /// What came before has to be sent with it.
+    /// The push must be repeated with a longer ancestry.
     NeedsAncestry,
-    /// It holds something else; it keeps what was pushed among its conflicts.
+    /// The peer holds a different history, and keeps the pushed revision as a conflict.
     Refused,
 }
 
@@ -90,14 +87,14 @@ impl From<Outcome> for PushOutcome {
 }
 
 impl Peer {
-    pub(crate) fn new(channel: Channel, deadline: Duration) -> Self {
+    pub(crate) fn new(channel: Channel, timeout: Duration) -> Self {
         Self {
             client: peer_client(channel),
-            deadline,
+            deadline: timeout,
         }
     }
 
-    /// The newest of each document, and the promise not to store for an earlier term.
+    /// Requests the peer's promise for `term`, and returns the ID of each document's newest revision.
     pub(crate) async fn heads(
         &mut self,
         term: Term,
@@ -110,19 +107,19 @@ impl Peer {
         let reply = within(self.deadline, self.client.heads(request)).await?;
         let mut heads = Vec::new();
         for head in reply.heads {
-            let stamp = head
+            let revision_id = head
                 .stamp
                 .as_ref()
                 .ok_or(WireError::Missing { field: "stamp" })?;
-            heads.push((wire::kind(&head.kind)?, wire::stamp(stamp)?));
+            heads.push((wire::kind(&head.kind)?, wire::stamp(revision_id)?));
         }
         Ok(heads)
     }
 
-    /// Whom it hears lead, itself included.
+    /// Returns the leader that the peer can reach, which may be the peer itself.
     pub(crate) async fn leader_heard(&mut self) -> Result<Option<NodeId>, AskError> {
-        let asked = self.client.who_leads(proto::WhoLeadsRequest {});
-        let leader = within(self.deadline, asked).await?.leader;
+        let call = self.client.who_leads(proto::WhoLeadsRequest {});
+        let leader = within(self.deadline, call).await?.leader;
         if leader.is_empty() {
             return Ok(None);
         }
@@ -130,8 +127,8 @@ impl Peer {
         Ok(Some(leader))
     }
 
-    /// Hands over a revision, as leader of `term` and of the fleet `origin`, and the texts beside its body that the peer lacks.
-    /// What is large may take longer, as it does on the way.
+    /// Pushes a revision as the leader of `term` in the fleet `origin`, followed by any attached files that the peer
+    /// lacks. The timeout grows with the amount of data.
     pub(crate) async fn store(
         &mut self,
         (term, origin): (Term, Option<Origin>),
@@ -144,22 +141,22 @@ impl Peer {
             ancestry: wire::ancestry_message(ancestry),
             origin: wire::origin_text(origin),
         };
-        let deadline = self.deadline + travel_time(document.body().len());
-        let mut reply = within(deadline, self.client.store_document(request())).await?;
+        let timeout = self.deadline + travel_time(document.body().len());
+        let mut reply = within(timeout, self.client.store_document(request())).await?;
         if reply.outcome() == proto::Outcome::NeedsTexts {
             let lacking = wire::digests(&reply.lacking)?.into_iter();
             let texts = lacking.filter_map(|digest| document.texts().get(digest).cloned());
             let texts: Vec<Arc<str>> = texts.collect();
             let bytes = texts.iter().map(|text| text.len()).sum();
             let texts = texts.into_iter();
-            // Each is copied when its turn comes.
+            // The iterator is lazy, so each file is copied only when it is sent.
             let texts = texts.map(|text| Content::Text(text.as_ref().to_owned()));
             let parts = std::iter::once(Content::Document(request())).chain(texts);
             let parts = parts.map(|content| proto::StorePart {
                 content: Some(content),
             });
-            let stored = self.client.store_whole(tokio_stream::iter(parts));
-            reply = within(deadline + travel_time(bytes), stored).await?;
+            let call = self.client.store_whole(tokio_stream::iter(parts));
+            reply = within(timeout + travel_time(bytes), call).await?;
         }
         Ok(match reply.outcome() {
             proto::Outcome::Stored => PushOutcome::Stored,
@@ -171,7 +168,7 @@ impl Peer {
         })
     }
 
-    /// The revisions of `kind` that it keeps as conflicts.
+    /// Returns the IDs of the peer's conflicts of `kind`.
     pub(crate) async fn conflicts(&mut self, kind: DocumentKind) -> Result<Vec<Stamp>, AskError> {
         let request = proto::ConflictsRequest {
             kind: kind.as_str().to_owned(),
@@ -180,19 +177,19 @@ impl Peer {
         Ok(wire::ancestry(&reply.stamps)?)
     }
 
-    /// Reads a revision, or the newest, with all that is known to come before it.
+    /// Fetches a revision, or else the newest, together with its full known ancestry.
     pub(crate) async fn fetch(
         &mut self,
         kind: DocumentKind,
-        stamp: Option<Stamp>,
+        revision_id: Option<Stamp>,
     ) -> Result<(Document, Vec<Stamp>), AskError> {
         let request = proto::FetchDocumentRequest {
             kind: kind.as_str().to_owned(),
-            stamp: stamp.map(wire::stamp_message),
+            stamp: revision_id.map(wire::stamp_message),
         };
         let reply = within(self.deadline, self.client.fetch_document(request)).await?;
         let document = wire::document(reply.document)?;
-        if document.kind() != kind || stamp.is_some_and(|stamp| stamp != document.stamp()) {
+        if document.kind() != kind || revision_id.is_some_and(|revision_id| revision_id != document.stamp()) {
             return Err(WireError::Bad {
                 field: "document",
                 reason: "not the requested revision".into(),
@@ -202,7 +199,7 @@ impl Peer {
         Ok((document, wire::ancestry(&reply.ancestry)?))
     }
 
-    /// Reads texts that revisions have beside their bodies.
+    /// Fetches attached files and verifies their digests.
     pub(crate) async fn texts(&mut self, digests: &[Digest]) -> Result<Texts, AskError> {
         let mut texts = Texts::default();
         for digest in digests {
@@ -217,7 +214,7 @@ impl Peer {
         Ok(texts)
     }
 
-    /// The key `id`, sealed to `recipient`.
+    /// Requests the key `id`, sealed to `recipient`.
     pub(crate) async fn share_key(
         &mut self,
         id: &str,
@@ -232,7 +229,7 @@ impl Peer {
     }
 }
 
-/// The generated client with the limits that all agents use.
+/// Returns the generated client, configured with the message size limit that all agents use.
 pub(crate) fn peer_client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_LEN)
@@ -240,11 +237,11 @@ pub(crate) fn peer_client(channel: Channel) -> PeerClient<Channel> {
 }
 
 async fn within<T>(
-    deadline: Duration,
+    timeout: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, AskError> {
-    let answered = tokio::time::timeout(deadline, call).await;
-    Ok(answered
-        .map_err(|_| AskError::TimedOut(deadline))??
+    let response = tokio::time::timeout(timeout, call).await;
+    Ok(response
+        .map_err(|_| AskError::TimedOut(timeout))??
         .into_inner())
 }

@@ -1,4 +1,4 @@
-//! The protocol between agents (`proto/hafleet/v1/peer.proto`): what a node answers, and how it asks.
+//! The client and server of the peer protocol (`proto/hafleet/v1/peer.proto`).
 
 pub mod answer;
 pub(crate) mod client;

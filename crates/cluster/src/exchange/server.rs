@@ -1,7 +1,7 @@
-//! Answering peers.
+//! The server side of the peer protocol.
 //!
-//! Whatever comes in was written by a program that holds a certificate of the fleet, which is no proof that it is
-//! right. Each message is checked before it is believed, and none may panic this agent (invariant I6).
+//! A fleet certificate does not prove that the sender is correct. Every message is validated before use, and no message
+//! may cause a panic (invariant I6).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ use crate::proto::peer_server::Peer;
 use crate::proto::store_part::Content;
 use crate::storage::offload;
 
-/// The longest id or public key that is looked at, in bytes.
+/// The maximum length of a key ID or public key, in bytes.
 const MAX_KEY_TEXT_LEN: usize = 256;
 
-/// How long a question waits for a look that is under way.
+/// How long `who_leads` waits for a membership refresh to release the lock.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The gRPC service that a node offers to its peers.
@@ -59,14 +59,14 @@ impl Peer for PeerService {
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<Self::GossipBothWaysStream>, Status> {
         let (mut frames, mut delivery, address) = self.open(request).await?;
-        let (back, stream) = self.links.open_way_back(address);
+        let (sender, stream) = self.links.open_way_back(address);
         let links = Arc::clone(&self.links);
         tokio::spawn(async move {
-            let ran = delivery.run(&mut frames).await;
-            links.close_way_back(address, &back);
-            if let Err(refused) = ran {
-                // Whoever is gone needs no reason.
-                let _ = back.try_send(Err(ended(refused)));
+            let result = delivery.run(&mut frames).await;
+            links.close_way_back(address, &sender);
+            if let Err(error) = result {
+                // Sending fails if the peer has disconnected, and then the error is not needed.
+                let _ = sender.try_send(Err(ended(error)));
             }
         });
         Ok(Response::new(stream))
@@ -82,9 +82,9 @@ impl Peer for PeerService {
         let heads = self
             .answer(move |documents| answer::heads(documents, &leader, term))
             .await?;
-        let head = |(kind, stamp): (DocumentKind, Stamp)| proto::Head {
+        let head = |(kind, revision_id): (DocumentKind, Stamp)| proto::Head {
             kind: kind.as_str().to_owned(),
-            stamp: Some(wire::stamp_message(stamp)),
+            stamp: Some(wire::stamp_message(revision_id)),
         };
         Ok(Response::new(proto::HeadsReply {
             heads: heads
@@ -101,12 +101,12 @@ impl Peer for PeerService {
     ) -> Result<Response<proto::WhoLeadsReply>, Status> {
         node(&request)?;
         let membership = Arc::clone(&self.membership);
-        let heard = self.answer(move |_| {
-            // A look that waits for the disk is as good as none.
+        let lookup = self.answer(move |_| {
+            // A refresh that is blocked on the disk counts as a stall.
             let membership = membership.try_lock_for(LOOK).ok_or(Refusal::Stalled)?;
             membership.leader_heard()
         });
-        let leader = heard
+        let leader = lookup
             .await?
             .map_or_else(String::new, |leader| leader.to_string());
         Ok(Response::new(proto::WhoLeadsReply { leader }))
@@ -137,8 +137,8 @@ impl Peer for PeerService {
             };
             bytes += text.len();
             if bytes > Texts::MAX_BYTES {
-                let words = format!("the attached files exceed {} bytes", Texts::MAX_BYTES);
-                return Err(Status::invalid_argument(words));
+                let message = format!("the attached files exceed {} bytes", Texts::MAX_BYTES);
+                return Err(Status::invalid_argument(message));
             }
             texts.push(text);
         }
@@ -151,7 +151,7 @@ impl Peer for PeerService {
     ) -> Result<Response<proto::FetchDocumentReply>, Status> {
         node(&request)?;
         let kind = wire::kind(&request.get_ref().kind).map_err(invalid)?;
-        let wanted = request
+        let revision_id = request
             .get_ref()
             .stamp
             .as_ref()
@@ -159,7 +159,7 @@ impl Peer for PeerService {
             .transpose()
             .map_err(invalid)?;
         let (document, ancestry) = self
-            .answer(move |documents| answer::fetch(documents, kind, wanted))
+            .answer(move |documents| answer::fetch(documents, kind, revision_id))
             .await?;
         Ok(Response::new(proto::FetchDocumentReply {
             document: Some(wire::document_message(&document)),
@@ -184,9 +184,9 @@ impl Peer for PeerService {
     ) -> Result<Response<proto::ConflictsReply>, Status> {
         node(&request)?;
         let kind = wire::kind(&request.get_ref().kind).map_err(invalid)?;
-        let stamps = answer::conflicts(&self.documents, kind);
+        let revision_ids = answer::conflicts(&self.documents, kind);
         Ok(Response::new(proto::ConflictsReply {
-            stamps: wire::ancestry_message(&stamps),
+            stamps: wire::ancestry_message(&revision_ids),
         }))
     }
 
@@ -199,17 +199,17 @@ impl Peer for PeerService {
         if key.len() > MAX_KEY_TEXT_LEN || recipient.len() > MAX_KEY_TEXT_LEN {
             return Err(Status::invalid_argument("the key ID or recipient is too long"));
         }
-        let shares = self.key_shares.as_ref();
-        let shared = shares.and_then(|shares| shares.share(&key, &recipient));
-        let sealed_key = shared.ok_or_else(|| Status::not_found("this node has no such key"))?;
+        let provider = self.key_shares.as_ref();
+        let sealed = provider.and_then(|provider| provider.share(&key, &recipient));
+        let sealed_key = sealed.ok_or_else(|| Status::not_found("this node has no such key"))?;
         tracing::info!(node = %caller, key, "sent a sealed key to the requesting node");
         Ok(Response::new(proto::ShareKeyReply { sealed_key }))
     }
 }
 
-/// Why a stream of gossip was ended.
-fn ended(refused: Refused) -> Status {
-    match refused {
+/// Converts the error that closed a gossip stream to a gRPC status.
+fn ended(stream_error: Refused) -> Status {
+    match stream_error {
         Refused::Frame(error) => Status::invalid_argument(error.to_string()),
         Refused::Stopping => stopping(),
         Refused::Broken(status) => *status,
@@ -217,7 +217,7 @@ fn ended(refused: Refused) -> Status {
 }
 
 impl PeerService {
-    /// Stores what `leader` has written; `texts` are those that it has beside its body and that are sent with it.
+    /// Stores a revision pushed by `leader`. `texts` are the attached files that were sent with it.
     async fn store(
         &self,
         leader: NodeId,
@@ -229,11 +229,11 @@ impl PeerService {
         let ancestry = wire::ancestry(&request.ancestry).map_err(invalid)?;
         let origin = wire::origin(&request.origin).map_err(invalid)?;
         let stored = self.answer(move |documents| {
-            let mut sent = Texts::default();
+            let mut received_texts = Texts::default();
             for text in texts {
-                sent.add(text);
+                received_texts.add(text);
             }
-            let document = documents.complete(document.with(&sent))?;
+            let document = documents.complete(document.with(&received_texts))?;
             let lacking = document.lacking();
             if !lacking.is_empty() {
                 return Ok(Err(lacking));
@@ -263,7 +263,8 @@ impl PeerService {
         }))
     }
 
-    /// Begins to take gossip of a caller, who can be called at the address that is returned.
+    /// Validates the opening frame of a gossip stream. Returns the remaining frames, their receiver and the caller's
+    /// advertised address.
     async fn open(
         &self,
         request: Request<Streaming<proto::Frame>>,
@@ -295,19 +296,19 @@ impl PeerService {
         Ok((frames, delivery, address))
     }
 
-    /// Answers on a thread that may wait for the disk.
+    /// Runs `handler` on the blocking thread pool and converts its error to a gRPC status.
     async fn answer<T: Send + 'static>(
         &self,
-        answer: impl FnOnce(&Documents) -> Result<T, Refusal> + Send + 'static,
+        handler: impl FnOnce(&Documents) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
         let documents = Arc::clone(&self.documents);
-        let answered = offload(move || answer(&documents)).await;
-        answered
+        let result = offload(move || handler(&documents)).await;
+        result
             .ok_or_else(stopping)?
-            .map_err(|refusal| match refusal {
+            .map_err(|rejection| match rejection {
                 Refusal::LaterTerm(term) => wire::later_term(term),
-                Refusal::NotFound => Status::not_found(refusal.to_string()),
-                Refusal::NotVetted | Refusal::Stalled => Status::unavailable(refusal.to_string()),
+                Refusal::NotFound => Status::not_found(rejection.to_string()),
+                Refusal::NotVetted | Refusal::Stalled => Status::unavailable(rejection.to_string()),
                 Refusal::Invalid(reason) => {
                     tracing::warn!(reason, "peer sent an invalid message");
                     Status::invalid_argument(reason)
@@ -320,7 +321,7 @@ impl PeerService {
     }
 }
 
-/// The node that calls, and the addresses that its certificate grants.
+/// Returns the calling node's ID and the addresses in its certificate. Rejects callers that are not nodes.
 fn node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
     let caller = request.extensions().get::<Caller>();
     let caller = caller.ok_or_else(|| Status::unauthenticated("the caller is not authenticated"))?;

@@ -1,4 +1,4 @@
-//! What a node makes of peers that misbehave, over real connections.
+//! Tests of a node's handling of misbehaving peers, over real connections.
 
 mod documents;
 
@@ -29,6 +29,7 @@ use crate::{
     Cluster, ClusterConfig, ClusterError, Expect, Store, Timing, View, WriteRequest, proto,
 };
 
+/// A running node with its CA and store.
 struct Scene {
     authority: Arc<Authority>,
     cluster: Cluster,
@@ -44,10 +45,10 @@ impl Drop for Scene {
     }
 }
 
-fn credentials(authority: &Authority, request: &IssueRequest) -> Arc<Credentials> {
-    let issued = authority.issue(request).unwrap();
+fn credentials(ca: &Authority, request: &IssueRequest) -> Arc<Credentials> {
+    let issued = ca.issue(request).unwrap();
     let pem = [
-        authority.certificate_pem(),
+        ca.certificate_pem(),
         &issued.certificate_pem,
         &issued.key_pem,
     ]
@@ -56,7 +57,7 @@ fn credentials(authority: &Authority, request: &IssueRequest) -> Arc<Credentials
     Arc::new(Credentials::from_pem(pem, &files, SystemTime::now()).unwrap())
 }
 
-/// What an agent of an earlier version asks as the leader of `term`.
+/// Builds the heads request that an older agent sends as the leader of `term`.
 fn as_leader_of(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
@@ -69,13 +70,13 @@ fn node(name: &str) -> NodeId {
 }
 
 impl Scene {
-    /// One node of a new fleet.
+    /// Starts the first node of a new fleet.
     async fn new() -> Self {
-        let authority = Arc::new(Authority::create(FleetName::new("shop").unwrap()).unwrap());
-        Self::start(authority, "me", Vec::new()).await
+        let ca = Arc::new(Authority::create(FleetName::new("shop").unwrap()).unwrap());
+        Self::start(ca, "me", Vec::new()).await
     }
 
-    /// Another node of this one's fleet.
+    /// Starts another node in the same fleet.
     async fn join(&self, name: &str) -> Self {
         Self::start(
             Arc::clone(&self.authority),
@@ -85,11 +86,11 @@ impl Scene {
         .await
     }
 
-    async fn start(authority: Arc<Authority>, name: &str, seeds: Vec<String>) -> Self {
+    async fn start(ca: Arc<Authority>, name: &str, seeds: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let own = credentials(
-            &authority,
+        let local_credentials = credentials(
+            &ca,
             &IssueRequest::node(node(name), vec![address.ip()]),
         );
         let directory = tempfile::tempdir().unwrap();
@@ -97,32 +98,32 @@ impl Scene {
         let config = ClusterConfig {
             seeds,
             timing: Timing::from_interval(Duration::from_millis(100)),
-            ..ClusterConfig::new(authority.fleet().clone(), node(name), address)
+            ..ClusterConfig::new(ca.fleet().clone(), node(name), address)
         };
-        let incoming = Incoming::new(listener, &own).unwrap();
-        let (cluster, peers) = Cluster::start(config, Arc::clone(&store), own)
+        let incoming = Incoming::new(listener, &local_credentials).unwrap();
+        let (cluster, peers) = Cluster::start(config, Arc::clone(&store), local_credentials)
             .await
             .unwrap();
-        let serving = tokio::spawn(async move {
+        let server_task = tokio::spawn(async move {
             let _ = tonic::transport::Server::builder()
                 .add_service(peers)
                 .serve_with_incoming(incoming)
                 .await;
         });
         Self {
-            authority,
+            authority: ca,
             cluster,
             store,
             address,
-            serving,
+            serving: server_task,
             _directory: directory,
         }
     }
 
     async fn until(&self, condition: impl FnMut(&Arc<View>) -> bool) {
         let mut view = self.cluster.view();
-        let waited = tokio::time::timeout(Duration::from_secs(20), view.wait_for(condition)).await;
-        waited.unwrap().unwrap();
+        let result = tokio::time::timeout(Duration::from_secs(20), view.wait_for(condition)).await;
+        result.unwrap().unwrap();
     }
 
     async fn client(&self, request: &IssueRequest) -> PeerClient<Channel> {
@@ -149,7 +150,7 @@ impl Scene {
             .unwrap_err()
     }
 
-    /// The node is as well as ever: it leads, writes, and nothing has died.
+    /// Asserts that the node leads, accepts a write, and has no failed task.
     async fn is_well(&self) {
         self.until(|view| view.leadership.is_leader()).await;
         self.cluster.write(write("x")).await.unwrap();
@@ -173,7 +174,7 @@ fn gossip(bytes: Vec<u8>) -> proto::Frame {
     }
 }
 
-/// `first`, and then as many of `frame` as no peer may send in a row.
+/// Returns `first`, followed by enough copies of `frame` to reach the limit of consecutive rejections.
 fn after(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
     frames[0] = first;
@@ -181,9 +182,9 @@ fn after(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
 }
 
 #[tokio::test]
-async fn malformed_gossip_is_refused_and_everything_goes_on() {
-    let scene = Scene::new().await;
-    let ours = "10.9.9.9:4433";
+async fn malformed_gossip_is_rejected_without_harming_the_node() {
+    let fixture = Scene::new().await;
+    let peer_address = "10.9.9.9:4433";
     let cases = [
         (
             vec![],
@@ -206,68 +207,68 @@ async fn malformed_gossip_is_refused_and_everything_goes_on() {
             "not in the certificate",
         ),
         (
-            vec![opening(ours); 9],
+            vec![opening(peer_address); 9],
             Code::InvalidArgument,
             "duplicate opening frame",
         ),
         (
-            after(opening(ours), proto::Frame { content: None }),
+            after(opening(peer_address), proto::Frame { content: None }),
             Code::InvalidArgument,
             "empty frame",
         ),
         (
-            after(opening(ours), gossip(vec![7; 20])),
+            after(opening(peer_address), gossip(vec![7; 20])),
             Code::InvalidArgument,
             "malformed gossip message",
         ),
         (
-            after(opening(ours), gossip(vec![0; 65_508])),
+            after(opening(peer_address), gossip(vec![0; 65_508])),
             Code::InvalidArgument,
             "65508 bytes",
         ),
     ];
-    for (frames, code, words) in cases {
-        let status = scene.gossip(frames).await;
+    for (frames, code, expected) in cases {
+        let status = fixture.gossip(frames).await;
         assert_eq!(status.code(), code, "{status:?}");
         assert!(
-            status.message().contains(words),
-            "{status:?} does not contain {words:?}"
+            status.message().contains(expected),
+            "{status:?} does not contain {expected:?}"
         );
     }
-    assert_eq!(scene.cluster.refused_frames(), 4 * 8);
-    scene.is_well().await;
+    assert_eq!(fixture.cluster.refused_frames(), 4 * 8);
+    fixture.is_well().await;
 }
 
 #[tokio::test]
-async fn a_single_refused_frame_does_not_close_the_stream() {
-    let scene = Scene::new().await;
+async fn single_rejected_frame_keeps_the_stream_open() {
+    let fixture = Scene::new().await;
     let frames = vec![opening("10.9.9.9:4433"), gossip(vec![7; 20])];
-    let ended = scene.peer().await.gossip(tokio_stream::iter(frames)).await;
-    ended.unwrap();
-    assert_eq!(scene.cluster.refused_frames(), 1);
+    let result = fixture.peer().await.gossip(tokio_stream::iter(frames)).await;
+    result.unwrap();
+    assert_eq!(fixture.cluster.refused_frames(), 1);
 }
 
-/// A run of this node before its store was lost, under a clock that has been set back since: nobody listens to this
-/// one, so it ends, and the next is above that.
+/// Peers may know a higher generation if the store was lost and the clock was set back. They ignore the current run, so
+/// it must exit and restart with a higher generation.
 #[tokio::test]
-async fn a_node_of_which_peers_know_a_later_run_ends_and_begins_above_that() {
-    let scene = Scene::new().await;
-    let own = scene.cluster.view().borrow().members[0].report.generation;
-    let later = own + 1_000_000;
-    let frames = vec![opening("10.9.9.9:4433"), gossip(digest_of("me", later))];
-    let ended = scene.peer().await.gossip(tokio_stream::iter(frames)).await;
-    ended.unwrap();
-    let failed = tokio::time::timeout(Duration::from_secs(20), scene.cluster.failed()).await;
+async fn newer_generation_is_fatal_and_raises_the_next_generation() {
+    let fixture = Scene::new().await;
+    let generation = fixture.cluster.view().borrow().members[0].report.generation;
+    let newer_generation = generation + 1_000_000;
+    let frames = vec![opening("10.9.9.9:4433"), gossip(digest_of("me", newer_generation))];
+    let result = fixture.peer().await.gossip(tokio_stream::iter(frames)).await;
+    result.unwrap();
+    let failed = tokio::time::timeout(Duration::from_secs(20), fixture.cluster.failed()).await;
     let error = failed.unwrap();
     assert!(
-        matches!(*error, ClusterError::LaterRun { found, .. } if found == later),
+        matches!(*error, ClusterError::LaterRun { found, .. } if found == newer_generation),
         "{error}"
     );
-    let next = scene.store.begin_generation(&node("me"), 0).unwrap();
-    assert_eq!(next, later + 1);
+    let next = fixture.store.begin_generation(&node("me"), 0).unwrap();
+    assert_eq!(next, newer_generation + 1);
 }
 
-/// A digest in chitchat's format that knows of one node.
+/// Encodes a chitchat `Syn` message whose digest lists one node.
 fn digest_of(name: &str, generation: u64) -> Vec<u8> {
     let mut bytes = 45_139_u16.to_le_bytes().to_vec();
     bytes.extend([0, 0]);
@@ -281,7 +282,7 @@ fn digest_of(name: &str, generation: u64) -> Vec<u8> {
     bytes
 }
 
-/// A peer that ends every stream of gossip and takes all else.
+/// A peer that closes every gossip stream but still responds to `heads`.
 struct Terse(SocketAddr);
 
 #[tonic::async_trait]
@@ -295,7 +296,7 @@ impl proto::peer_server::Peer for Terse {
 
     type GossipBothWaysStream = ReceiverStream<Result<proto::Frame, Status>>;
 
-    /// As agents answer that do not know this call.
+    /// Mimics an older agent that lacks this RPC.
     async fn gossip_both_ways(
         &self,
         _: Request<Streaming<proto::Frame>>,
@@ -361,14 +362,14 @@ impl proto::peer_server::Peer for Terse {
 }
 
 impl Terse {
-    async fn start(authority: &Authority, name: &str) -> Self {
+    async fn start(ca: &Authority, name: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let own = credentials(
-            authority,
+        let local_credentials = credentials(
+            ca,
             &IssueRequest::node(node(name), vec![address.ip()]),
         );
-        let incoming = Incoming::new(listener, &own).unwrap();
+        let incoming = Incoming::new(listener, &local_credentials).unwrap();
         let service = proto::peer_server::PeerServer::new(Self(address));
         tokio::spawn(
             tonic::transport::Server::builder()
@@ -379,40 +380,40 @@ impl Terse {
     }
 }
 
-/// Between the end of a stream of gossip and the next connection a peer can be asked all the same.
+/// RPCs to a peer must work between the end of a gossip stream and the reconnection.
 #[tokio::test]
-async fn a_peer_that_ends_gossip_still_takes_calls() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
-    let address = Terse::start(&authority, "terse").await.0;
-    let own = credentials(&authority, &IssueRequest::node(node("me"), Vec::new()));
+async fn rpcs_work_after_the_gossip_stream_closes() {
+    let ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let address = Terse::start(&ca, "terse").await.0;
+    let local_credentials = credentials(&ca, &IssueRequest::node(node("me"), Vec::new()));
     let links = Links::new(
-        SecureNetwork::new(own),
+        SecureNetwork::new(local_credentials),
         "10.9.9.9:1".parse().unwrap(),
         Duration::from_millis(100),
         Arc::default(),
         CancellationToken::new(),
     );
     links.ensure(address);
-    let ended = tokio::time::timeout(Duration::from_secs(20), async {
-        let is_ended = |state: &LinkState| matches!(state, LinkState::Unreachable { .. });
-        while !is_ended(&links.statuses()[&address].state) {
+    let disconnected = tokio::time::timeout(Duration::from_secs(20), async {
+        let is_unreachable = |state: &LinkState| matches!(state, LinkState::Unreachable { .. });
+        while !is_unreachable(&links.statuses()[&address].state) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    ended.await.unwrap();
+    disconnected.await.unwrap();
     let channel = links.channel(&node("terse")).unwrap();
     let mut client = peer_client(channel);
     client.heads(as_leader_of(1)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_person_may_not_speak_as_a_peer() {
-    let scene = Scene::new().await;
-    let ada = Principal::Person {
+async fn user_certificate_cannot_use_the_peer_protocol() {
+    let fixture = Scene::new().await;
+    let user = Principal::Person {
         name: PersonName::new("ada").unwrap(),
         role: hafleet_identity::Role::Admin,
     };
-    let mut client = scene.client(&IssueRequest::new(ada)).await;
+    let mut client = fixture.client(&IssueRequest::new(user)).await;
     let status = client.heads(as_leader_of(1)).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
     let status = client

@@ -1,4 +1,6 @@
-//! Protocol messages to domain types and back. The one place where a peer's documents are parsed.
+//! Conversions between protobuf messages and domain types. This is the only place that parses documents from peers.
+//!
+//! A function named after a type, such as `document`, parses and validates it. Its `_message` counterpart encodes it.
 
 use std::net::SocketAddr;
 
@@ -11,7 +13,7 @@ use crate::facts::MAX_TERM;
 use crate::limits::{MAX_ANCESTRY, MAX_BODY_LEN, MAX_COMMENT_LEN, MAX_TEXTS};
 use crate::proto;
 
-/// A message that makes no sense.
+/// A malformed message from a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("{field} is missing")]
@@ -29,7 +31,7 @@ fn bad(field: &'static str, reason: impl ToString) -> WireError {
 }
 
 impl std::fmt::Debug for proto::Document {
-    /// All but the body, which may hold keys.
+    /// Omits the body, which may contain private keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Document")
             .field("header", &self.header)
@@ -37,7 +39,7 @@ impl std::fmt::Debug for proto::Document {
     }
 }
 
-/// The first frame of a stream of gossip: the address at which its sender is called.
+/// Builds the first frame of a gossip stream, which carries the sender's advertised address.
 pub(crate) fn opening(address: SocketAddr) -> proto::Frame {
     let address = address.to_string();
     proto::Frame {
@@ -49,7 +51,7 @@ pub(crate) fn kind(text: &str) -> Result<DocumentKind, WireError> {
     text.parse().map_err(|error| bad("kind", error))
 }
 
-/// The documents that a caller knows who names `kinds`. Those that only later versions have are none of ours.
+/// Returns the document kinds that both the caller and this version support. Older agents send an empty list.
 pub(crate) fn known_kinds(kinds: &[String]) -> Vec<DocumentKind> {
     match kinds.is_empty() {
         true => DocumentKind::FIRST.into(),
@@ -65,10 +67,10 @@ pub(crate) fn term(number: u64) -> Result<Term, WireError> {
     }
 }
 
-/// Under which key a refusal names the later term.
+/// The gRPC metadata key that carries the term of a [`later_term`] rejection.
 const TERM_KEY: &str = "hafleet-term";
 
-/// The refusal of what is meant for a term before `highest`, which the caller learns from it.
+/// Builds the rejection of a stale term. It carries `highest` so that the caller can claim a term above it.
 pub(crate) fn later_term(highest: Term) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(TERM_KEY, MetadataValue::from(highest.0));
@@ -79,7 +81,7 @@ pub(crate) fn later_term(highest: Term) -> Status {
     )
 }
 
-/// The term that a refusal names.
+/// Extracts the term from a [`later_term`] rejection.
 pub(crate) fn refused_for(status: &Status) -> Option<Term> {
     let value = status.metadata().get(TERM_KEY)?.to_str().ok()?;
     term(value.parse().ok()?).ok()
@@ -97,7 +99,7 @@ pub(crate) fn digest(text: &str) -> Result<Digest, WireError> {
     text.parse().map_err(|error| bad("digest", error))
 }
 
-/// The digests of texts that a revision has beside its body.
+/// Parses the digests of a revision's attached files.
 pub(crate) fn digests(texts: &[String]) -> Result<Vec<Digest>, WireError> {
     if texts.len() > MAX_TEXTS {
         return Err(bad("kept", format!("more than {MAX_TEXTS} attached files")));
@@ -109,15 +111,15 @@ pub(crate) fn digests_message(digests: &[Digest]) -> Vec<String> {
     digests.iter().map(ToString::to_string).collect()
 }
 
-pub(crate) fn stamp_message(stamp: Stamp) -> proto::Stamp {
+pub(crate) fn stamp_message(revision_id: Stamp) -> proto::Stamp {
     proto::Stamp {
-        term: stamp.revision.term.0,
-        sequence: stamp.revision.sequence,
-        digest: stamp.digest.to_string(),
+        term: revision_id.revision.term.0,
+        sequence: revision_id.revision.sequence,
+        digest: revision_id.digest.to_string(),
     }
 }
 
-/// The identity of a fleet; empty where there is none.
+/// Parses a fleet identity. An empty string means that there is none.
 pub(crate) fn origin(text: &str) -> Result<Option<Origin>, WireError> {
     let text = Some(text).filter(|text| !text.is_empty());
     let origin = text.map(str::parse).transpose();
@@ -142,7 +144,7 @@ pub(crate) fn ancestry_message(ancestry: &[Stamp]) -> Vec<proto::Stamp> {
     ancestry
         .iter()
         .take(MAX_ANCESTRY)
-        .map(|stamp| stamp_message(*stamp))
+        .map(|revision_id| stamp_message(*revision_id))
         .collect()
 }
 

@@ -1,9 +1,9 @@
-//! Gathering what lost: in the end every node keeps every conflict, so that any of them can list it and bring it back,
-//! and no conflict is gone with the one node that found it (invariant I4). The rules are in [`rules`], pure; [`Gatherer`]
-//! drives them.
+//! Conflict replication. Every node eventually stores every conflict, so any node can list and restore it, and it
+//! survives the loss of the node that found it (invariant I4).
 //!
-//! Gossip carries a digest over each node's conflicts. Where a peer's differs from ours, its list is asked for, and
-//! what is not known here is fetched.
+//! Each node gossips a digest of its conflicts. If a peer's digest differs from the local one, this node lists the
+//! peer's conflicts and fetches those that it lacks. [`rules`] contains the logic, and [`ConflictGatherer`] performs
+//! the I/O.
 
 pub mod rules;
 
@@ -22,58 +22,54 @@ use crate::store::StoreError;
 use crate::view::View;
 use rules::{Gathering, Next, Visit};
 
-/// How long one answer may take: the largest document over a slow line.
+/// The timeout per RPC, long enough for the largest document on a slow network.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Why a peer's conflicts were not all taken in.
+/// An error that interrupts the replication of a peer's conflicts.
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
-    /// Nobody could be asked.
     #[error("the peer is not connected")]
     NotConnected,
-    /// It cannot be told yet what that conflict is here.
+    /// The conflict is ahead of the local history, so it cannot be classified yet.
     #[error("the local history has not caught up yet")]
     Behind,
-    /// The answer is of no use.
     #[error(transparent)]
     Ask(#[from] AskError),
-    /// The disk refused.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The agent is stopping.
     #[error("this agent is stopping")]
     Stopping,
 }
 
-/// The task that takes in its peers' conflicts.
+/// The task that replicates the peers' conflicts.
 pub(crate) struct Gatherer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    /// Between two attempts, when one has failed.
+    /// The delay before a failed peer is retried.
     pub(crate) pause: Duration,
     pub(crate) stop: CancellationToken,
 }
 
 impl Gatherer {
     pub(crate) async fn run(mut self) {
-        let mut gathering = Gathering::new(self.pause);
+        let mut state = Gathering::new(self.pause);
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
-            let wait = match gathering.next(&view, &self.documents, Instant::now()) {
-                Next::Visit(visit) => {
+            let wait = match state.next(&view, &self.documents, Instant::now()) {
+                Next::Visit(sync) => {
                     let stop = self.stop.clone();
-                    let mut visit = visit;
+                    let mut sync = sync;
                     let result = tokio::select! {
                         () = stop.cancelled() => return,
-                        result = self.visit(&mut visit) => result,
+                        result = self.visit(&mut sync) => result,
                     };
-                    gathering.ended(visit, result, Instant::now());
+                    state.ended(sync, result, Instant::now());
                     continue;
                 }
                 Next::Wait(wait) => wait,
             };
-            let again = async {
+            let retry_timer = async {
                 match wait {
                     None => std::future::pending().await,
                     Some(wait) => tokio::time::sleep(wait).await,
@@ -82,17 +78,17 @@ impl Gatherer {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = self.view.changed() => if changed.is_err() { return },
-                () = again => {}
+                () = retry_timer => {}
             }
         }
     }
 
-    async fn visit(&self, visit: &mut Visit) -> Result<(), GatherError> {
-        let channel = self.links.channel(visit.from());
+    async fn visit(&self, sync: &mut Visit) -> Result<(), GatherError> {
+        let channel = self.links.channel(sync.from());
         let mut peer = Peer::new(channel.ok_or(GatherError::NotConnected)?, DEADLINE);
-        visit.listed(peer.conflicts(visit.kind()).await?);
-        while let Some(stamp) = visit.next_stamp(&self.documents) {
-            let fetched = peer.fetch(visit.kind(), Some(stamp)).await;
+        sync.listed(peer.conflicts(sync.kind()).await?);
+        while let Some(revision_id) = sync.next_stamp(&self.documents) {
+            let fetched = peer.fetch(sync.kind(), Some(revision_id)).await;
             let fetched = match fetched {
                 Ok((document, _)) => complete(&self.documents, &mut peer, document).await,
                 Err(error) => Err(RepairError::Ask(error)),
@@ -103,9 +99,9 @@ impl Gatherer {
                 Err(_) => return Err(GatherError::Stopping),
                 Ok(document) => Ok(document),
             };
-            let (documents, of_visit) = (Arc::clone(&self.documents), visit.clone());
-            let taken = offload(move || of_visit.fetched(&documents, fetched)).await;
-            taken.ok_or(GatherError::Stopping)??;
+            let (documents, task_sync) = (Arc::clone(&self.documents), sync.clone());
+            let result = offload(move || task_sync.fetched(&documents, fetched)).await;
+            result.ok_or(GatherError::Stopping)??;
         }
         Ok(())
     }

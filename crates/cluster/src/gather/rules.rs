@@ -1,4 +1,4 @@
-//! The rules of gathering, without the wire: whose conflicts to ask for, and what of them to fetch.
+//! The state machine of conflict replication, which decides which peers to query and which revisions to fetch.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,17 +10,19 @@ use crate::documents::{Documents, Gathered};
 use crate::exchange::client::AskError;
 use crate::view::View;
 
-/// What to do next.
+/// The caller's next action.
 #[derive(Debug)]
 pub enum Next {
-    /// Visit this peer; then [`Gathering::ended`].
+    /// Perform this sync, then call [`GatherState::on_sync_finished`].
     Visit(Visit),
-    /// Nothing, until something changes or so much time has passed.
+    /// Wait until the view changes or the duration elapses.
     Wait(Option<Duration>),
 }
 
-/// One peer's conflicts of one kind: ask [`Visit::from`] for their list, hand it to [`Visit::listed`], then fetch each
-/// [`Visit::next_stamp`] and hand it to [`Visit::fetched`].
+/// One attempt to replicate a peer's conflicts for one document.
+///
+/// The caller requests the list from [`ConflictSync::peer`] and passes it to [`ConflictSync::on_listed`]. It then
+/// fetches each [`ConflictSync::next_revision`] and passes the result to [`ConflictSync::on_fetched`].
 #[derive(Debug, Clone)]
 pub struct Visit {
     from: NodeId,
@@ -30,35 +32,33 @@ pub struct Visit {
 }
 
 impl Visit {
-    /// Whom to ask.
     pub fn from(&self) -> &NodeId {
         &self.from
     }
 
-    /// Of which document.
     pub fn kind(&self) -> DocumentKind {
         self.kind
     }
 
-    /// The peer's conflicts.
-    pub fn listed(&mut self, stamps: Vec<Stamp>) {
-        self.listed = stamps.into();
+    /// Records the peer's list of conflicts.
+    pub fn listed(&mut self, revision_ids: Vec<Stamp>) {
+        self.listed = revision_ids.into();
     }
 
-    /// The next revision to be fetched; none when all are known here.
+    /// Returns the next revision to fetch, skipping those that this node already has.
     pub fn next_stamp(&mut self, documents: &Documents) -> Option<Stamp> {
-        while let Some(stamp) = self.listed.pop_front() {
-            if !documents.is_known(self.kind, stamp) {
-                return Some(stamp);
+        while let Some(revision_id) = self.listed.pop_front() {
+            if !documents.is_known(self.kind, revision_id) {
+                return Some(revision_id);
             }
         }
         None
     }
 
-    /// What came of fetching a revision.
+    /// Stores a fetched conflict.
     ///
     /// # Errors
-    /// When this visit is over without all having been taken in.
+    /// Fails if the sync must be abandoned and retried later.
     pub fn fetched(
         &self,
         documents: &Documents,
@@ -66,14 +66,14 @@ impl Visit {
     ) -> Result<(), GatherError> {
         let document = match fetched {
             Ok(document) => document,
-            // It has dropped it since.
+            // The peer has evicted the conflict since listing it.
             Err(AskError::NotFound) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        let (kind, stamp) = (self.kind, document.stamp());
+        let (kind, revision_id) = (self.kind, document.stamp());
         match documents.gather(document)? {
             Gathered::Kept => {
-                tracing::warn!(%kind, %stamp, found_by = %self.from, "revision lost to a later revision; keeping it as a conflict");
+                tracing::warn!(%kind, stamp = %revision_id, found_by = %self.from, "revision lost to a later revision; keeping it as a conflict");
             }
             Gathered::Known => {}
             Gathered::Ahead => return Err(GatherError::Behind),
@@ -82,36 +82,35 @@ impl Visit {
     }
 }
 
-/// Where the gathering of conflicts stands.
+/// The progress of conflict replication with all peers.
 #[derive(Debug)]
 pub struct Gathering {
-    /// Between two attempts with a peer, when one has failed.
     pause: Duration,
-    /// The digest of each peer's conflicts of which all are known here, or that could not be had.
+    /// The digest of each peer's conflicts at the last completed sync.
     settled: HashMap<(NodeId, DocumentKind), Digest>,
-    /// Who is not asked before when, after a failure.
+    /// The earliest retry time for each peer whose sync failed.
     paused: HashMap<(NodeId, DocumentKind), Instant>,
 }
 
 impl Gathering {
-    /// Nothing was asked for yet. After a failure a peer is not asked for the length of `pause`.
-    pub fn new(pause: Duration) -> Self {
+    /// Creates the initial state. A peer is retried `retry_delay` after a failure.
+    pub fn new(retry_delay: Duration) -> Self {
         Self {
-            pause,
+            pause: retry_delay,
             settled: HashMap::new(),
             paused: HashMap::new(),
         }
     }
 
-    /// What is due.
+    /// Returns the next action.
     pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> Next {
         self.paused.retain(|_, until| now < *until);
         let mut wait = None;
-        for (from, kind, digest) in self.differing(view, documents) {
-            let key = (from, kind);
+        for (peer, kind, digest) in self.differing(view, documents) {
+            let key = (peer, kind);
             if let Some(until) = self.paused.get(&key) {
-                let left = *until - now;
-                wait = Some(wait.map_or(left, |wait: Duration| wait.min(left)));
+                let remaining = *until - now;
+                wait = Some(wait.map_or(remaining, |wait: Duration| wait.min(remaining)));
                 continue;
             }
             return Next::Visit(Visit {
@@ -124,30 +123,30 @@ impl Gathering {
         Next::Wait(wait)
     }
 
-    /// Whose conflicts are not ours, and were not looked at yet.
+    /// Returns the peers' conflict digests that differ from the local ones and have not been synced yet.
     fn differing(&self, view: &View, documents: &Documents) -> Vec<(NodeId, DocumentKind, Digest)> {
-        let own = documents.lost();
-        let theirs = view.live_peers().flat_map(|member| {
-            let lost = member.lost.iter();
-            lost.map(|(kind, digest)| (member.report.id.clone(), *kind, *digest))
+        let local_digests = documents.lost();
+        let peer_digests = view.live_peers().flat_map(|member| {
+            let digests = member.lost.iter();
+            digests.map(|(kind, digest)| (member.report.id.clone(), *kind, *digest))
         });
-        let differing = theirs.filter(|(id, kind, digest)| {
-            let is_settled = self.settled.get(&(id.clone(), *kind)) == Some(digest);
-            own.get(kind) != Some(digest) && !is_settled
+        let differing = peer_digests.filter(|(id, kind, digest)| {
+            let is_synced = self.settled.get(&(id.clone(), *kind)) == Some(digest);
+            local_digests.get(kind) != Some(digest) && !is_synced
         });
         differing.collect()
     }
 
-    /// What became of a visit.
-    pub fn ended(&mut self, visit: Visit, result: Result<(), GatherError>, now: Instant) {
+    /// Records the result of a sync.
+    pub fn ended(&mut self, sync: Visit, result: Result<(), GatherError>, now: Instant) {
         let Visit {
-            from, kind, digest, ..
-        } = visit;
+            from: peer, kind, digest, ..
+        } = sync;
         match result {
-            Ok(()) => drop(self.settled.insert((from, kind), digest)),
+            Ok(()) => drop(self.settled.insert((peer, kind), digest)),
             Err(error) => {
-                tracing::debug!(%kind, node = %from, %error, "failed to fetch the peer's conflicts; will retry");
-                self.paused.insert((from, kind), now + self.pause);
+                tracing::debug!(%kind, node = %peer, %error, "failed to fetch the peer's conflicts; will retry");
+                self.paused.insert((peer, kind), now + self.pause);
             }
         }
     }

@@ -1,17 +1,17 @@
-//! Which gossip messages may reach chitchat.
+//! Validates gossip messages before they reach chitchat.
 //!
-//! chitchat trusts its peers: some messages that it accepts would later stop it with a failed assertion, and with it
-//! this node's sight of the fleet. So each message is taken apart here first, in chitchat's own format (its source,
-//! `message.rs`, `digest.rs`, `delta.rs` and `serialize.rs`, version 0.11.2):
+//! Chitchat trusts its peers. Some messages that it accepts later fail an assertion, which would stop this node's
+//! failure detection. Each message is therefore parsed here first, following chitchat's wire format (`message.rs`,
+//! `digest.rs`, `delta.rs` and `serialize.rs` in version 0.11.2). The following are rejected:
 //!
-//! - a delta whose last version is lower than one of its values, or with versions near the end of the number range,
-//! - more nodes than fit the digest that a node has to be able to send,
-//! - what others say of this very node that it does not know itself. What it does know passes, and changes nothing:
-//!   a peer that heard of a change before our digest came, which is older, answers with that change. What it does not
-//!   know is noted: whoever has heard that listens to this run no more, so that it has to begin anew,
-//! - word of a later run of this very node, which is noted: its peers listen to that one only.
+//! - A delta whose maximum version is lower than one of its values, or whose versions are close to overflowing.
+//! - More nodes than fit in the digest that every node must be able to send.
+//! - Versions of this node's state that it never published. This is recorded, because peers that accepted them ignore
+//!   this run until it restarts. Published versions pass and have no effect: a peer echoes them in reply to an outdated
+//!   digest.
+//! - A newer generation of this node. This is also recorded, because peers then ignore the current generation.
 //!
-//! What one peer says of another cannot be verified: facts are hearsay, and what rests on them is made for that.
+//! State that one peer relays about another cannot be verified, and the code that uses it allows for that.
 
 use std::collections::HashSet;
 use std::io;
@@ -26,25 +26,24 @@ use parking_lot::Mutex;
 use crate::facts::MAX_VALUE_LEN;
 use crate::limits::MAX_FRAME_LEN;
 
-/// The longest key.
 const MAX_KEY_LEN: usize = 64;
-/// No version, heartbeat or generation can be higher: counting up once a microsecond takes 146,000 years to get there.
+/// The upper bound for versions and heartbeats. At one increment per microsecond, reaching it takes 146,000 years.
 const MAX_COUNT: u64 = 1 << 62;
-/// No generation can be higher: they are milliseconds since 1970, or few above. One that is, is made up, and would
-/// leave that node no room for its next.
+/// The upper bound for generations, which are close to the Unix time in milliseconds. A higher value must be forged,
+/// and would leave the node no room for its next generation.
 const MAX_GENERATION: u64 = 1 << 52;
-/// What all nodes' entries in a digest may take together, of the 65,507 bytes of a message.
+/// The maximum total size of a digest's entries, out of a message's 65,507 bytes.
 const MAX_DIGEST_LEN: usize = 48_000;
-/// What the values of one message may take, unpacked.
+/// The maximum decompressed size of a message's values.
 const MAX_UNPACKED_LEN: usize = 1024 * 1024;
-/// The largest block that chitchat unpacks.
+/// The largest block that chitchat decompresses.
 const MAX_BLOCK_LEN: usize = u16::MAX as usize;
-/// chitchat's mark, the version of its protocol, and the kind of message.
+/// The length of chitchat's magic number, protocol version and message type.
 const PREAMBLE_LEN: usize = 4;
-/// The counters in an entry of a digest.
+/// The length of the three counters in a digest entry.
 const COUNTERS_LEN: usize = 24;
 
-/// Why a frame was refused.
+/// The reason why a frame was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("frame of {len} bytes exceeds the limit of {MAX_FRAME_LEN}")]
@@ -72,27 +71,27 @@ fn malformed(reason: impl ToString) -> FrameError {
     }
 }
 
-/// The rules, with what they need to know.
+/// The frame validator. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct FrameRules {
     fleet: FleetName,
     me: NodeId,
     generation: u64,
-    /// The nodes of which is known that they fit, each as it is written in a digest.
+    /// The serialized IDs of the nodes that are known to fit in a digest.
     known: Arc<Mutex<HashSet<Box<[u8]>>>>,
-    /// The version of the last change that this node made to its own keys.
+    /// The version of this node's latest change to its own keys.
     own_version: Arc<AtomicU64>,
-    /// The highest generation of this node of which a peer knows, when it is not this run's.
+    /// The highest generation of this node that a peer has reported, if it is above the current one.
     later_run: Arc<AtomicU64>,
-    /// Whether a peer said of this run what this run has never said.
+    /// Whether a peer has sent state for this run that it never published.
     is_spoken_for: Arc<AtomicBool>,
 }
 
 impl FrameRules {
-    pub(crate) fn new(fleet: FleetName, me: NodeId, generation: u64) -> Self {
+    pub(crate) fn new(fleet: FleetName, local_id: NodeId, generation: u64) -> Self {
         Self {
             fleet,
-            me,
+            me: local_id,
             generation,
             known: Arc::default(),
             own_version: Arc::default(),
@@ -101,43 +100,44 @@ impl FrameRules {
         }
     }
 
-    /// Says what the last version of this node's own keys is. To be called before anybody can hear of it.
+    /// Records the latest version of this node's keys. Must be called before any peer can see that version.
     pub(crate) fn set_own_version(&self, version: u64) {
         self.own_version.fetch_max(version, Ordering::SeqCst);
     }
 
-    /// The generation of a later run of this node, if a peer knows of one.
+    /// Returns a newer generation of this node, if a peer has reported one.
     pub(crate) fn later_run(&self) -> Option<u64> {
-        Some(self.later_run.load(Ordering::SeqCst)).filter(|later| *later > self.generation)
+        Some(self.later_run.load(Ordering::SeqCst)).filter(|generation| *generation > self.generation)
     }
 
-    /// Whether a peer has said of this run what this run never said, under a version that is yet to come: its own words
-    /// are not heard where that is believed.
+    /// Returns whether a peer has sent this run's state at an unpublished version. Nodes that accepted that version
+    /// ignore this run's real updates.
     pub(crate) fn is_spoken_for(&self) -> bool {
         self.is_spoken_for.load(Ordering::SeqCst)
     }
 
-    /// Says which nodes chitchat has, so that those it forgot make room.
+    /// Replaces the known nodes with chitchat's current set, which frees the digest space of nodes that it has
+    /// forgotten.
     pub(crate) fn set_known<'a>(&self, ids: impl ExactSizeIterator<Item = &'a ChitchatId> + Clone) {
         let mut known = self.known.lock();
-        let mut written = Vec::new();
+        let mut serialized = Vec::new();
         let is_known = |id: &ChitchatId| {
-            written.clear();
-            id.serialize(&mut written);
-            known.contains(written.as_slice())
+            serialized.clear();
+            id.serialize(&mut serialized);
+            known.contains(serialized.as_slice())
         };
         if known.len() != ids.len() || !ids.clone().all(is_known) {
             *known = ids.map(|id| id.serialize_to_vec().into()).collect();
         }
     }
 
-    /// Turns a frame into a message that chitchat can take.
+    /// Validates and decodes a frame.
     pub(crate) fn check(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
-        let checked = self.take_apart(bytes);
-        if checked == Err(FrameError::SpeaksForUs) {
+        let result = self.take_apart(bytes);
+        if result == Err(FrameError::SpeaksForUs) {
             self.is_spoken_for.store(true, Ordering::SeqCst);
         }
-        checked
+        result
     }
 
     fn take_apart(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
@@ -147,89 +147,89 @@ impl FrameRules {
         let kind = *bytes
             .get(PREAMBLE_LEN - 1)
             .ok_or_else(|| malformed("too short"))?;
-        let mut rest = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
-        // Syn, SynAck, Ack, BadCluster; chitchat itself checks what comes before.
+        let mut input = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
+        // The types are Syn, SynAck, Ack and BadCluster. Chitchat checks the rest of the preamble.
         match kind {
             0 => {
-                self.check_digest(&mut rest)?;
-                let found: String = read(&mut rest)?;
-                if found != self.fleet.as_str() {
+                self.check_digest(&mut input)?;
+                let fleet: String = read(&mut input)?;
+                if fleet != self.fleet.as_str() {
                     return Err(FrameError::OtherFleet {
-                        found: found.chars().take(80).collect(),
+                        found: fleet.chars().take(80).collect(),
                     });
                 }
             }
             1 => {
-                self.check_digest(&mut rest)?;
-                self.check_delta(&mut rest)?;
+                self.check_digest(&mut input)?;
+                self.check_delta(&mut input)?;
             }
-            2 => self.check_delta(&mut rest)?,
+            2 => self.check_delta(&mut input)?,
             _ => {}
         }
-        let mut whole = bytes;
-        let message = ChitchatMessage::deserialize(&mut whole).map_err(malformed)?;
-        if whole.is_empty() {
+        let mut remaining = bytes;
+        let message = ChitchatMessage::deserialize(&mut remaining).map_err(malformed)?;
+        if remaining.is_empty() {
             Ok(message)
         } else {
             Err(malformed("trailing bytes"))
         }
     }
 
-    fn check_digest(&self, rest: &mut &[u8]) -> Result<(), FrameError> {
-        let count: u16 = read(rest)?;
-        let mut new = HashSet::new();
+    fn check_digest(&self, input: &mut &[u8]) -> Result<(), FrameError> {
+        let count: u16 = read(input)?;
+        let mut new_ids = HashSet::new();
         let mut known = self.known.lock();
         for _ in 0..count {
-            let mut written = written_id(rest)?;
-            for what in ["a heartbeat", "a version", "a version"] {
-                check_count(read(rest)?, what)?;
+            let mut serialized_id = written_id(input)?;
+            for field in ["a heartbeat", "a version", "a version"] {
+                check_count(read(input)?, field)?;
             }
-            if !known.contains(written) {
-                new.insert(written);
-                let id: ChitchatId = read(&mut written)?;
+            if !known.contains(serialized_id) {
+                new_ids.insert(serialized_id);
+                let id: ChitchatId = read(&mut serialized_id)?;
                 check_node(&id)?;
                 self.check_run(&id)?;
             }
         }
-        // The usual case, and the only one in which the time that this takes matters.
-        if new.is_empty() {
+        // This is the common case, and the only one whose speed matters.
+        if new_ids.is_empty() {
             return Ok(());
         }
         let lens = known.iter().map(|id| id.len());
-        let lens = lens.chain(new.iter().map(|id| id.len()));
+        let lens = lens.chain(new_ids.iter().map(|id| id.len()));
         if lens.map(|len| len + COUNTERS_LEN).sum::<usize>() > MAX_DIGEST_LEN {
             return Err(FrameError::TooManyNodes);
         }
-        known.extend(new.into_iter().map(Box::from));
+        known.extend(new_ids.into_iter().map(Box::from));
         Ok(())
     }
 
-    fn check_delta(&self, rest: &mut &[u8]) -> Result<(), FrameError> {
-        let unpacked = unpack(rest)?;
-        let mut rest = unpacked.as_slice();
+    fn check_delta(&self, input: &mut &[u8]) -> Result<(), FrameError> {
+        let decompressed = unpack(input)?;
+        let mut input = decompressed.as_slice();
         let mut highest: Option<u64> = None;
-        // The highest version that may be said of the node at hand.
+        // The highest acceptable version for the current node.
         let mut limit = MAX_COUNT;
-        while !rest.is_empty() {
-            // Node, KeyValue, SetMaxVersion.
-            match read::<u8>(&mut rest)? {
+        while !input.is_empty() {
+            // The operations are Node, KeyValue and SetMaxVersion.
+            match read::<u8>(&mut input)? {
                 0 => {
-                    let id: ChitchatId = read(&mut rest)?;
+                    let id: ChitchatId = read(&mut input)?;
                     limit = self.check_subject(&id)?;
-                    let collected = check_count(read(&mut rest)?, "a version")?;
-                    check_count(read(&mut rest)?, "a version")?;
-                    check_limit(collected, limit)?;
+                    let last_gc_version = check_count(read(&mut input)?, "a version")?;
+                    check_count(read(&mut input)?, "a version")?;
+                    check_limit(last_gc_version, limit)?;
                     highest = Some(0);
                 }
                 1 => {
-                    let before = highest.ok_or_else(|| malformed("a value precedes its node"))?;
-                    highest = Some(check_limit(check_value(&mut rest, before)?, limit)?);
+                    let previous = highest.ok_or_else(|| malformed("a value precedes its node"))?;
+                    highest = Some(check_limit(check_value(&mut input, previous)?, limit)?);
                 }
                 2 => {
-                    let before =
+                    let previous =
                         highest.ok_or_else(|| malformed("a version precedes its node"))?;
-                    let version = check_count(read(&mut rest)?, "a version")?;
-                    if version < before {
+                    let version = check_count(read(&mut input)?, "a version")?;
+                    if version < previous {
                         return Err(FrameError::OutOfBounds {
                             what: "a maximum version",
                         });
@@ -242,12 +242,13 @@ impl FrameRules {
         Ok(())
     }
 
-    /// Returns the highest version that others may say of `id`: of this very node, what it has said itself.
+    /// Validates `id` and returns the highest version that a peer may send for it. For this run, that is the latest
+    /// published version.
     fn check_subject(&self, id: &ChitchatId) -> Result<u64, FrameError> {
         check_node(id)?;
         self.check_run(id)?;
-        let is_us = *id.node_id == *self.me.as_str() && id.generation_id == self.generation;
-        Ok(if is_us {
+        let is_local = *id.node_id == *self.me.as_str() && id.generation_id == self.generation;
+        Ok(if is_local {
             self.own_version.load(Ordering::SeqCst)
         } else {
             MAX_COUNT
@@ -272,15 +273,15 @@ fn check_limit(version: u64, limit: u64) -> Result<u64, FrameError> {
     }
 }
 
-fn check_value(rest: &mut &[u8], before: u64) -> Result<u64, FrameError> {
-    let key: String = read(rest)?;
-    let value: String = read(rest)?;
-    let version = check_count(read(rest)?, "a version")?;
-    let status: u8 = read(rest)?;
+fn check_value(input: &mut &[u8], previous: u64) -> Result<u64, FrameError> {
+    let key: String = read(input)?;
+    let value: String = read(input)?;
+    let version = check_count(read(input)?, "a version")?;
+    let status: u8 = read(input)?;
     if key.len() > MAX_KEY_LEN || value.len() > MAX_VALUE_LEN {
         return Err(FrameError::OutOfBounds { what: "a value" });
     }
-    if version <= before || status > 2 {
+    if version <= previous || status > 2 {
         return Err(FrameError::OutOfBounds {
             what: "a value's version",
         });
@@ -308,59 +309,59 @@ fn check_address(address: SocketAddr) -> Result<(), FrameError> {
     }
 }
 
-fn check_count(count: u64, what: &'static str) -> Result<u64, FrameError> {
+fn check_count(count: u64, field: &'static str) -> Result<u64, FrameError> {
     if count < MAX_COUNT {
         Ok(count)
     } else {
-        Err(FrameError::OutOfBounds { what })
+        Err(FrameError::OutOfBounds { what: field })
     }
 }
 
-/// Takes a node's id off a digest, as it is written.
-fn written_id<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
-    let whole = *rest;
-    let name_len = usize::from(read::<u16>(rest)?);
+/// Consumes a node ID from a digest and returns its serialized bytes.
+fn written_id<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
+    let start = *input;
+    let name_len = usize::from(read::<u16>(input)?);
     // The generation has 8 bytes, and the port that follows the address has 2.
-    skip(rest, name_len + 8)?;
-    let ip_len = match read::<u8>(rest)? {
+    skip(input, name_len + 8)?;
+    let ip_len = match read::<u8>(input)? {
         4 => 4,
         6 => 16,
         _ => return Err(malformed("unknown address family")),
     };
-    skip(rest, ip_len + 2)?;
-    Ok(whole.get(..whole.len() - rest.len()).unwrap_or_default())
+    skip(input, ip_len + 2)?;
+    Ok(start.get(..start.len() - input.len()).unwrap_or_default())
 }
 
-fn skip(rest: &mut &[u8], len: usize) -> Result<(), FrameError> {
-    let after = rest.get(len..).ok_or_else(|| malformed("truncated"))?;
-    *rest = after;
+fn skip(input: &mut &[u8], len: usize) -> Result<(), FrameError> {
+    let remaining = input.get(len..).ok_or_else(|| malformed("truncated"))?;
+    *input = remaining;
     Ok(())
 }
 
-fn read<T: Deserializable>(rest: &mut &[u8]) -> Result<T, FrameError> {
-    T::deserialize(rest).map_err(malformed)
+fn read<T: Deserializable>(input: &mut &[u8]) -> Result<T, FrameError> {
+    T::deserialize(input).map_err(malformed)
 }
 
-/// Unpacks the blocks of a delta.
-fn unpack(rest: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
-    let mut unpacked = Vec::new();
+/// Consumes and decompresses the blocks of a delta.
+fn unpack(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
+    let mut decompressed = Vec::new();
     loop {
-        // NoMoreBlocks, Compressed, Uncompressed.
-        let block = read::<u8>(rest)?;
-        if block == 0 {
-            return Ok(unpacked);
+        // The block types are NoMoreBlocks, Compressed and Uncompressed.
+        let block_type = read::<u8>(input)?;
+        if block_type == 0 {
+            return Ok(decompressed);
         }
-        let len = usize::from(read::<u16>(rest)?);
-        let (bytes, after) = rest
+        let len = usize::from(read::<u16>(input)?);
+        let (bytes, remaining) = input
             .split_at_checked(len)
             .ok_or_else(|| malformed("truncated block"))?;
-        *rest = after;
-        match block {
-            1 => unpacked.extend(decompress(bytes).map_err(malformed)?),
-            2 => unpacked.extend_from_slice(bytes),
+        *input = remaining;
+        match block_type {
+            1 => decompressed.extend(decompress(bytes).map_err(malformed)?),
+            2 => decompressed.extend_from_slice(bytes),
             _ => return Err(malformed("unknown block type")),
         }
-        if unpacked.len() > MAX_UNPACKED_LEN {
+        if decompressed.len() > MAX_UNPACKED_LEN {
             return Err(FrameError::OutOfBounds {
                 what: "the decompressed length",
             });

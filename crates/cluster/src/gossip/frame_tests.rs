@@ -1,3 +1,5 @@
+//! Tests of gossip frame validation, with messages built by hand.
+//!
 use chitchat::Serializable;
 use proptest::prelude::*;
 
@@ -15,7 +17,7 @@ fn node(name: &str, generation: u64) -> ChitchatId {
     ChitchatId::new(name, generation, "10.0.0.1:4433".parse().unwrap())
 }
 
-/// A message in chitchat's format, put together by hand.
+/// A builder for messages in chitchat's wire format.
 struct Message(Vec<u8>);
 
 impl Message {
@@ -63,11 +65,11 @@ enum Operation<'a> {
 impl Operation<'_> {
     fn write(&self, block: &mut Vec<u8>) {
         match self {
-            Self::Node(id, collected, from) => {
+            Self::Node(id, last_gc_version, from_version) => {
                 block.push(0);
                 id.serialize(block);
-                collected.serialize(block);
-                from.serialize(block);
+                last_gc_version.serialize(block);
+                from_version.serialize(block);
             }
             Self::Value(key, value, version, status) => {
                 block.push(1);
@@ -93,70 +95,70 @@ fn refused(message: Message) -> FrameError {
 }
 
 #[test]
-fn what_chitchat_says_passes() {
+fn valid_messages_are_accepted() {
     let fleet = "shop".to_owned();
     let syn = Message::new(0)
         .digest(&[(node("a", 1), [3, 0, 7]), (node("me", 5), [9, 0, 1])])
         .put(&fleet);
     rules().check(&syn.0).unwrap();
-    let changes = [
+    let operations = [
         Operation::Node(node("a", 1), 0, 0),
         Operation::Value("zone", "b", 1, 0),
         Operation::Last(4),
     ];
-    rules().check(&Message::new(2).delta(&changes).0).unwrap();
+    rules().check(&Message::new(2).delta(&operations).0).unwrap();
     rules()
-        .check(&Message::new(1).digest(&[]).delta(&changes).0)
+        .check(&Message::new(1).digest(&[]).delta(&operations).0)
         .unwrap();
     rules().check(&Message::new(2).delta(&[]).0).unwrap();
     rules().check(&Message::new(3).0).unwrap();
 }
 
 #[test]
-fn a_last_version_below_its_values_is_refused() {
-    let changes = [
+fn max_version_below_a_value_is_rejected() {
+    let operations = [
         Operation::Node(node("a", 1), 0, 0),
         Operation::Value("k", "v", 10, 0),
         Operation::Last(5),
     ];
     assert_eq!(
-        refused(Message::new(2).delta(&changes)),
+        refused(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds {
             what: "a maximum version"
         }
     );
 }
 
-/// Should chitchat learn to refuse this itself, the rule can go.
+/// If this test fails, chitchat has been fixed and the check can be removed.
 #[test]
-fn such_a_last_version_does_stop_chitchat() {
-    let everyone = Message::new(0)
+fn max_version_below_a_value_panics_chitchat() {
+    let syn = Message::new(0)
         .digest(&[(node("a", 1), [1, 0, 0])])
         .put(&"shop".to_owned());
-    let changes = [
+    let operations = [
         Operation::Node(node("a", 1), 0, 0),
         Operation::Value("k", "v", 10, 0),
         Operation::Last(5),
     ];
-    let messages = [everyone, Message::new(2).delta(&changes)];
+    let messages = [syn, Message::new(2).delta(&operations)];
     let messages =
         messages.map(|message| ChitchatMessage::deserialize(&mut message.0.as_slice()).unwrap());
     assert!(!survives(messages.into()));
 }
 
 #[test]
-fn numbers_near_the_end_of_the_range_are_refused() {
-    let changes = [
+fn counters_near_overflow_are_rejected() {
+    let operations = [
         Operation::Node(node("a", 1), 0, 0),
         Operation::Value("k", "v", u64::MAX, 0),
     ];
     assert!(matches!(
-        refused(Message::new(2).delta(&changes)),
+        refused(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
-    let changes = [Operation::Node(node("a", 1), u64::MAX, 0)];
+    let operations = [Operation::Node(node("a", 1), u64::MAX, 0)];
     assert!(matches!(
-        refused(Message::new(2).delta(&changes)),
+        refused(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
     let syn = Message::new(0)
@@ -170,63 +172,63 @@ fn numbers_near_the_end_of_the_range_are_refused() {
 }
 
 #[test]
-fn nobody_else_speaks_for_this_node() {
-    let changes = [
+fn forged_local_state_is_rejected() {
+    let operations = [
         Operation::Node(node("me", 5), 0, 0),
         Operation::Value("claim", "9", 99, 0),
     ];
     assert_eq!(
-        refused(Message::new(2).delta(&changes)),
+        refused(Message::new(2).delta(&operations)),
         FrameError::SpeaksForUs
     );
-    // Others may still have our past generations.
-    let changes = [Operation::Node(node("me", 4), 0, 0), Operation::Last(3)];
-    rules().check(&Message::new(2).delta(&changes).0).unwrap();
+    // Peers may still hold this node's older generations.
+    let operations = [Operation::Node(node("me", 4), 0, 0), Operation::Last(3)];
+    rules().check(&Message::new(2).delta(&operations).0).unwrap();
 }
 
-/// A peer that heard of our change 7 from a third node, and then gets our digest from before it, says so.
+/// A peer that learned version 7 from a third node echoes it when it receives an older digest from this node.
 #[test]
-fn our_own_words_may_come_back_to_us_and_no_others() {
+fn only_published_local_versions_may_be_echoed() {
     let rules = rules();
     rules.set_own_version(7);
-    let said = |version| {
+    let echo = |version| {
         [
             Operation::Node(node("me", 5), 0, 6),
             Operation::Value("apply", "…", version, 0),
         ]
     };
-    let passed = rules.check(&Message::new(2).delta(&said(7)).0).unwrap();
-    assert!(survives(vec![passed]));
+    let accepted = rules.check(&Message::new(2).delta(&echo(7)).0).unwrap();
+    assert!(survives(vec![accepted]));
     let cases: [&[Operation<'_>]; 3] = [
-        &said(8),
+        &echo(8),
         &[Operation::Node(node("me", 5), 0, 6), Operation::Last(8)],
         &[Operation::Node(node("me", 5), 8, 6), Operation::Last(7)],
     ];
-    for changes in cases {
-        let error = rules.check(&Message::new(2).delta(changes).0);
-        assert_eq!(error.unwrap_err(), FrameError::SpeaksForUs, "{changes:?}");
+    for operations in cases {
+        let error = rules.check(&Message::new(2).delta(operations).0);
+        assert_eq!(error.unwrap_err(), FrameError::SpeaksForUs, "{operations:?}");
     }
 }
 
 #[test]
-fn that_this_node_was_spoken_for_is_noted() {
+fn forged_local_state_is_recorded() {
     let rules = rules();
     rules.set_own_version(7);
-    let said = |version| {
-        let changes = [
+    let echo = |version| {
+        let operations = [
             Operation::Node(node("me", 5), 0, 6),
             Operation::Last(version),
         ];
-        Message::new(2).delta(&changes).0
+        Message::new(2).delta(&operations).0
     };
-    rules.check(&said(7)).unwrap();
+    rules.check(&echo(7)).unwrap();
     assert!(!rules.is_spoken_for());
-    rules.check(&said(8)).unwrap_err();
+    rules.check(&echo(8)).unwrap_err();
     assert!(rules.is_spoken_for());
 }
 
 #[test]
-fn word_of_a_later_run_of_this_node_is_noted() {
+fn newer_local_generation_is_recorded() {
     let rules = rules();
     let digest = |generation| {
         Message::new(0)
@@ -239,13 +241,13 @@ fn word_of_a_later_run_of_this_node_is_noted() {
         rules.check(&digest(6).0).unwrap_err(),
         FrameError::LaterRun { generation: 6 }
     );
-    let changes = [Operation::Node(node("me", 9), 0, 0)];
+    let operations = [Operation::Node(node("me", 9), 0, 0)];
     assert_eq!(
-        rules.check(&Message::new(2).delta(&changes).0).unwrap_err(),
+        rules.check(&Message::new(2).delta(&operations).0).unwrap_err(),
         FrameError::LaterRun { generation: 9 }
     );
     assert_eq!(rules.later_run(), Some(9));
-    // One that would leave no room for the next is made up.
+    // A generation that leaves no room for a successor is treated as forged.
     assert!(matches!(
         rules.check(&digest(1 << 61).0).unwrap_err(),
         FrameError::OutOfBounds { .. }
@@ -254,21 +256,21 @@ fn word_of_a_later_run_of_this_node_is_noted() {
 }
 
 #[test]
-fn more_nodes_than_a_digest_can_hold_are_refused() {
+fn digest_overflow_is_rejected() {
     let rules = rules();
-    let mut refused = None;
+    let mut first_error = None;
     for round in 0..100_u64 {
         let nodes: Vec<_> = (0..100)
             .map(|number| (node("x", round * 100 + number), [1, 0, 0]))
             .collect();
         let syn = Message::new(0).digest(&nodes).put(&"shop".to_owned());
         if let Err(error) = rules.check(&syn.0) {
-            refused = Some(error);
+            first_error = Some(error);
             break;
         }
     }
-    assert_eq!(refused, Some(FrameError::TooManyNodes));
-    // What chitchat has forgotten makes room again.
+    assert_eq!(first_error, Some(FrameError::TooManyNodes));
+    // Nodes that chitchat has forgotten free their space.
     rules.set_known([].iter());
     let syn = Message::new(0)
         .digest(&[(node("y", 1), [1, 0, 0])])
@@ -277,7 +279,7 @@ fn more_nodes_than_a_digest_can_hold_are_refused() {
 }
 
 #[test]
-fn other_fleets_large_frames_bad_names_and_trailing_bytes_are_refused() {
+fn foreign_oversized_and_malformed_frames_are_rejected() {
     assert!(matches!(
         refused(Message::new(0).digest(&[]).put(&"other".to_owned())),
         FrameError::OtherFleet { .. }
@@ -299,12 +301,12 @@ fn other_fleets_large_frames_bad_names_and_trailing_bytes_are_refused() {
         FrameError::Malformed { .. }
     ));
     let long = "x".repeat(MAX_VALUE_LEN + 1);
-    let changes = [
+    let operations = [
         Operation::Node(node("a", 1), 0, 0),
         Operation::Value("k", &long, 1, 0),
     ];
     assert_eq!(
-        refused(Message::new(2).delta(&changes)),
+        refused(Message::new(2).delta(&operations)),
         FrameError::OutOfBounds { what: "a value" }
     );
     let orphan = [Operation::Value("k", "v", 1, 0)];
@@ -315,14 +317,14 @@ fn other_fleets_large_frames_bad_names_and_trailing_bytes_are_refused() {
 }
 
 #[test]
-fn a_bomb_is_not_unpacked() {
-    let packed = zstd::bulk::compress(&vec![0_u8; 60_000], 0).unwrap();
+fn decompression_bomb_is_rejected() {
+    let compressed = zstd::bulk::compress(&vec![0_u8; 60_000], 0).unwrap();
     let mut message = Message::new(2);
     for _ in 0..60 {
         message = message
             .put(&1_u8)
-            .put(&u16::try_from(packed.len()).unwrap());
-        message.0.extend(&packed);
+            .put(&u16::try_from(compressed.len()).unwrap());
+        message.0.extend(&compressed);
     }
     let message = message.put(&0_u8);
     assert_eq!(
@@ -337,15 +339,15 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_bytes_panic(kind in 0..5_u8, bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_never_panic(kind in 0..5_u8, bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         let mut message = Message::new(kind).0;
         message.extend(bytes);
         let _ = rules().check(&message);
     }
 
-    /// What passes is applied by a real chitchat without a panic, whatever came before it.
+    /// A real chitchat instance processes any sequence of accepted messages without panicking.
     #[test]
-    fn what_passes_does_not_stop_chitchat(deltas in prop::collection::vec(deltas(), 1..6)) {
+    fn accepted_messages_never_panic_chitchat(deltas in prop::collection::vec(deltas(), 1..6)) {
         let rules = rules();
         let mut passed = Vec::new();
         let everyone: Vec<_> = (0..3).map(|number| (node(&format!("n{number}"), 1), [1, 0, 0])).collect();
@@ -375,7 +377,7 @@ fn deltas() -> impl Strategy<Value = Vec<Operation<'static>>> {
     prop::collection::vec(operation, 0..6)
 }
 
-/// Runs a chitchat that is sent `messages`, and tells whether it deals with all of them.
+/// Feeds `messages` to a real chitchat instance, and returns whether it processes all of them without panicking.
 fn survives(messages: Vec<ChitchatMessage>) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -408,10 +410,10 @@ fn survives(messages: Vec<ChitchatMessage>) -> bool {
                 return false;
             }
         }
-        // Closing the inbox ends gossip with an error; a panic would end it with another.
+        // Closing the inbox stops chitchat with a known error. A panic would produce a different one.
         drop(sender);
-        let ended = handle.termination_watcher().await.unwrap_err();
-        ended.to_string().contains("the inbox is closed")
+        let exit_error = handle.termination_watcher().await.unwrap_err();
+        exit_error.to_string().contains("the inbox is closed")
     })
 }
 

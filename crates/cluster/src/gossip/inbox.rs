@@ -1,4 +1,4 @@
-//! Frames of all peers, checked, on their way to chitchat.
+//! Validates the gossip frames of all peers and queues them for chitchat.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use tonic::Streaming;
 use super::{FrameError, FrameRules};
 use crate::proto;
 
-/// How many frames may wait for chitchat. A peer whose frame finds no room waits, and its own queue overflows.
+/// The number of frames that may be queued for chitchat. When the queue is full, backpressure makes the peer drop
+/// frames.
 const CAPACITY: usize = 256;
 
-/// How many frames in a row may be refused before a peer's stream is closed. One alone may be chance; a peer that
-/// sends nothing else is of another mind.
+/// The number of consecutive rejected frames that closes a peer's stream. A single rejection may be transient, but a
+/// series indicates an incompatible peer.
 const MAX_REFUSED_IN_A_ROW: u32 = 8;
 
-/// Why a peer's stream of gossip ended before the peer ended it.
+/// The reason why a gossip stream ended without the peer closing it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("rejected a gossip frame: {0}")]
@@ -31,7 +32,7 @@ pub(crate) enum Refused {
     Broken(Box<tonic::Status>),
 }
 
-/// Where frames come in. Cloned into the service.
+/// The sending half of the inbox, shared by all gossip streams.
 #[derive(Debug, Clone)]
 pub(crate) struct Inbox {
     rules: FrameRules,
@@ -42,19 +43,19 @@ pub(crate) struct Inbox {
     stop: CancellationToken,
 }
 
-/// The other end of the inbox.
+/// The receiving half of the inbox.
 #[derive(Debug)]
 pub(crate) struct InboxReceiver {
-    /// For chitchat.
+    /// Validated messages for chitchat.
     pub(crate) frames: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
-    /// Who has begun to gossip with us, and where it can be reached.
+    /// The ID and advertised address of each peer that opens a stream.
     pub(crate) openings: mpsc::Receiver<(NodeId, SocketAddr)>,
 }
 
 impl Inbox {
     pub(crate) fn new(rules: FrameRules, stop: CancellationToken) -> (Self, InboxReceiver) {
-        let (frames, frames_out) = mpsc::channel(CAPACITY);
-        let (openings, openings_out) = mpsc::channel(CAPACITY);
+        let (frames, frames_receiver) = mpsc::channel(CAPACITY);
+        let (openings, openings_receiver) = mpsc::channel(CAPACITY);
         let inbox = Self {
             rules,
             frames,
@@ -66,33 +67,32 @@ impl Inbox {
         (
             inbox,
             InboxReceiver {
-                frames: frames_out,
-                openings: openings_out,
+                frames: frames_receiver,
+                openings: openings_receiver,
             },
         )
     }
 
-    /// How many frames were refused.
+    /// Returns the total number of rejected frames.
     pub(crate) fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// How many bytes of gossip came in.
     pub(crate) fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins to take frames from `peer`. `None` when the agent is stopping.
+    /// Accepts a stream that `peer` opened. Returns `None` during shutdown.
     pub(crate) fn open(&self, peer: NodeId, address: SocketAddr) -> Option<Delivery> {
         if self.stop.is_cancelled() {
             return None;
         }
-        // When there is no room, the driver learns of the peer by its gossip.
+        // If the channel is full, the driver discovers the peer through its gossip instead.
         let _ = self.openings.try_send((peer.clone(), address));
         Some(self.deliver_from(peer, address))
     }
 
-    /// Takes what `peer` sends back on a connection that we made to `address`.
+    /// Returns a receiver for the frames that `peer` sends on an outgoing connection to `address`.
     pub(crate) fn deliver_from(&self, peer: NodeId, address: SocketAddr) -> Delivery {
         Delivery {
             inbox: self.clone(),
@@ -103,7 +103,7 @@ impl Inbox {
     }
 }
 
-/// One peer's stream of frames.
+/// Forwards one peer's frames to the inbox.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     inbox: Inbox,
@@ -113,7 +113,7 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// Passes frames on until the peer ends the stream, sends only such that are refused, or the agent stops.
+    /// Forwards frames until the peer closes the stream, too many consecutive frames are rejected, or the agent stops.
     pub(crate) async fn run(
         &mut self,
         frames: &mut Streaming<proto::Frame>,
@@ -157,7 +157,7 @@ impl Delivery {
             .map_err(|_| Refused::Stopping)
     }
 
-    /// Drops a frame, as gossip can bear, unless there were too many of the kind.
+    /// Drops a frame, which gossip tolerates. Fails after too many consecutive rejections.
     fn refuse(&mut self, error: FrameError) -> Result<(), Refused> {
         self.count(&error);
         self.refused_in_a_row += 1;
@@ -167,7 +167,7 @@ impl Delivery {
         Ok(())
     }
 
-    /// A message over the limit is refused by tonic before it becomes a frame.
+    /// Converts a stream error. Tonic rejects oversized messages before they become frames, so they are counted here.
     fn broken(&self, status: tonic::Status) -> Refused {
         if status.code() == tonic::Code::OutOfRange {
             self.count(&status);
@@ -175,7 +175,7 @@ impl Delivery {
         Refused::Broken(Box::new(status))
     }
 
-    /// A line in the log for powers of two only, since a peer may cause many.
+    /// Counts a rejection. Logs only at powers of two and multiples of 1,000, because a peer can cause many.
     fn count(&self, error: &dyn std::fmt::Display) {
         let count = self.inbox.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() || count.is_multiple_of(1000) {

@@ -1,11 +1,11 @@
-//! Gossip: chitchat over our own connections.
+//! Runs chitchat over the fleet's mutual TLS connections.
 //!
-//! chitchat thinks in datagrams and addresses. Here each message travels as a frame of the call `Peer.Gossip` on the
-//! connection that a node keeps to each peer, so that every message comes from somebody whose certificate is known.
+//! Chitchat expects datagrams and addresses. Here each message is a frame of the streaming RPC `Peer.Gossip` on the
+//! connection to the peer, so every sender is authenticated by its certificate.
 //!
-//! - [`frame`]: which messages may reach chitchat, given that some would stop it.
-//! - [`socket`]: chitchat's `Transport` and `Socket`: queues on one side, the inbox on the other.
-//! - [`inbox`]: frames of all peers, checked, on their way to chitchat.
+//! - [`frame`] validates messages, because some would make chitchat panic.
+//! - [`socket`] implements chitchat's `Transport` and `Socket`.
+//! - [`inbox`] merges the validated frames of all peers into one queue for chitchat.
 
 mod frame;
 mod inbox;

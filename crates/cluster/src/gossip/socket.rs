@@ -1,4 +1,4 @@
-//! chitchat's transport: outgoing messages go to the queue of a link, incoming ones come from the inbox.
+//! Chitchat's transport. Outgoing messages go to a link's queue, and incoming messages come from the inbox.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::limits::MAX_FRAME_LEN;
 
-/// Whoever carries frames to addresses. Never waits: a frame that finds no room is dropped, as a datagram would be.
+/// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait Carrier: Send + Sync + 'static {
-    /// Hands over a frame for `to`. One that opens an exchange may go to another peer instead.
+    /// Queues a frame for `to`. A frame that opens an exchange (a `Syn`) may be redirected to another peer.
     fn carry(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
 }
 
-/// chitchat's way in and out. Opens once.
+/// A chitchat transport that can be opened only once.
 pub(crate) struct GossipTransport<C> {
     carrier: Arc<C>,
     frames: Mutex<Option<mpsc::Receiver<(SocketAddr, ChitchatMessage)>>>,
@@ -26,14 +26,14 @@ pub(crate) struct GossipTransport<C> {
 }
 
 impl<C: Carrier> GossipTransport<C> {
-    /// `processed` is notified whenever chitchat has dealt with a message.
+    /// Creates the transport. `processed` is notified whenever chitchat has processed a message.
     pub(crate) fn new(
-        carrier: Arc<C>,
+        sender: Arc<C>,
         frames: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
         processed: Arc<Notify>,
     ) -> Self {
         Self {
-            carrier,
+            carrier: sender,
             frames: Mutex::new(Some(frames)),
             processed,
         }
@@ -75,8 +75,9 @@ impl<C: Carrier> Socket for GossipSocket<C> {
         Ok(())
     }
 
-    /// Cancel-safe: a message is taken from the channel only when it is returned. That it is asked for the next one
-    /// is how chitchat shows that it is done with the last.
+    /// Receives the next message. This is cancel-safe, because a message leaves the channel only when it is returned.
+    ///
+    /// Each call also signals that chitchat has finished processing the previous message.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         self.processed.notify_one();
         self.frames

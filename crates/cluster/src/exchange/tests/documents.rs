@@ -1,4 +1,4 @@
-//! Documents and terms of peers: what is stored for whom, and what is refused.
+//! Tests of which pushed revisions and terms a node accepts.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ use crate::exchange::wire;
 use crate::{WriteRequest, proto};
 
 fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
-    let stamp = |sequence| proto::Stamp {
+    let revision_id = |sequence| proto::Stamp {
         term,
         sequence,
         digest: Digest::of(b"one").to_string(),
     };
     let header = proto::Header {
         kind: "spec".into(),
-        stamp: Some(stamp(sequence)),
-        parent: (sequence > 1).then(|| stamp(sequence - 1)),
+        stamp: Some(revision_id(sequence)),
+        parent: (sequence > 1).then(|| revision_id(sequence - 1)),
         author: "ada".into(),
         comment: String::new(),
         written_at_ms: 0,
@@ -43,35 +43,35 @@ fn push(term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
 }
 
 #[tokio::test]
-async fn pushes_that_make_no_sense_are_refused() {
-    let scene = Scene::new().await;
-    let mut peer = scene.peer().await;
-    let headless = proto::Document {
+async fn invalid_pushes_are_rejected() {
+    let fixture = Scene::new().await;
+    let mut peer = fixture.peer().await;
+    let without_header = proto::Document {
         header: None,
         body: String::new(),
     };
-    let mut unknown = document(5, 1, "one");
-    unknown.header.as_mut().unwrap().kind = "dreams".into();
+    let mut unknown_kind = document(5, 1, "one");
+    unknown_kind.header.as_mut().unwrap().kind = "dreams".into();
     let cases = [
-        push(5, headless),
+        push(5, without_header),
         push(5, document(5, 1, "another body")),
         push(5, document(5, 0, "one")),
         push(5, document(6, 1, "one")),
         push(u64::MAX, document(5, 1, "one")),
-        push(5, unknown),
+        push(5, unknown_kind),
     ];
     for case in cases {
         let status = peer.store_document(case.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{case:?}: {status:?}");
     }
-    // Its term is looked at first, and on a busy machine the node has claimed a later one by then.
+    // The term is checked before the ancestry, and on a busy machine the node may already have claimed a later term.
     let mut term = 5;
     let status = loop {
-        let own = document(term, 2, "one");
-        let stamp = own.header.clone().unwrap().stamp.unwrap();
-        let mut of_itself = push(term, own);
-        of_itself.ancestry = vec![stamp];
-        let status = peer.store_document(of_itself).await.unwrap_err();
+        let revision = document(term, 2, "one");
+        let revision_id = revision.header.clone().unwrap().stamp.unwrap();
+        let mut own_ancestor = push(term, revision);
+        own_ancestor.ancestry = vec![revision_id];
+        let status = peer.store_document(own_ancestor).await.unwrap_err();
         if status.code() != Code::FailedPrecondition || term > 1_000 {
             break status;
         }
@@ -80,13 +80,13 @@ async fn pushes_that_make_no_sense_are_refused() {
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
     let status = peer.heads(as_leader_of(u64::MAX)).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    scene.is_well().await;
+    fixture.is_well().await;
 }
 
 #[tokio::test]
-async fn a_node_stores_for_no_leader_earlier_than_one_it_knows() {
-    let scene = Scene::new().await;
-    let mut peer = scene.peer().await;
+async fn stale_terms_are_rejected() {
+    let fixture = Scene::new().await;
+    let mut peer = fixture.peer().await;
     peer.heads(as_leader_of(9)).await.unwrap();
     let status = peer
         .store_document(push(8, document(8, 1, "one")))
@@ -95,8 +95,8 @@ async fn a_node_stores_for_no_leader_earlier_than_one_it_knows() {
     assert_eq!(status.code(), Code::FailedPrecondition);
     let status = peer.heads(as_leader_of(8)).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    // As soon as it has waited long enough it claims the term above the highest that it knows, on a busy machine before the
-    // leader that we play has stored anything.
+    // After its election delay, the node claims the next term. On a busy machine that can happen before this fake
+    // leader has stored anything.
     let mut term = 9;
     let heads = loop {
         let stored = peer.store_document(push(term, document(term, 1, "one")));
@@ -116,26 +116,26 @@ async fn a_node_stores_for_no_leader_earlier_than_one_it_knows() {
     };
     let fetched = peer.fetch_document(request).await.unwrap().into_inner();
     assert_eq!(fetched.document.unwrap().body, "one");
-    // And it leads above that from then on.
-    scene
+    // The node then leads in a term above the promised one.
+    fixture
         .until(|view| view.leadership.is_leader() && view.leadership.term.0 > term + 100)
         .await;
 }
 
-/// To an agent of an earlier version an answer with another document would make no sense, and it could write nothing.
+/// An older agent could not parse a response that lists an unknown document kind, and would be unable to write.
 #[tokio::test]
-async fn only_those_documents_are_named_that_the_caller_knows() {
-    let scene = Scene::new().await;
-    scene.until(|view| view.leadership.is_leader()).await;
+async fn heads_lists_only_kinds_known_to_the_caller() {
+    let fixture = Scene::new().await;
+    fixture.until(|view| view.leadership.is_leader()).await;
     for kind in [DocumentKind::Spec, DocumentKind::Blocks] {
         let request = WriteRequest {
             kind,
             ..write("one")
         };
-        scene.cluster.write(request).await.unwrap();
+        fixture.cluster.write(request).await.unwrap();
     }
-    let mut peer = scene.peer().await;
-    // The node soon claims the term above each one that it has promised.
+    let mut peer = fixture.peer().await;
+    // The terms are far apart because the node soon claims the term above each promise.
     for (term, kinds, expected) in [
         (1_000, vec![], vec!["spec"]),
         (2_000, vec!["blocks", "dreams"], vec!["blocks"]),
@@ -146,16 +146,16 @@ async fn only_those_documents_are_named_that_the_caller_knows() {
             term,
         };
         let heads = peer.heads(request).await.unwrap().into_inner().heads;
-        let named: Vec<_> = heads.iter().map(|head| head.kind.as_str()).collect();
-        assert_eq!(named, expected);
+        let listed: Vec<_> = heads.iter().map(|head| head.kind.as_str()).collect();
+        assert_eq!(listed, expected);
     }
 }
 
 #[tokio::test]
-async fn a_new_node_promises_and_stores_nothing_before_it_knows_whom_the_fleet_has_thrown_out() {
-    let scene = Scene::new().await;
-    scene.cluster.revocation_check().begin();
-    let mut peer = scene.peer().await;
+async fn promises_and_pushes_require_the_revocation_check() {
+    let fixture = Scene::new().await;
+    fixture.cluster.revocation_check().begin();
+    let mut peer = fixture.peer().await;
     let heads = peer.heads(as_leader_of(900)).await;
     let stored = peer
         .store_document(push(900, document(900, 1, "one")))
@@ -167,10 +167,10 @@ async fn a_new_node_promises_and_stores_nothing_before_it_knows_whom_the_fleet_h
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         assert!(status.message().contains("list of revoked certificates"));
     }
-    assert!(scene.store.highest_term().unwrap().0 < 900);
+    assert!(fixture.store.highest_term().unwrap().0 < 900);
 
-    // Nobody is kept waiting for that: who was let in before could be one of them.
-    scene.cluster.revocation_check().finish();
+    // Requests are rejected rather than queued, because a caller that connected earlier could turn out to be revoked.
+    fixture.cluster.revocation_check().finish();
     let stored = peer
         .store_document(push(900, document(900, 1, "one")))
         .await;
@@ -179,7 +179,7 @@ async fn a_new_node_promises_and_stores_nothing_before_it_knows_whom_the_fleet_h
 }
 
 #[tokio::test]
-async fn a_leader_learns_of_a_term_that_only_a_follower_knows() {
+async fn leader_learns_a_higher_term_from_a_follower() {
     let leader = Scene::new().await;
     leader.until(|view| view.leadership.is_leader()).await;
     let follower = leader.join("you").await;
@@ -187,12 +187,12 @@ async fn a_leader_learns_of_a_term_that_only_a_follower_knows() {
         .until(|view| view.leadership.leader == Some(node("me")))
         .await;
     leader.until(|view| view.live_count() == 2).await;
-    // Somebody claimed term 50, asked the follower alone, and is gone.
-    let gone = credentials(
+    // A candidate obtained only the follower's promise for term 50, and then disappeared.
+    let candidate = credentials(
         &leader.authority,
         &IssueRequest::node(node("gone"), Vec::new()),
     );
-    let connection = connect(&gone, &follower.address.to_string(), Expected::AnyNode)
+    let connection = connect(&candidate, &follower.address.to_string(), Expected::AnyNode)
         .await
         .unwrap();
     peer_client(connection.channel)
@@ -201,17 +201,17 @@ async fn a_leader_learns_of_a_term_that_only_a_follower_knows() {
         .unwrap();
 
     // No other node leads, so the write waits for the leader to claim a higher term.
-    let written = leader.cluster.write(write("x")).await.unwrap();
-    assert!(written.header.stamp.revision.term.0 > 50, "{written:?}");
-    assert_eq!(written.stored_by.len(), 2);
+    let receipt = leader.cluster.write(write("x")).await.unwrap();
+    assert!(receipt.header.stamp.revision.term.0 > 50, "{receipt:?}");
+    assert_eq!(receipt.stored_by.len(), 2);
 }
 
 #[tokio::test]
-async fn a_write_waits_for_a_node_that_has_just_started_when_the_majority_needs_it() {
+async fn write_waits_for_a_starting_node_needed_for_quorum() {
     let leader = Scene::new().await;
     leader.until(|view| view.leadership.is_leader()).await;
     let follower = leader.join("you").await;
-    // On a busy machine it may have stalled, and leads on when it has looked around.
+    // On a busy machine the leader may have stalled, and resumes only after refreshing its view.
     leader
         .until(|view| view.live_count() == 2 && view.leadership.is_leader())
         .await;
