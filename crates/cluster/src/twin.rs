@@ -69,7 +69,7 @@ pub async fn find_twin(
             .map(|known| format!("{known}\n"));
         let text = format!("{own}\n{}", known.collect::<String>());
         if let Err(error) = file::write(file, text.as_bytes(), file::PRIVATE) {
-            tracing::warn!(%error, "this node's address could not be remembered");
+            tracing::warn!(%error, "failed to record this node's address");
         }
     }
     twin

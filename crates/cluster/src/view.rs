@@ -326,7 +326,7 @@ impl View {
         });
         let unmet = self.unmet_seeds.iter().map(|seed| Absent {
             name: seed.clone(),
-            reason: "a seed that this node has never met".to_owned(),
+            reason: "a seed that this node has never reached".to_owned(),
             unseen_for: None,
         });
         // Silent seeds are usually the dead members again, so they are listed only if most members are live.
@@ -337,7 +337,7 @@ impl View {
             .filter(|seed| !self.unmet_seeds.contains(seed))
             .map(|seed| Absent {
                 name: seed.clone(),
-                reason: "a seed, of which a fleet that forms needs more than half".to_owned(),
+                reason: "a seed; a new fleet needs more than half of its seeds".to_owned(),
                 unseen_for: None,
             });
         dead.chain(unmet).chain(silent).collect()
@@ -430,7 +430,7 @@ impl PeerObservation {
                 reason: reason.clone(),
             },
             (Presence::Live, Some(LinkState::Refused { .. })) => Liveness::Suspect {
-                reason: "it is heard of, but its port refuses us".to_owned(),
+                reason: "alive in gossip, but its port refuses connections from this node".to_owned(),
             },
             (Presence::Live, _) => Liveness::Live,
             (Presence::Gone, _) if self.has_left => Liveness::Dead {
@@ -443,10 +443,10 @@ impl PeerObservation {
                 reason: reason.clone(),
             },
             (_, _) if !self.is_current => Liveness::Dead {
-                reason: "not heard of since this agent started".to_owned(),
+                reason: "not seen since this agent started".to_owned(),
             },
             (_, _) => Liveness::Dead {
-                reason: "it has fallen silent".to_owned(),
+                reason: "no heartbeats received".to_owned(),
             },
         }
     }

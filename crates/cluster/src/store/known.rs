@@ -78,15 +78,15 @@ impl Facts {
     fn difference(&self, found: &Found) -> Option<String> {
         let (node, generation) = self.run.as_ref()?;
         if found.node.as_deref() != Some(node.as_str()) {
-            let owner = found.node.as_deref().unwrap_or("nobody");
+            let owner = found.node.as_deref().unwrap_or("no node");
             return Some(format!("it belongs to {owner}"));
         }
         if found.generation < *generation {
-            return Some("it is from before the agent was started".to_owned());
+            return Some("it predates the start of this agent".to_owned());
         }
         let known = self.term.filter(|known| found.term < *known)?;
         Some(format!(
-            "its term is {}, and that was {known} already",
+            "its term is {}, but term {known} was already stored",
             found.term
         ))
     }

@@ -50,7 +50,7 @@ const ORIGIN: &str = "origin";
 pub enum StoreError {
     /// Another process has it open.
     #[error(
-        "{path} is in use by another agent: stop that one, or give this one a data directory of its own"
+        "{path} is in use by another agent: stop that agent, or give this one its own data directory"
     )]
     InUse {
         /// The file.
@@ -58,7 +58,9 @@ pub enum StoreError {
     },
     /// Written by a later version.
     #[error(
-        "{path} has format {found}, and this version of hafleet reads up to {known}: install the later version again, or start with an empty data directory and let the fleet fill it"
+        "{path} has format {found}, but this version of hafleet supports only formats up to \
+         {known}: reinstall the newer version, or start with an empty data directory and let the \
+         node replicate from the fleet"
     )]
     TooNew {
         /// The file.
@@ -70,7 +72,9 @@ pub enum StoreError {
     },
     /// Not a store, or a damaged one.
     #[error(
-        "{path} is damaged or not hafleet's ({reason}): move it away (mv {path} {path}.damaged); the agent then goes on by itself, the fleet's documents come back from the other nodes, and HAProxy serves on meanwhile"
+        "{path} is damaged or not a hafleet store ({reason}): move it aside (mv {path} \
+         {path}.damaged); the agent then resumes automatically and replicates the fleet's documents \
+         from the other nodes, while HAProxy keeps serving"
     )]
     Damaged {
         /// The file.
@@ -80,7 +84,7 @@ pub enum StoreError {
     },
     /// Of another node.
     #[error(
-        "{path} belongs to node {found}, but this is {expected}: each node needs a data directory of its own"
+        "{path} belongs to node {found}, but this is {expected}: each node needs its own data directory"
     )]
     OtherNode {
         /// The file.
@@ -92,7 +96,8 @@ pub enum StoreError {
     },
     /// What is there is not what this agent opened.
     #[error(
-        "{path} is not the store that this agent opened ({reason}): mount its disk or put it back, and the agent takes it up again; or start the agent again to go on with what is there"
+        "{path} is not the store that this agent opened ({reason}): mount its disk or restore the \
+         file, and the agent resumes automatically; or restart the agent to use the current file"
     )]
     Replaced {
         /// The file.
@@ -109,7 +114,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// A transaction failed: the disk is full, or fails.
-    #[error("{path} could not be read or written: {reason}")]
+    #[error("cannot read or write {path}: {reason}")]
     Transaction {
         /// The file.
         path: PathBuf,
@@ -407,15 +412,16 @@ impl Store {
 fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
-            "; the disk is mounted read-only, by the kernel if it failed (dmesg says so): mend it or mount it writable, and the agent takes it up again"
+            "; the disk is mounted read-only, possibly by the kernel after a failure (check dmesg): \
+             repair it or remount it writable, and the agent resumes automatically"
         }
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; make room, and the agent takes it up again"
+            "; free disk space, and the agent resumes automatically"
         }
         io::ErrorKind::NotFound => {
-            "; mount its disk or put it back, and the agent takes it up again"
+            "; mount its disk or restore the file, and the agent resumes automatically"
         }
-        io::ErrorKind::PermissionDenied => "; let the agent's user read and write it",
+        io::ErrorKind::PermissionDenied => "; give the agent's user read and write access",
         _ => "",
     }
 }
@@ -443,7 +449,7 @@ impl Failure {
             },
             Self::Poisoned => StoreError::Transaction {
                 path: path.to_owned(),
-                reason: "the disk failed before, and opening it anew did not help".to_owned(),
+                reason: "the disk failed earlier, and reopening the store did not help".to_owned(),
             },
         }
     }
@@ -483,7 +489,7 @@ impl From<TextError> for Failure {
 
 impl From<serde_json::Error> for Failure {
     fn from(error: serde_json::Error) -> Self {
-        Self::Damaged(format!("a record cannot be read: {error}"))
+        Self::Damaged(format!("invalid record: {error}"))
     }
 }
 
@@ -515,14 +521,14 @@ fn open_database(path: &Path, when: Occasion) -> Result<Database, StoreError> {
     match opened {
         Ok(Ok((database, is_whole))) => {
             if !is_whole {
-                tracing::warn!(path = %path.display(), "some of the store was damaged; it is as it was before that was written");
+                tracing::warn!(path = %path.display(), "the store was partly damaged and has been rolled back to its last intact state");
             }
             Ok(database)
         }
         Ok(Err(error)) => Err(refused(error, path)),
         Err(_) => Err(StoreError::Damaged {
             path: path.to_owned(),
-            reason: "its structure makes no sense".to_owned(),
+            reason: "invalid file structure".to_owned(),
         }),
     }
 }

@@ -77,7 +77,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
     let mut tables = read.list_tables()?;
     if let Some(forgotten) = tables.find(|table| !copied.iter().any(|name| name == table.name())) {
         let reason = format!(
-            "table {} would be lost by writing it anew",
+            "rewriting the store would lose table {}",
             forgotten.name()
         );
         return Err(Failure::Disk(reason));

@@ -52,7 +52,7 @@ fn what_was_written_is_there_after_reopening() {
     assert_eq!(
         store.raise_term(Term(3)).unwrap(),
         Term(7),
-        "terms only grow"
+        "terms only increase"
     );
     let history = store.history(DocumentKind::Spec).unwrap();
     assert_eq!(
@@ -185,8 +185,8 @@ fn a_file_that_is_no_store_is_refused_with_a_remedy() {
         fs::write(&path, content).unwrap();
         let error = Store::open(&path).unwrap_err();
         assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
-        assert!(error.to_string().contains("move it away"), "{error}");
-        assert_eq!(fs::read(&path).unwrap(), content, "it is left as it was");
+        assert!(error.to_string().contains("move it aside"), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), content, "the file is unchanged");
     }
     let error = Store::open(directory.path().join("nowhere/state.redb")).unwrap_err();
     assert!(matches!(error, StoreError::File { .. }), "{error}");
@@ -222,7 +222,7 @@ fn a_damaged_store_is_refused_or_true() {
         };
         for record in store.history(DocumentKind::Spec).unwrap() {
             let body = store.body(DocumentKind::Spec, record.stamp).unwrap();
-            let body = body.expect("a record has its body");
+            let body = body.expect("every history record should have a body");
             assert!(bodies.contains(&body), "seed {seed}");
             assert_eq!(Digest::of(body.as_bytes()), record.stamp.digest);
         }
@@ -376,7 +376,7 @@ fn a_text_beside_bodies_is_held_once_and_as_long_as_one_has_it() {
         ..Change::default()
     };
     store.change(kind, &trim).unwrap();
-    assert_eq!(held(&store), 3, "the second has them still");
+    assert_eq!(held(&store), 3, "the second revision still references the files");
     // One that lost has its texts, too.
     let lose = Change {
         lost: vec![(second.stamp(), ConflictReason::Fork)],
@@ -422,7 +422,7 @@ fn what_is_gone_after_an_error_of_the_disk_is_not_begun_anew() {
         assert!(refused.contains("mount its disk"), "{refused}");
         assert!(!path.exists());
     }
-    assert_eq!(store.highest_term().unwrap(), Term(4), "leaders lead on");
+    assert_eq!(store.highest_term().unwrap(), Term(4), "the cached term remains available");
     // An empty store is there, as on the disk below; or one of another node.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
@@ -436,7 +436,7 @@ fn what_is_gone_after_an_error_of_the_disk_is_not_begun_anew() {
     assert_eq!(
         store.promise(Term(4), &node("c")).unwrap(),
         Term(5),
-        "what was promised is remembered"
+        "the earlier promise is retained"
     );
 }
 
@@ -460,7 +460,7 @@ fn a_copy_from_before_is_not_taken_for_the_store() {
     store.raise_term(Term(2)).unwrap();
     lose(&store);
     let now = copy("now");
-    for (other, said) in [(earlier_run, "from before"), (earlier, "its term is 0")] {
+    for (other, said) in [(earlier_run, "predates the start"), (earlier, "its term is 0")] {
         fs::copy(other, &path).unwrap();
         let refused = store.history(DocumentKind::Spec).unwrap_err().to_string();
         assert!(refused.contains(said), "{refused}");

@@ -59,10 +59,10 @@ fn a_majority_that_hears_nobody_and_promises_elects() {
     assert_eq!(
         succession.heard(&id("c"), Ok(Some(id("e")))),
         Next::Wait,
-        "too late"
+        "responses are ignored once the vote has started"
     );
     assert_eq!(succession.promised(&id("b"), true), Next::Wait);
-    assert_eq!(succession.promised(&id("b"), true), Next::Wait, "once more");
+    assert_eq!(succession.promised(&id("b"), true), Next::Wait, "a duplicate promise is ignored");
     assert_eq!(
         succession.promised(&id("d"), true),
         Next::End(Outcome::Elected(Term(5)))

@@ -33,7 +33,7 @@ impl Successor {
     /// One attempt, and the rest after it where it was in vain.
     pub(crate) async fn attempt(self, view: Arc<View>) {
         let outcome = self.ask(Succession::begin(&self.me, &view)).await;
-        tracing::debug!(?outcome, "the others were asked whom they hear lead");
+        tracing::debug!(?outcome, "succession attempt finished");
         let membership = Arc::clone(&self.membership);
         let ended = offload(move || membership.lock().succession_ended(outcome)).await;
         tokio::time::sleep(ended.unwrap_or_default()).await;
@@ -44,7 +44,7 @@ impl Successor {
         let asked = succession.peers().into_iter().map(|id| async {
             let answer = match self.peer(&id) {
                 Some(mut peer) => peer.leader_heard().await,
-                None => Err(AskError::Unavailable("it is not connected".to_owned())),
+                None => Err(AskError::Unavailable("the peer is not connected".to_owned())),
             };
             (id, answer)
         });

@@ -107,7 +107,7 @@ pub struct Confirmed {
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// Another node leads, or none.
-    #[error("this node does not lead: {reason}")]
+    #[error("this node is not the leader: {reason}")]
     NotLeader {
         /// The leader, where known: send the write there.
         leader: Option<(NodeId, SocketAddr)>,
@@ -116,7 +116,8 @@ pub enum WriteError {
     },
     /// Too few nodes are there.
     #[error(
-        "only {live} of {known} known nodes are live, and more than half are needed (missing: {}): wait for them, or force the write",
+        "no quorum: only {live} of {known} known nodes are live, and more than half are required \
+         (missing: {}): wait for them, or force the write",
         absent::list(.missing)
     )]
     NoMajority {
@@ -128,7 +129,7 @@ pub enum WriteError {
         missing: Vec<Absent>,
     },
     /// Somebody else has written in the meantime.
-    #[error("{kind} is at {}, but {expected} was expected: look at what changed and try again", revision_text(.found))]
+    #[error("{kind} is at {}, but {expected} was expected: review the changes and try again", revision_text(.found))]
     Unexpected {
         /// Which document.
         kind: DocumentKind,
@@ -138,7 +139,7 @@ pub enum WriteError {
         found: Option<Revision>,
     },
     /// Too large.
-    #[error("the {what} has {len} bytes, and {limit} are allowed")]
+    #[error("the {what} is {len} bytes, which exceeds the limit of {limit}")]
     TooLarge {
         /// Of what there is too much.
         what: &'static str,
@@ -148,10 +149,10 @@ pub enum WriteError {
         limit: usize,
     },
     /// Too many files.
-    #[error("there are {0} files beside it, and {MAX_TEXTS} are allowed")]
+    #[error("{0} attached files exceed the limit of {MAX_TEXTS}")]
     TooManyTexts(usize),
     /// Somebody else has begun to lead while the write was being prepared.
-    #[error("another node has begun to lead: try again")]
+    #[error("another node became the leader: try again")]
     Overtaken,
     /// The disk refused.
     #[error(transparent)]

@@ -160,7 +160,7 @@ impl Write {
             Ok(()) => Step::Append,
             Err(RepairError::Store(error)) => refuse(WriteError::Store(error)),
             Err(error) => {
-                tracing::warn!(kind = %self.kind(), %error, "the newest revision could not be had before writing");
+                tracing::warn!(kind = %self.kind(), %error, "failed to fetch the newest revision before writing");
                 refuse(WriteError::Overtaken)
             }
         }
@@ -271,7 +271,7 @@ impl Write {
         let is_settled = written.committed && kind == DocumentKind::Spec && !self.request.force;
         match origin.filter(|_| is_settled && documents.origin().is_none()) {
             Some(origin) => {
-                tracing::info!(%origin, "the fleet has an identity, which a majority has stored");
+                tracing::info!(%origin, "a quorum has stored the fleet identity");
                 documents.set_origin(Some(origin))
             }
             None => Ok(()),
@@ -392,9 +392,9 @@ fn no_majority(view: &View, now_ms: i64) -> WriteError {
 fn leading(view: &View) -> Result<Term, WriteError> {
     let reason = match &view.leadership.role {
         Role::Leader(term) => return Ok(*term),
-        Role::Follower(id, term) => format!("{id} leads in term {term}"),
+        Role::Follower(id, term) => format!("{id} is the leader of term {term}"),
         Role::Settling { reason } => (*reason).to_owned(),
-        Role::Unfit { reason } => format!("nobody does, and this node cannot: {reason}"),
+        Role::Unfit { reason } => format!("there is no leader, and this node is ineligible: {reason}"),
     };
     let leader = view.leader().map(|(id, address)| (id.clone(), address));
     Err(WriteError::NotLeader { leader, reason })
@@ -412,7 +412,7 @@ fn check_size(request: &WriteRequest) -> Result<(), WriteError> {
         ("body", request.body.len(), MAX_BODY_LEN),
         ("author", request.author.len(), MAX_COMMENT_LEN),
         ("comment", request.comment.len(), MAX_COMMENT_LEN),
-        ("text of all files", request.texts.bytes(), Texts::MAX_BYTES),
+        ("total content of the attached files", request.texts.bytes(), Texts::MAX_BYTES),
     ];
     let files = request.texts.iter().count();
     if files > MAX_TEXTS {

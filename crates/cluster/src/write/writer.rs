@@ -108,7 +108,7 @@ impl Writer {
         let (documents, settled) = (Arc::clone(&self.documents), written.clone());
         let settled = offload(move || write.settle_origin(&documents, &settled));
         if let Some(Err(error)) = settled.await {
-            tracing::error!(%error, "the identity of the fleet could not be written down");
+            tracing::error!(%error, "failed to persist the fleet identity");
         }
         Ok(written)
     }
@@ -214,7 +214,7 @@ impl Writer {
     async fn learn(&self, term: Term) {
         let documents = Arc::clone(&self.documents);
         if let Some(Err(error)) = offload(move || documents.learn_term(term)).await {
-            tracing::error!(%error, "a later term could not be written down");
+            tracing::error!(%error, "failed to persist a later term");
         }
     }
 
@@ -274,7 +274,7 @@ async fn push_to(
             Pushed::Again => {}
             pushed => {
                 if pushed != Pushed::Stored {
-                    tracing::warn!(node = %id, stamp = %document.stamp(), ?answer, "a push was not stored");
+                    tracing::warn!(node = %id, stamp = %document.stamp(), ?answer, "peer did not store the pushed revision");
                 }
                 return pushed;
             }

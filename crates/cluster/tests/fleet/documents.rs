@@ -61,7 +61,7 @@ async fn a_node_that_was_away_catches_up_with_all_of_the_history() {
     fleet.start(away).await;
     let node = fleet.node(away);
     node.until_spec_is("number 29").await;
-    node.until("the history is filled", |node| {
+    node.until("the history is backfilled", |node| {
         node.cluster.history(DocumentKind::Spec).unwrap().len() == 30
     })
     .await;
@@ -111,7 +111,7 @@ async fn without_a_majority_nothing_is_written_unless_forced() {
     );
     fleet.start(&others[0]).await;
     let last = fleet.node(&leader);
-    last.until("another has fetched it", |node| {
+    last.until("a second node has fetched the revision", |node| {
         node.view().holders(DocumentKind::Spec, stamp).count() == 2
     })
     .await;
@@ -124,7 +124,7 @@ async fn without_a_majority_nothing_is_written_unless_forced() {
     let again = last.newest(DocumentKind::Spec).unwrap();
     assert_eq!(again.body(), newest.body());
     let confirmed = last.cluster.confirm(&again, "ada", moment).await;
-    assert_eq!(confirmed.header, *again.header(), "nothing is left to do");
+    assert_eq!(confirmed.header, *again.header(), "a committed revision is not rewritten");
 }
 
 /// A write of a spec that needs no majority.
@@ -167,7 +167,7 @@ async fn endpoints_go_on_without_a_majority_and_their_forks_are_no_conflicts() {
     write_apart(&mut fleet, sides, endpoints).await;
     for id in sides {
         let node = fleet.node(id);
-        node.until("one of the two is everywhere", |node| {
+        node.until("the later write has won", |node| {
             let newest = node.newest(DocumentKind::Endpoints);
             newest.is_some_and(|newest| newest.body() == "right")
         })
@@ -256,5 +256,5 @@ async fn texts_beside_a_spec_are_on_every_node_that_has_it() {
     let first = back.cluster.history(DocumentKind::Spec).unwrap();
     let first = first.last().unwrap().stamp.revision;
     let first = back.cluster.revision(DocumentKind::Spec, first).unwrap();
-    assert_eq!(first.unwrap().lacking(), [], "what was is whole as well");
+    assert_eq!(first.unwrap().lacking(), [], "the older revision has its files too");
 }

@@ -20,7 +20,7 @@ async fn a_leader_that_dies_is_replaced_and_the_next_takes_writes() {
     let written = next.write_after(first, "two").await;
     assert!(
         written.committed,
-        "two of three nodes are a majority: {written:?}"
+        "two of three nodes form a quorum: {written:?}"
     );
     assert!(written.header.stamp.revision.term > first.term);
 
@@ -31,7 +31,7 @@ async fn a_leader_that_dies_is_replaced_and_the_next_takes_writes() {
     let agreed = fleet.agreed_leader().await;
     assert_eq!(
         agreed.id, next_id,
-        "a leader stays when an earlier node joins"
+        "a joining node with a lower ID does not preempt the leader"
     );
 }
 
@@ -44,7 +44,7 @@ async fn a_node_that_says_goodbye_is_gone_at_once_and_its_reports_are_seen() {
         .cluster
         .report(|report| report.zone = Some("b".into()));
     witness
-        .until("the report is seen", |node| {
+        .until("the report has arrived", |node| {
             let view = node.view();
             let member = view.member(&leader.id).unwrap();
             member.report.zone.as_deref() == Some("b")
@@ -52,13 +52,13 @@ async fn a_node_that_says_goodbye_is_gone_at_once_and_its_reports_are_seen() {
         .await;
     leader.cluster.shutdown().await;
     witness
-        .until("it is seen to have left", |node| {
+        .until("the shutdown has been announced", |node| {
             let left = node.view().member(&leader.id).unwrap().liveness.to_string();
             left == "dead: it has left"
         })
         .await;
     witness
-        .until("another leads", |node| {
+        .until("another node is the leader", |node| {
             let next = node.view().leadership.leader.clone();
             next.is_some_and(|id| id != leader.id)
         })
@@ -95,7 +95,7 @@ async fn a_leader_that_becomes_unfit_hands_over() {
         .cluster
         .report(|report| report.unfit = Some("no credentials".into()));
     leader
-        .until("another leads", |node| {
+        .until("another node is the leader", |node| {
             let leadership = node.view().leadership.clone();
             leadership.leader.is_some_and(|id| id != leader.id) && leadership.term > term
         })
@@ -107,7 +107,7 @@ async fn a_node_of_another_authority_learns_nothing() {
     let fleet = Fleet::of(1).await;
     let stranger = fleet.stranger().await;
     stranger
-        .until("it was refused", |node| {
+        .until("the untrusted node has been rejected", |node| {
             fleet.nodes().all(|ours| {
                 let link = node.link_to(ours.address);
                 matches!(link, None | Some(LinkState::Unreachable { .. }))
@@ -131,7 +131,7 @@ async fn a_node_that_lost_its_store_is_back_at_once_under_its_id() {
     fleet.start(&lost).await;
     fleet.node(&lost).until_spec_is("one").await;
     for node in fleet.nodes() {
-        node.until("all are live", |node| node.view().live_count() == 3)
+        node.until("all nodes are live", |node| node.view().live_count() == 3)
             .await;
     }
     let leader = fleet.agreed_leader().await;
@@ -158,7 +158,7 @@ async fn a_fresh_node_takes_no_writes_before_it_has_met_a_majority_of_its_seeds(
         panic!("{words}")
     };
     assert_eq!(missing.len(), 2);
-    assert!(words.contains("never met"), "{words}");
+    assert!(words.contains("never reached"), "{words}");
 
     // Restarted in this state, it has still met nobody.
     fleet.restart(&ids[0]).await;
@@ -168,7 +168,7 @@ async fn a_fresh_node_takes_no_writes_before_it_has_met_a_majority_of_its_seeds(
 
     fleet.start(&ids[1]).await;
     for node in fleet.nodes() {
-        node.until("two of three are there", |node| node.view().has_majority())
+        node.until("two of three nodes are live", |node| node.view().has_majority())
             .await;
     }
     let written = fleet.agreed_leader().await.write("one").await;
@@ -240,7 +240,7 @@ async fn a_busy_healthy_fleet_refuses_no_gossip() {
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
     for node in fleet.nodes() {
-        node.until("the last reports are seen", |node| {
+        node.until("the final reports have arrived", |node| {
             let view = node.view();
             let mut zones = view.members.iter().map(|member| &member.report.zone);
             zones.all(|zone| zone.as_deref() == Some("z149"))

@@ -67,7 +67,7 @@ impl Node {
         });
         assert!(
             waited.await.is_ok(),
-            "{}: {what} never came true: {:#?}",
+            "{}: timed out waiting until {what}: {:#?}",
             self.id,
             self.view()
         );
@@ -110,12 +110,12 @@ impl Node {
     }
 
     pub(crate) async fn until_it_leads(&self) {
-        self.until("it leads", |node| node.view().leadership.is_leader())
+        self.until("the node is the leader", |node| node.view().leadership.is_leader())
             .await;
     }
 
     pub(crate) async fn until_conflict_is(&self, body: &str) {
-        self.until("the conflict is listed and held", |node| {
+        self.until("the conflict is listed and stored", |node| {
             let conflicts = node.cluster.conflicts(DocumentKind::Spec);
             let [conflict] = conflicts.as_ref() else {
                 return false;
@@ -128,7 +128,7 @@ impl Node {
     }
 
     pub(crate) async fn until_spec_is(&self, body: &str) {
-        self.until("the spec is there", |node| {
+        self.until("the spec has arrived", |node| {
             let newest = node.newest(DocumentKind::Spec);
             newest.is_some_and(|spec| spec.body() == body)
         })
@@ -252,7 +252,7 @@ impl Fleet {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
-        assert!(closed.await.is_ok(), "{id} does not let go of its store");
+        assert!(closed.await.is_ok(), "{id} did not release its store");
     }
 
     /// Takes its store from a node that was killed.
@@ -276,7 +276,7 @@ impl Fleet {
         }
         let is_alone = |node: &Node| node.view().live_count() == 1;
         let last = self.node(last);
-        last.until("the others are seen to be gone", is_alone).await;
+        last.until("the other nodes are reported dead", is_alone).await;
     }
 
     /// All nodes, running or not.
