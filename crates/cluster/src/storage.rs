@@ -1,8 +1,8 @@
-//! What the rules need of durable storage. [`Store`] is the one that agents use.
+//! The durable storage interface of the state machines. Agents use [`Store`].
 //!
-//! Whatever stands behind it keeps one contract: a call that returns without an error is durable, one that fails or never
-//! returns has happened wholly or not at all, and terms and generations only grow. The simulation has another
-//! implementation, in memory, that forgets at a crash what was not durable; both pass the same tests there.
+//! Every implementation must meet one contract: a successful call is durable, a failed or interrupted call is atomic,
+//! and terms and generations only increase. The simulation has an in-memory implementation that loses unsynced data in
+//! a crash, and runs the same tests against both.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -11,10 +11,10 @@ use hafleet_model::{Digest, DocumentKind, NodeId, Origin, Stamp, Term};
 
 use crate::store::{Change, Conflict, HistoryRecord, KnownMember, Store, StoreError};
 
-/// Runs `body`, which waits for the disk, on a thread made for waiting, and not on those that run everything else. `None` when the runtime is shutting down.
+/// Runs `body` on the blocking thread pool. Returns `None` if the runtime is shutting down or `body` panics.
 ///
-/// The number at once is bounded by what calls this: one write per document, one repair per document, one change of
-/// term, and one per request of a peer, of which HTTP/2 bounds the number.
+/// The callers bound the concurrency: one write and one repair per document, one term change, and one call per peer
+/// request, which HTTP/2 limits.
 pub(crate) async fn offload<T: Send + 'static>(
     body: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -23,74 +23,75 @@ pub(crate) async fn offload<T: Send + 'static>(
     task.await.ok()
 }
 
-/// The durable state of one node: its term and generation, its documents, and who belongs to the fleet.
+/// A node's durable state: its term, generation, documents and member list.
 ///
-/// All methods may block for the time of a sync. Each fails when the storage cannot be read or written.
+/// Every method may block on an fsync, and fails if the storage cannot be read or written.
 pub trait Storage: Debug + Send + Sync + 'static {
-    /// What errors call it.
+    /// Returns the name used in error messages.
     fn name(&self) -> String;
 
-    /// Binds the storage to `node`, and returns the generation of this start: `now_ms` or one more than the last,
-    /// whichever is more. Fails too when it is another node's.
+    /// Binds the storage to `node` and returns the generation of this run: `now_ms` or the previous generation plus
+    /// one, whichever is higher. Fails if the storage belongs to another node.
     fn begin_generation(&self, node: &NodeId, now_ms: i64) -> Result<u64, StoreError>;
 
-    /// Makes sure that the next start's generation is above `generation`.
+    /// Ensures that the next run's generation exceeds `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError>;
 
-    /// Whether this node has ever been part of a majority.
+    /// Returns whether this node has ever been part of a quorum.
     fn is_established(&self) -> Result<bool, StoreError>;
 
-    /// Remembers that this node has been part of a majority.
+    /// Records that this node has been part of a quorum.
     fn establish(&self) -> Result<(), StoreError>;
 
-    /// The highest term ever seen.
+    /// Returns the highest term ever seen.
     fn highest_term(&self) -> Result<Term, StoreError>;
 
-    /// Makes `term` the highest ever seen, unless a higher one is; returns the highest.
+    /// Raises the highest seen term to `term`, and returns the resulting highest term.
     fn raise_term(&self, term: Term) -> Result<Term, StoreError>;
 
-    /// Promises `leader` to store for no other leader of `term`, and for none of an earlier one. Returns `term`; or, when
-    /// another promise stands against that, the term above which `leader` has to claim.
+    /// Promises to accept writes only from `leader` in `term`, and from no earlier term.
+    ///
+    /// Returns `term` on success. If an earlier promise conflicts, returns the term that `leader` must exceed.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
-    /// The identity of the fleet whose documents these are, if a majority had stored that.
+    /// Returns the fleet identity, if a quorum is known to have stored it.
     fn origin(&self) -> Result<Option<Origin>, StoreError>;
 
-    /// Remembers it, or that there is none.
+    /// Sets or clears the fleet identity.
     fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError>;
 
-    /// The history of `kind`, oldest first.
+    /// Returns the history of `kind`, oldest first.
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError>;
 
-    /// The body of a revision, be it in the history or in conflict.
-    fn body(&self, kind: DocumentKind, stamp: Stamp) -> Result<Option<String>, StoreError>;
+    /// Returns the body of a revision in the history or the conflicts.
+    fn body(&self, kind: DocumentKind, revision_id: Stamp) -> Result<Option<String>, StoreError>;
 
-    /// How long each body of `kind` is, in bytes, be it in the history or in conflict.
+    /// Returns the length in bytes of each stored body of `kind`, including conflicts.
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<Stamp, usize>, StoreError>;
 
-    /// A text that revisions have beside their bodies. What keeps no such texts has none.
+    /// Returns the content of an attached file. The default implementation stores no files.
     fn text(&self, _digest: Digest) -> Result<Option<String>, StoreError> {
         Ok(None)
     }
 
-    /// How long each of those texts is, in bytes.
+    /// Returns the length in bytes of each attached file.
     fn text_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
         Ok(BTreeMap::new())
     }
 
-    /// Gives back to the machine the room that much that was removed took. What has no such room has none to give.
+    /// Returns the space of deleted data to the file system. The default implementation does nothing.
     fn reclaim(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// The conflicts of `kind`, lowest revision first.
+    /// Returns the conflicts of `kind`, lowest revision first.
     fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError>;
 
-    /// Applies `change` to `kind`, wholly or not at all.
+    /// Applies `change` to `kind` atomically.
     fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError>;
 
-    /// Erases the bodies of all revisions of `kind` but `newest` for which `is_to_go` holds, and leaves nothing of them
-    /// on a disk; how many went. What keeps nothing on a disk has nothing to erase.
+    /// Erases the bodies of `kind` that match `should_erase`, except that of `newest`, and leaves no trace of them on
+    /// disk. Returns their number. The default implementation has no disk and does nothing.
     fn erase_bodies(
         &self,
         _kind: DocumentKind,
@@ -100,31 +101,31 @@ pub trait Storage: Debug + Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Who belongs to the fleet.
+    /// Returns the stored members.
     fn members(&self) -> Result<Vec<KnownMember>, StoreError>;
 
-    /// Writes down `seen` and forgets `gone`.
-    fn remember_members(&self, seen: &[KnownMember], gone: &[String]) -> Result<(), StoreError>;
+    /// Stores the `updated` members and deletes the `expired` ones.
+    fn remember_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError>;
 }
 
-/// What a node has promised to leaders: the highest term that it has seen, and to whom it promised to store in which.
+/// A node's persisted voting state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Promises {
-    /// The highest term ever seen.
     pub highest: Term,
-    /// The last promise.
+    /// The term and leader of the most recent promise.
     pub last: Option<(Term, NodeId)>,
 }
 
 impl Promises {
-    /// What [`Storage::promise`] answers without writing anything; none when the promise is new.
+    /// Returns the result of [`Storage::promise`] if it needs no write, or `None` if the promise is new and must be
+    /// persisted.
     pub fn answer(&self, term: Term, leader: &NodeId) -> Option<Term> {
         if self.highest > term {
             return Some(self.highest);
         }
         match &self.last {
-            Some((promised, holder)) if *promised == term && holder == leader => Some(term),
-            // Two nodes may claim one term at the same time. Only one of them gets a majority, then.
+            Some((promised, promised_to)) if *promised == term && promised_to == leader => Some(term),
+            // Two nodes may claim the same term concurrently. Only one of them can get a quorum.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
         }
@@ -176,8 +177,8 @@ impl Storage for Store {
         Self::history(self, kind)
     }
 
-    fn body(&self, kind: DocumentKind, stamp: Stamp) -> Result<Option<String>, StoreError> {
-        Self::body(self, kind, stamp)
+    fn body(&self, kind: DocumentKind, revision_id: Stamp) -> Result<Option<String>, StoreError> {
+        Self::body(self, kind, revision_id)
     }
 
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<Stamp, usize>, StoreError> {
@@ -208,9 +209,9 @@ impl Storage for Store {
         &self,
         kind: DocumentKind,
         newest: Stamp,
-        is_to_go: fn(&str) -> bool,
+        should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
-        let erased = Self::erase_bodies(self, kind, newest, is_to_go)?;
+        let erased = Self::erase_bodies(self, kind, newest, should_erase)?;
         if erased > 0 {
             self.rewrite()?;
         }
@@ -221,7 +222,7 @@ impl Storage for Store {
         Self::members(self)
     }
 
-    fn remember_members(&self, seen: &[KnownMember], gone: &[String]) -> Result<(), StoreError> {
-        Self::remember_members(self, seen, gone)
+    fn remember_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError> {
+        Self::remember_members(self, updated, expired)
     }
 }

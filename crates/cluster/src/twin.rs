@@ -1,5 +1,8 @@
-//! Two machines that run as one node: a clone has its original's certificate, data and name. Each start would end the run of the
-//! other, again and again. So whoever starts looks first whether the node runs elsewhere, and leaves it be.
+//! Detects two machines that run as the same node.
+//!
+//! A cloned machine has the original's certificate, data and node ID, so each start of one would end the other's run,
+//! indefinitely. A starting agent therefore first checks whether the node is already running elsewhere, and if so
+//! leaves it running.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,14 +18,15 @@ use parking_lot::Mutex;
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 
-/// How long anybody may take to say who they are.
+/// The timeout for resolving a seed, and for probing an address.
 const PATIENCE: Duration = Duration::from_millis(1_500);
-/// For how long a clone is named after it was last refused. It tries again after some seconds, for as long as it is there.
+/// How long a duplicate is reported after it was last rejected. A duplicate retries every few seconds for as long as it
+/// exists.
 const NAMED_FOR: Duration = Duration::from_secs(45);
-/// How many earlier addresses of a node are remembered.
+/// The number of this node's previous addresses that are remembered.
 const REMEMBERED: usize = 4;
 
-/// The clone that was last refused here.
+/// The address of the most recently rejected duplicate, and the time of the rejection.
 #[derive(Debug, Default)]
 pub(crate) struct Twin(Mutex<Option<(SocketAddr, Instant)>>);
 
@@ -34,59 +38,61 @@ impl Twin {
 
     pub(crate) fn lately(&self) -> Option<SocketAddr> {
         let last = self.0.lock();
-        let (address, at) = (*last)?;
-        (at.elapsed() < NAMED_FOR).then_some(address)
+        let (address, rejected_at) = (*last)?;
+        (rejected_at.elapsed() < NAMED_FOR).then_some(address)
     }
 }
 
-/// Where else the node of `credentials` runs, which is about to start at `own`: it is looked for at `seeds`, and where it ran
-/// before, as `file` has it. The one that is found is told.
+/// Returns the address at which this node is already running, if any, and notifies that instance.
+///
+/// Probes the `seeds` and the node's previous addresses, which `file` stores. If there is no duplicate, records
+/// `local_address` in `file`.
 pub async fn find_twin(
     credentials: &Arc<Credentials>,
-    own: SocketAddr,
+    local_address: SocketAddr,
     seeds: &[String],
     file: &Path,
 ) -> Option<SocketAddr> {
-    let read = std::fs::read_to_string(file).unwrap_or_default();
-    let earlier = read.lines().filter_map(|line| line.parse().ok());
-    let earlier: Vec<SocketAddr> = earlier.filter(|address| *address != own).collect();
+    let contents = std::fs::read_to_string(file).unwrap_or_default();
+    let previous = contents.lines().filter_map(|line| line.parse().ok());
+    let previous: Vec<SocketAddr> = previous.filter(|address| *address != local_address).collect();
     let resolved = join_all(seeds.iter().map(|seed| async move {
-        let found = tokio::time::timeout(PATIENCE, tokio::net::lookup_host(seed)).await;
-        found.ok()?.ok().map(Vec::from_iter)
+        let lookup = tokio::time::timeout(PATIENCE, tokio::net::lookup_host(seed)).await;
+        lookup.ok()?.ok().map(Vec::from_iter)
     }));
     let resolved = resolved.await.into_iter().flatten().flatten();
-    let places: BTreeSet<_> = resolved.chain(earlier.iter().copied()).collect();
-    let asked = places.into_iter().filter(|place| *place != own);
-    let asked = asked.map(|place| async move {
-        let met = tokio::time::timeout(PATIENCE, meet(credentials, own, place));
-        met.await.unwrap_or_default().then_some(place)
+    let candidates: BTreeSet<_> = resolved.chain(previous.iter().copied()).collect();
+    let probes = candidates.into_iter().filter(|address| *address != local_address);
+    let probes = probes.map(|address| async move {
+        let is_duplicate = tokio::time::timeout(PATIENCE, meet(credentials, local_address, address));
+        is_duplicate.await.unwrap_or_default().then_some(address)
     });
-    let twin = join_all(asked).await.into_iter().flatten().next();
-    if twin.is_none() && !read.starts_with(&format!("{own}\n")) {
-        let known = earlier
+    let duplicate = join_all(probes).await.into_iter().flatten().next();
+    if duplicate.is_none() && !contents.starts_with(&format!("{local_address}\n")) {
+        let lines = previous
             .iter()
             .take(REMEMBERED)
-            .map(|known| format!("{known}\n"));
-        let text = format!("{own}\n{}", known.collect::<String>());
+            .map(|address| format!("{address}\n"));
+        let text = format!("{local_address}\n{}", lines.collect::<String>());
         if let Err(error) = file::write(file, text.as_bytes(), file::PRIVATE) {
             tracing::warn!(%error, "failed to record this node's address");
         }
     }
-    twin
+    duplicate
 }
 
-/// Whether this very node answers at `place`. If so, it hears from where it was asked.
-async fn meet(credentials: &Arc<Credentials>, own: SocketAddr, place: SocketAddr) -> bool {
-    let connected = connect(credentials, &place.to_string(), Expected::AnyNode).await;
+/// Returns whether a node with this node's identity responds at `address`. If so, sends it `local_address`.
+async fn meet(credentials: &Arc<Credentials>, local_address: SocketAddr, address: SocketAddr) -> bool {
+    let connected = connect(credentials, &address.to_string(), Expected::AnyNode).await;
     let Ok(connection) = connected else {
         return false;
     };
     if connection.peer != *credentials.identity() {
         return false;
     }
-    // It refuses that, and notes who it was.
+    // The running instance rejects the stream and records the sender as a duplicate.
     let _ = peer_client(connection.channel)
-        .gossip(tokio_stream::iter([wire::opening(own)]))
+        .gossip(tokio_stream::iter([wire::opening(local_address)]))
         .await;
     true
 }

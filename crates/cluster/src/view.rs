@@ -1,8 +1,7 @@
-//! What a node sees of its fleet: gossip and the evidence of connections, put together.
+//! A node's view of the fleet, which combines gossip with connection state.
 //!
-//! Gossip is slow and steady: it says that a node is dead only after long silence. A connection knows more, sooner: a
-//! port that refuses proves that the process is gone, and one that is open proves the opposite. Pure: values in,
-//! values out.
+//! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
+//! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,62 +16,55 @@ use crate::absent::Absent;
 use crate::documents::{Documents, is_another};
 use crate::leadership::{Candidate, Presence, Role};
 
-/// What the connection to a peer says of it.
+/// The state of the connection to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkState {
-    /// The first attempt is under way.
+    /// The first connection attempt is in progress.
     Connecting,
-    /// Connected, and the peer has proved who it is.
+    /// The peer is connected and authenticated.
     Connected,
-    /// Its port refuses: nothing listens there.
+    /// The peer's port refuses connections, so no process listens on it.
     Refused {
-        /// Since when.
         since: Instant,
     },
-    /// It does not answer, or not as it should.
+    /// The connection failed for any other reason.
     Unreachable {
-        /// Since when.
         since: Instant,
-        /// What was seen, in words.
         reason: String,
-        /// Which side does not accept the other's certificate, if that is why.
+        /// The side that rejected the other's certificate, if that caused the failure.
         refused_by: Option<Side>,
     },
 }
 
-/// A side of a connection, as a node sees it.
+/// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// This node.
     Us,
-    /// The peer.
     Them,
 }
 
-/// Whether a member can be counted on.
+/// A member's availability, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Liveness {
-    /// It is connected, or heard of through others and not known to be gone.
+    /// The member is connected, or alive in gossip and not known to have exited.
     Live,
-    /// It is heard of through others, but does not answer us.
+    /// The member is alive in gossip, but this node cannot connect to it.
     Suspect {
-        /// Why.
         reason: String,
     },
-    /// It is not to be counted on.
+    /// The member has exited or stopped responding.
     Dead {
-        /// Why.
         reason: String,
     },
 }
 
 impl Liveness {
-    /// Whether it counts towards a majority.
+    /// Returns whether the member counts as live for a quorum, which includes suspect members.
     pub fn is_live(&self) -> bool {
         !matches!(self, Self::Dead { .. })
     }
 
-    /// The word for it in status.
+    /// Returns the name shown in status output.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Live => "live",
@@ -95,26 +87,23 @@ impl fmt::Display for Liveness {
 /// One node of the fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// What it last said of itself.
+    /// The member's most recent report.
     pub report: Arc<NodeReport>,
-    /// Whether it can be counted on.
     pub liveness: Liveness,
-    /// When it was last known to be alive, in milliseconds since 1970 by this node's clock.
+    /// The Unix time, by this node's clock, at which the member was last known to be alive.
     pub last_seen_ms: i64,
-    /// Whether it is this node.
     pub is_self: bool,
-    /// What our connection to it says; none of this node.
+    /// The state of this node's connection to the member. `None` for this node itself, and if there is no link.
     pub link: Option<LinkState>,
-    /// Of each kind of document of which it keeps conflicts: a digest over which they are.
+    /// A digest of the conflict IDs for each document that has conflicts.
     pub lost: BTreeMap<DocumentKind, Digest>,
-    /// Whether it counts when a majority is asked for. One that the fleet has removed does not, until the fleet has taken
-    /// it in again.
+    /// Whether the member counts towards the quorum. A removed node does not, until it is readmitted.
     pub is_counted: bool,
 }
 
 impl Member {
-    /// For how long the way to it has been cut: nothing that we send gets an answer, though others hear of it. Whoever has just
-    /// died looks the same for a moment.
+    /// Returns how long the member has been unreachable from this node while alive in gossip. A node that has just
+    /// failed briefly looks the same.
     pub fn cut_off_for(&self) -> Option<Duration> {
         match (&self.liveness, self.link.as_ref()?) {
             (
@@ -126,21 +115,20 @@ impl Member {
     }
 }
 
-/// Who leads, as this node sees it.
+/// The current leader and term, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// What this node is.
     pub role: Role,
-    /// Who leads: this node or another; none while that is open.
+    /// The leader, which may be this node. `None` during an election.
     pub leader: Option<NodeId>,
-    /// The leader's term, or else the highest that was seen.
+    /// The leader's term, or the highest term seen if there is no leader.
     pub term: Term,
 }
 
 impl Standing {
-    pub(crate) fn of(role: &Role, me: &NodeId, highest: Term) -> Self {
+    pub(crate) fn of(role: &Role, local_id: &NodeId, highest: Term) -> Self {
         let (leader, term) = match role {
-            Role::Leader(term) => (Some(me.clone()), *term),
+            Role::Leader(term) => (Some(local_id.clone()), *term),
             Role::Follower(id, term) => (Some(id.clone()), *term),
             Role::Settling { .. } | Role::Unfit { .. } => (None, highest),
         };
@@ -151,43 +139,42 @@ impl Standing {
         }
     }
 
-    /// Whether this node leads.
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 }
 
-/// The fleet at one moment, as one node sees it.
+/// A snapshot of the fleet, as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
-    /// All known nodes, this one included, by id. The dead stay until the fleet removes them.
+    /// All known nodes including this one, sorted by ID. Dead nodes remain until the fleet removes them.
     pub members: Vec<Member>,
-    /// Seeds of which nothing is known, while this node has yet to be part of a majority: each could be a node of a
-    /// fleet that is there already, and counts as one.
+    /// The seeds that have never been reached, until this node has been part of a quorum. Each may be a node of an
+    /// existing fleet, and counts as a dead member.
     pub unmet_seeds: Vec<String>,
-    /// When this node has never been part of a majority, and too few of its seeds are live for anything to be one.
+    /// Set if this node has never been part of a quorum and too few of its seeds are live.
     pub seeds_short: Option<SeedsShort>,
-    /// Who leads.
     pub leadership: Standing,
 }
 
-/// Too few seeds. Two halves of a fleet that forms behind a cut cannot both have more than half of the seeds, while each may
-/// have more than half of the nodes that it has ever met.
+/// The lack of a live majority of seeds, which prevents a quorum.
+///
+/// If a fleet forms during a partition, each side may hold a majority of the nodes that it has met, but only one can
+/// hold a majority of the seeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedsShort {
     /// The seeds that are not live.
     pub silent: Vec<String>,
-    /// How many seeds there are, this node counted as one.
+    /// The number of seeds, including this node.
     pub of: usize,
 }
 
 impl View {
-    /// The member `id`.
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.report.id == *id)
     }
 
-    /// This node.
+    /// Returns this node's own entry.
     pub fn own(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.is_self)
     }
@@ -196,13 +183,13 @@ impl View {
         self.members.iter().filter(|member| member.is_counted)
     }
 
-    /// How many of the members that count are live.
+    /// Returns the number of live members that count towards the quorum.
     pub fn live_count(&self) -> usize {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.count()
     }
 
-    /// How many nodes are counted when a majority is asked for: the members that count, and seeds that may be members.
+    /// Returns the fleet size used for the quorum: the counted members plus the unreached seeds.
     pub fn known_count(&self) -> usize {
         self.counted().count() + self.unmet_seeds.len()
     }
@@ -235,7 +222,7 @@ impl View {
         (selected.count(), admitted().count())
     }
 
-    /// Whether `nodes` has everyone who counts, and nobody else can be there.
+    /// Returns whether `nodes` includes every counted member, and no unknown member can exist.
     pub fn is_everyone(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let mut counted = self.counted();
         self.unmet_seeds.is_empty()
@@ -259,7 +246,7 @@ impl View {
     pub fn quorum_counts(&self) -> (usize, usize) {
         let (live, known) = (self.live_count(), self.known_count());
         match &self.seeds_short {
-            Some(short) if live * 2 > known => (short.of - short.silent.len(), short.of),
+            Some(shortfall) if live * 2 > known => (shortfall.of - shortfall.silent.len(), shortfall.of),
             None if self.lacks_admitted_members() => {
                 self.count_admitted(|member| member.liveness.is_live())
             }
@@ -267,19 +254,20 @@ impl View {
         }
     }
 
-    /// The identity of the fleet, as far as this node knows one that a majority has stored.
+    /// Returns the fleet identity, if this node knows that a quorum has stored it.
     pub fn origin(&self) -> Option<Origin> {
         self.own()?.report.origin
     }
 
-    /// Returns whether `member` holds the documents of another fleet than a node whose documents name the identity `own`.
+    /// Returns whether `member` belongs to another fleet than a node whose documents carry `local_origin`.
     ///
-    /// A fleet has no identity until its first unforced write, and its nodes learn the identity one by one. Until then, an identity is
-    /// foreign if the nodes without one hold a spec, and form a majority alone or with the holders of the most widespread identity.
-    pub(crate) fn is_foreign(&self, own: Option<Origin>, member: &Member) -> bool {
-        let theirs = member.report.origin;
-        if own.is_some() || theirs.is_none() {
-            return is_another(own, theirs);
+    /// A fleet has no identity until its first unforced write, and its nodes learn the identity one by one. Until then,
+    /// an identity is foreign if the nodes without one hold a spec, and form a majority alone or with the holders of
+    /// the most widespread identity.
+    pub(crate) fn is_foreign(&self, local_origin: Option<Origin>, member: &Member) -> bool {
+        let member_origin = member.report.origin;
+        if local_origin.is_some() || member_origin.is_none() {
+            return is_another(local_origin, member_origin);
         }
         let live = || self.counted().filter(|other| other.liveness.is_live());
         let holders = |origin| live().filter(move |other| other.report.origin == origin);
@@ -287,106 +275,103 @@ impl View {
         let ranked = identities
             .into_iter()
             .map(|origin| (holders(Some(origin)).count(), origin));
-        let rival = ranked.max().filter(|(_, origin)| Some(*origin) != theirs);
+        let rival = ranked.max().filter(|(_, origin)| Some(*origin) != member_origin);
         let others = holders(None).count() + rival.map_or(0, |(count, _)| count);
         let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
         others * 2 > self.known_count() && holders(None).any(has_spec)
     }
 
-    /// The live nodes whose agents are of versions that know no identities of fleets. While there are any, the fleet gets none.
+    /// Returns the live members whose agents predate fleet identities. The fleet gets no identity while there are any.
     pub fn without_origins(&self) -> impl Iterator<Item = &Member> {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.filter(|member| !member.report.knows_origins)
     }
 
-    /// Whether the next write of a spec gives the fleet an identity: it has none, and all who are there, a majority, know of
-    /// them.
+    /// Returns whether the next spec write may generate the fleet identity: no member has one, there is a quorum, and
+    /// all live members support identities.
     pub fn may_draw_origin(&self) -> bool {
-        let mut named = self
+        let mut with_origin = self
             .members
             .iter()
             .filter(|member| member.report.origin.is_some());
-        self.has_majority() && named.next().is_none() && self.without_origins().next().is_none()
+        self.has_majority() && with_origin.next().is_none() && self.without_origins().next().is_none()
     }
 
-    /// Who is counted and not live, at `now_ms`, in milliseconds since 1970.
+    /// Returns the nodes that count towards the quorum but are not live. `now_ms` is the Unix time.
     pub fn absent(&self, now_ms: i64) -> Vec<Absent> {
         let dead = self.counted().filter_map(|member| {
             let Liveness::Dead { reason } = &member.liveness else {
                 return None;
             };
-            let unseen_ms = now_ms.saturating_sub(member.last_seen_ms);
+            let elapsed_ms = now_ms.saturating_sub(member.last_seen_ms);
             Some(Absent {
                 name: member.report.id.to_string(),
                 reason: reason.clone(),
                 unseen_for: Some(Duration::from_millis(
-                    u64::try_from(unseen_ms).unwrap_or_default(),
+                    u64::try_from(elapsed_ms).unwrap_or_default(),
                 )),
             })
         });
-        let unmet = self.unmet_seeds.iter().map(|seed| Absent {
+        let unreached = self.unmet_seeds.iter().map(|seed| Absent {
             name: seed.clone(),
             reason: "a seed that this node has never reached".to_owned(),
             unseen_for: None,
         });
         // Silent seeds are usually the dead members again, so they are listed only if most members are live.
         let are_most_live = self.live_count() * 2 > self.known_count();
-        let short = self.seeds_short.iter().filter(|_| are_most_live);
-        let silent = short
-            .flat_map(|short| &short.silent)
+        let shortfall = self.seeds_short.iter().filter(|_| are_most_live);
+        let silent = shortfall
+            .flat_map(|shortfall| &shortfall.silent)
             .filter(|seed| !self.unmet_seeds.contains(seed))
             .map(|seed| Absent {
                 name: seed.clone(),
                 reason: "a seed; a new fleet needs more than half of its seeds".to_owned(),
                 unseen_for: None,
             });
-        dead.chain(unmet).chain(silent).collect()
+        dead.chain(unreached).chain(silent).collect()
     }
 
-    /// The live members that say that `stamp` is their newest of `kind`.
-    pub fn holders(&self, kind: DocumentKind, stamp: Stamp) -> impl Iterator<Item = &NodeId> {
+    /// Returns the live members that report this revision as their newest of `kind`.
+    pub fn holders(&self, kind: DocumentKind, revision_id: Stamp) -> impl Iterator<Item = &NodeId> {
         let live = self.live();
-        live.filter(move |member| member.report.held.get(&kind) == Some(&stamp))
+        live.filter(move |member| member.report.held.get(&kind) == Some(&revision_id))
             .map(|member| &member.report.id)
     }
 
-    /// The leader and where to reach it.
+    /// Returns the leader's ID and address.
     pub fn leader(&self) -> Option<(&NodeId, SocketAddr)> {
         let member = self.member(self.leadership.leader.as_ref()?)?;
         Some((&member.report.id, member.report.address))
     }
 
-    /// The members other than this node.
     pub(crate) fn others(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_self)
     }
 
-    /// The live members.
     pub fn live(&self) -> impl Iterator<Item = &Member> {
         let members = self.members.iter();
         members.filter(|member| member.liveness.is_live())
     }
 
-    /// The live members other than this node.
+    /// Returns the live members other than this node.
     pub fn live_peers(&self) -> impl Iterator<Item = &Member> {
         self.live().filter(|member| !member.is_self)
     }
 }
 
-/// What is known of one other node, from all sources, before it is judged.
+/// The raw evidence about one peer from gossip, its link and the store.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerObservation {
     pub(crate) report: Arc<NodeReport>,
-    /// Whether the report is of this run, rather than remembered from the last.
+    /// Whether the report comes from gossip rather than from the store.
     pub(crate) is_current: bool,
     pub(crate) is_alive_in_gossip: bool,
-    /// Whether a heartbeat of it has just come.
     pub(crate) is_beating: bool,
     pub(crate) has_left: bool,
-    /// Who is to lead in its place.
+    /// The node to which the peer wants to hand over leadership.
     pub(crate) successor: Option<NodeId>,
-    /// Its port has refused us for so long that silence would have been noticed, and yet it is heard of: something
-    /// between us refuses in its place.
+    /// Whether the peer has stayed alive in gossip although its port has refused connections for longer than the
+    /// failure detection time. The refusals then come from the network in between.
     pub(crate) is_refusal_outweighed: bool,
     pub(crate) link: Option<LinkState>,
     pub(crate) lost: BTreeMap<DocumentKind, Digest>,
@@ -394,7 +379,6 @@ pub(crate) struct PeerObservation {
 }
 
 impl PeerObservation {
-    /// How sure we are of it.
     pub(crate) fn presence(&self) -> Presence {
         match &self.link {
             _ if self.has_left => Presence::Gone,
@@ -409,7 +393,7 @@ impl PeerObservation {
         }
     }
 
-    /// Whether it is there at this moment: it answers us, or others hear its heart beat.
+    /// Returns whether the peer is connected or its heartbeats are currently arriving.
     pub(crate) fn is_heard(&self) -> bool {
         match &self.link {
             _ if self.has_left || !self.is_current => false,
@@ -419,7 +403,7 @@ impl PeerObservation {
         }
     }
 
-    /// Whether it answers us at this moment, and has said what it claims.
+    /// Returns whether the peer is connected and has reported its claim.
     pub(crate) fn is_connected(&self) -> bool {
         self.is_current && self.link == Some(LinkState::Connected)
     }
@@ -434,6 +418,7 @@ impl PeerObservation {
             },
             (Presence::Live, _) => Liveness::Live,
             (Presence::Gone, _) if self.has_left => Liveness::Dead {
+                // The agent's health checks and released CLIs match this exact text.
                 reason: "it has left".to_owned(),
             },
             (_, Some(LinkState::Refused { .. })) => Liveness::Dead {
@@ -457,7 +442,7 @@ impl PeerObservation {
             presence: self.presence(),
             is_fit: self.report.unfit.is_none(),
             is_settling: self.report.is_settling,
-            // What a node claimed before this agent started proves nothing now.
+            // A claim stored before this agent started is no evidence of current leadership.
             claim: self.report.claim.filter(|_| self.is_current),
             is_heard: self.is_heard(),
             successor: self.successor.clone(),
@@ -482,26 +467,26 @@ impl PeerObservation {
     }
 }
 
-/// The stamps of each document that live peers say they hold, and who holds them. What is of another fleet than the own
-/// `documents` is left out.
+/// Returns the head revisions that live peers report for each document, and the peers that hold each. Foreign revisions
+/// are excluded.
 pub(crate) fn held_by_peers(
     view: &View,
     documents: &Documents,
 ) -> BTreeMap<DocumentKind, BTreeMap<Stamp, Vec<NodeId>>> {
-    let own = documents.named_origin();
+    let local_origin = documents.named_origin();
     let mut held: BTreeMap<DocumentKind, BTreeMap<Stamp, Vec<NodeId>>> = BTreeMap::new();
     for member in view.live_peers() {
         let origin = member.report.origin;
-        if view.is_foreign(own, member) {
+        if view.is_foreign(local_origin, member) {
             continue;
         }
-        for (kind, stamp) in &member.report.held {
-            if origin.is_none() && documents.is_of_others(*kind, *stamp) {
+        for (kind, revision_id) in &member.report.held {
+            if origin.is_none() && documents.is_of_others(*kind, *revision_id) {
                 continue;
             }
             held.entry(*kind)
                 .or_default()
-                .entry(*stamp)
+                .entry(*revision_id)
                 .or_default()
                 .push(member.report.id.clone());
         }
@@ -533,12 +518,12 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_refuses_outweighs_gossip() {
+    fn refused_connection_overrides_gossip() {
         let now = Instant::now();
         let gone = observation(LinkState::Refused { since: now });
         assert_eq!(gone.presence(), Presence::Gone);
         assert!(!gone.liveness().is_live());
-        // Unless gossip goes on for longer than it could without the process.
+        // The exception is a peer that stays alive in gossip for longer than an exited process could.
         let alive = PeerObservation {
             is_refusal_outweighed: true,
             ..gone
@@ -548,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_connection_outweighs_silence() {
+    fn open_connection_overrides_missing_heartbeats() {
         let connected = PeerObservation {
             is_alive_in_gossip: false,
             ..observation(LinkState::Connected)
@@ -557,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_only_others_hear_is_suspect_and_still_counts() {
+    fn unreachable_peer_alive_in_gossip_is_suspect() {
         let now = Instant::now();
         let suspect = observation(LinkState::Unreachable {
             since: now,
@@ -574,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_said_goodbye_is_gone_whatever_else_is_seen() {
+    fn announced_shutdown_overrides_other_evidence() {
         let left = PeerObservation {
             has_left: true,
             ..observation(LinkState::Connected)
@@ -583,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn the_removed_count_neither_as_live_nor_as_known() {
+    fn removed_members_do_not_count_towards_quorum() {
         let member = |name: &str, is_counted| {
             let mut member = observation(LinkState::Connected).into_member(is_counted);
             Arc::make_mut(&mut member.report).id = NodeId::new(name).unwrap();
@@ -603,16 +588,16 @@ mod tests {
     }
 
     #[test]
-    fn a_remembered_claim_proves_nothing() {
-        let mut remembered = observation(LinkState::Connecting);
-        Arc::make_mut(&mut remembered.report).claim = Some(Term(7));
-        assert_eq!(remembered.candidate().claim, Some(Term(7)));
-        remembered.is_current = false;
-        assert_eq!(remembered.candidate().claim, None);
+    fn stored_claim_is_ignored() {
+        let mut stored = observation(LinkState::Connecting);
+        Arc::make_mut(&mut stored.report).claim = Some(Term(7));
+        assert_eq!(stored.candidate().claim, Some(Term(7)));
+        stored.is_current = false;
+        assert_eq!(stored.candidate().claim, None);
     }
 
     #[test]
-    fn only_a_connection_that_broke_says_since_when_nobody_answers() {
+    fn only_a_broken_connection_sets_unreachable_since() {
         let since = Instant::now();
         let broken = observation(LinkState::Unreachable {
             since,
@@ -620,11 +605,11 @@ mod tests {
             refused_by: None,
         });
         assert_eq!(broken.candidate().unanswered_since, Some(since));
-        let remembered = PeerObservation {
+        let stored = PeerObservation {
             is_current: false,
             ..broken
         };
-        assert_eq!(remembered.candidate().unanswered_since, None);
+        assert_eq!(stored.candidate().unanswered_since, None);
         let refused = observation(LinkState::Refused { since });
         assert_eq!(refused.candidate().unanswered_since, None);
         let connected = observation(LinkState::Connected);

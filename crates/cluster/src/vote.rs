@@ -21,27 +21,27 @@ pub struct TermVote {
 }
 
 impl TermVote {
-    /// Records the promise of the node `me` itself, and starts a vote among `peers`.
+    /// Records this node's own promise, and starts a vote among `peers`.
     ///
     /// # Errors
-    /// Fails if this node has promised the term, or a later one, to another node, or if the promise cannot be persisted.
+    /// Fails if this node has promised the term, or a later one, to another node, or if the promise cannot be
+    /// persisted.
     pub fn start(
-        me: &NodeId,
+        local_id: &NodeId,
         view: &Arc<View>,
         term: Term,
         peers: impl IntoIterator<Item = NodeId>,
         documents: &Documents,
     ) -> Result<Self, Refusal> {
-        answer::heads(documents, me, term)?;
+        answer::heads(documents, local_id, term)?;
         Ok(Self {
             view: Arc::clone(view),
             term,
-            pending: peers.into_iter().filter(|peer| peer != me).collect(),
-            promised: BTreeSet::from([me.clone()]),
+            pending: peers.into_iter().filter(|peer| peer != local_id).collect(),
+            promised: BTreeSet::from([local_id.clone()]),
         })
     }
 
-    /// Returns the term that is voted on.
     pub fn term(&self) -> Term {
         self.term
     }

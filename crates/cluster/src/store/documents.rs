@@ -1,4 +1,4 @@
-//! Documents in the store: the history of each kind, the conflicts, and the bodies of both.
+//! The tables that hold each document's history, conflicts and bodies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,38 +20,35 @@ pub(super) const BODIES: TableDefinition<'_, StampKey, &str> = TableDefinition::
 /// Revision and digest → JSON of [`Conflict`].
 pub(super) const CONFLICTS: TableDefinition<'_, StampKey, &str> = TableDefinition::new("conflicts");
 
-/// A revision in a document's history. Without a header it is known by its ancestry only, and yet to be fetched.
+/// An entry in a document's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRecord {
-    /// Which revision.
     pub stamp: Stamp,
-    /// All of it but the body, when it is held.
+    /// `None` if the revision is known only from an ancestry and has yet to be fetched.
     pub header: Option<Header>,
 }
 
-/// A revision that was stored and is not in the history: a write that another overtook without knowing of it.
+/// A stored revision that is not in the history, because a concurrent write superseded it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conflict {
-    /// All of it but the body.
     pub header: Header,
-    /// Why it is not in the history.
     pub reason: ConflictReason,
-    /// When it was found, in milliseconds since 1970 by this node's clock.
+    /// The Unix time at which this node detected the conflict.
     pub found_at_ms: i64,
 }
 
-/// Why a revision is in conflict.
+/// The reason why a revision is a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConflictReason {
-    /// A later revision was written without knowledge of it.
+    /// A later revision does not descend from it.
     Fork,
-    /// Another body has the same revision, and is in the history.
+    /// The history has a different body under the same revision number.
     Divergent,
 }
 
 impl ConflictReason {
-    /// The word for it in status.
+    /// Returns the name shown in status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Fork => "fork",
@@ -60,28 +57,28 @@ impl ConflictReason {
     }
 }
 
-/// All that changes in the store when a history changes; applied in one transaction.
+/// The changes to one document's tables, applied in a single transaction.
 #[derive(Debug, Default)]
 pub struct Change {
-    /// The document that becomes the newest, or fills a gap.
+    /// A revision that becomes the head or fills a gap.
     pub put: Option<Document>,
-    /// A document that goes straight to the conflicts.
+    /// A revision that is stored directly as a conflict.
     pub conflict: Option<(Document, ConflictReason)>,
-    /// Revisions of the history that are known by their stamp only.
+    /// Revisions that enter the history with only their IDs.
     pub between: Vec<Stamp>,
-    /// Revisions that leave the history for the conflicts, and why.
+    /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(Stamp, ConflictReason)>,
-    /// The fleet of which those are, where it is another than this node's from now on.
+    /// The fleet identity to record in the `lost` revisions, when this node switches fleets.
     pub lost_of: Option<Origin>,
-    /// Revisions that leave the history for good.
+    /// Revisions to delete from the history.
     pub trimmed: Vec<Stamp>,
-    /// Revisions of the history whose bodies go for good, and whose headers stay.
+    /// Revisions whose bodies are deleted but whose headers remain.
     pub emptied: Vec<Stamp>,
-    /// Conflicts that go for good.
+    /// Conflicts to delete.
     pub dropped: Vec<Stamp>,
-    /// How many conflicts may be kept; of more the lowest revisions go.
+    /// The maximum number of conflicts to retain. The lowest revisions are deleted first.
     pub conflict_limit: Option<usize>,
-    /// When it is made, in milliseconds since 1970.
+    /// The Unix time of the change.
     pub now_ms: i64,
 }
 
@@ -99,13 +96,13 @@ fn history_key(kind: DocumentKind, revision: Revision) -> HistoryKey {
     (number(kind), revision.term.0, revision.sequence)
 }
 
-/// The key of a revision whose digest has the text `digest`.
+/// Builds the key of a revision from its hexadecimal digest.
 fn stamp_key(kind: DocumentKind, revision: Revision, digest: &str) -> (u8, u64, u64, &str) {
     (number(kind), revision.term.0, revision.sequence, digest)
 }
 
 impl Store {
-    /// The history of `kind`, oldest first.
+    /// Returns the history of `kind`, oldest first.
     pub(crate) fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {
         let first = history_key(kind, Revision::new(Term(0), 0));
         let last = history_key(kind, Revision::new(Term(u64::MAX), u64::MAX));
@@ -119,11 +116,8 @@ impl Store {
         })
     }
 
-    /// The newest revision of `kind` whose body is held, for whoever needs it before there is a cluster. Texts beside the body
-    /// are not read.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns the newest revision of `kind` whose body is stored, without its attached files. Intended for use before
+    /// the cluster has started.
     pub fn newest(&self, kind: DocumentKind) -> Result<Option<Document>, StoreError> {
         for record in self.history(kind)?.into_iter().rev() {
             let body = self.body(kind, record.stamp)?;
@@ -134,21 +128,21 @@ impl Store {
         Ok(None)
     }
 
-    /// The body of a revision, be it in the history or in conflict.
+    /// Returns the body of a revision in the history or the conflicts.
     pub(crate) fn body(
         &self,
         kind: DocumentKind,
-        stamp: Stamp,
+        revision_id: Stamp,
     ) -> Result<Option<String>, StoreError> {
-        let digest = stamp.digest.to_string();
+        let digest = revision_id.digest.to_string();
         self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
-            let body = table.get(stamp_key(kind, stamp.revision, &digest))?;
+            let body = table.get(stamp_key(kind, revision_id.revision, &digest))?;
             Ok(body.map(|body| body.value().to_owned()))
         })
     }
 
-    /// How long each body of `kind` is, in bytes, be it in the history or in conflict.
+    /// Returns the length in bytes of each stored body of `kind`, including conflicts.
     pub(crate) fn body_lengths(
         &self,
         kind: DocumentKind,
@@ -168,57 +162,57 @@ impl Store {
         })
     }
 
-    /// The conflicts of `kind`, lowest revision first.
+    /// Returns the conflicts of `kind`, lowest revision first.
     pub(crate) fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         let kind = number(kind);
         self.read(|transaction| conflicts_of(kind, &transaction.open_table(CONFLICTS)?))
     }
 
-    /// Erases the bodies of all revisions but `newest` for which `is_to_go` holds; how many went. Their pages in the file
-    /// are free, and not overwritten: see [`Store::rewrite`].
+    /// Deletes the bodies that match `should_erase`, except that of `newest`, and returns their number. The freed pages
+    /// keep their contents until [`Store::rewrite`].
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
         newest: Stamp,
-        is_to_go: fn(&str) -> bool,
+        should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
         let (first, last) = (number(kind), number(kind) + 1);
         let digest = newest.digest.to_string();
-        let kept = stamp_key(kind, newest.revision, &digest);
-        let found = self.read(|transaction| {
+        let newest_key = stamp_key(kind, newest.revision, &digest);
+        let matching = self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
-            let mut found = Vec::new();
+            let mut matching = Vec::new();
             for entry in table.range((first, 0, 0, "")..(last, 0, 0, ""))? {
                 let (key, body) = entry?;
-                if key.value() != kept && is_to_go(body.value()) {
+                if key.value() != newest_key && should_erase(body.value()) {
                     let (kind, term, sequence, digest) = key.value();
-                    found.push((kind, term, sequence, digest.to_owned()));
+                    matching.push((kind, term, sequence, digest.to_owned()));
                 }
             }
-            Ok(found)
+            Ok(matching)
         })?;
-        if !found.is_empty() {
+        if !matching.is_empty() {
             self.write(|transaction, _| {
                 let mut table = transaction.open_table(BODIES)?;
-                for (kind, term, sequence, digest) in &found {
+                for (kind, term, sequence, digest) in &matching {
                     table.remove((*kind, *term, *sequence, digest.as_str()))?;
                 }
                 Ok(())
             })?;
         }
-        Ok(found.len())
+        Ok(matching.len())
     }
 
-    /// Applies `change` to `kind`, wholly or not at all, and syncs it.
+    /// Applies `change` to `kind` atomically and durably.
     pub(crate) fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut tables = Tables::open(transaction, kind)?;
-            let known = tables.kept_by_newest()?;
-            for (stamp, reason) in &change.lost {
-                tables.lose(*stamp, *reason, change)?;
+            let stored_texts = tables.kept_by_newest()?;
+            for (revision_id, reason) in &change.lost {
+                tables.lose(*revision_id, *reason, change)?;
             }
-            for stamp in &change.between {
-                tables.put_between(*stamp)?;
+            for revision_id in &change.between {
+                tables.put_between(*revision_id)?;
             }
             if let Some(document) = &change.put {
                 tables.put(document)?;
@@ -227,26 +221,26 @@ impl Store {
                 tables.put_conflict(document.header(), *reason, change.now_ms)?;
                 tables.put_body(document)?;
             }
-            for stamp in &change.trimmed {
-                tables.forget(*stamp)?;
+            for revision_id in &change.trimmed {
+                tables.forget(*revision_id)?;
             }
-            for stamp in &change.emptied {
-                tables.empty(*stamp)?;
+            for revision_id in &change.emptied {
+                tables.empty(*revision_id)?;
             }
-            for stamp in &change.dropped {
-                tables.drop_conflict(*stamp)?;
+            for revision_id in &change.dropped {
+                tables.drop_conflict(*revision_id)?;
             }
             if let Some(limit) = change.conflict_limit {
                 tables.trim_conflicts(limit)?;
             }
-            let mut unkept = std::mem::take(&mut tables.unkept);
+            let mut released_texts = std::mem::take(&mut tables.unkept);
             drop(tables);
             let put = change.put.iter();
             for document in put.chain(change.conflict.iter().map(|(document, _)| document)) {
-                texts::put(transaction, document.texts(), &known)?;
-                unkept.retain(|digest| !document.header().kept.contains(digest));
+                texts::put(transaction, document.texts(), &stored_texts)?;
+                released_texts.retain(|digest| !document.header().kept.contains(digest));
             }
-            texts::sweep(transaction, unkept)
+            texts::sweep(transaction, released_texts)
         })
     }
 }
@@ -267,7 +261,7 @@ struct Tables<'t> {
     history: Table<'t, HistoryKey, &'static str>,
     bodies: Table<'t, StampKey, &'static str>,
     conflicts: Table<'t, StampKey, &'static str>,
-    /// The texts of revisions whose bodies went.
+    /// The files attached to deleted bodies, which may now be unreferenced.
     unkept: BTreeSet<Digest>,
 }
 
@@ -282,7 +276,7 @@ impl<'t> Tables<'t> {
         })
     }
 
-    /// The texts that the newest revision has.
+    /// Returns the digests of the newest revision's attached files.
     fn kept_by_newest(&self) -> Result<Vec<Digest>, Failure> {
         let kind = number(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;
@@ -293,47 +287,49 @@ impl<'t> Tables<'t> {
         Ok(newest.header.map(|header| header.kept).unwrap_or_default())
     }
 
-    /// The body of the revision of the history goes whose record that is.
+    /// Marks the attached files of a deleted body for garbage collection.
     fn unkeep(&mut self, header: Option<&Header>) {
         self.unkept
             .extend(header.iter().flat_map(|header| &header.kept));
     }
 
     fn put(&mut self, document: &Document) -> Result<(), Failure> {
-        let stamp = document.stamp();
+        let revision_id = document.stamp();
         self.put_record(&HistoryRecord {
-            stamp,
+            stamp: revision_id,
             header: Some(document.header().clone()),
         })?;
         self.put_body(document)?;
-        self.take_conflict(stamp).map(drop)
+        self.take_conflict(revision_id).map(drop)
     }
 
-    /// What the history has at the place of `revision`.
+    /// Returns the history entry with this revision number.
     fn record(&self, revision: Revision) -> Result<Option<HistoryRecord>, Failure> {
         let record = self.history.get(history_key(self.kind, revision))?;
         let record = record.map(|record| serde_json::from_str(record.value()));
         Ok(record.transpose()?)
     }
 
-    /// Removes a conflict, which is told; its body stays.
-    fn take_conflict(&mut self, stamp: Stamp) -> Result<Option<Conflict>, Failure> {
-        let digest = stamp.digest.to_string();
-        let key = stamp_key(self.kind, stamp.revision, &digest);
+    /// Removes and returns a conflict, but keeps its body.
+    fn take_conflict(&mut self, revision_id: Stamp) -> Result<Option<Conflict>, Failure> {
+        let digest = revision_id.digest.to_string();
+        let key = stamp_key(self.kind, revision_id.revision, &digest);
         let conflict = self.conflicts.remove(key)?;
         let conflict = conflict.map(|conflict| serde_json::from_str(conflict.value()));
         Ok(conflict.transpose()?)
     }
 
-    /// A revision enters the history by its stamp. If it was a conflict, the rest of it is here and is one no longer; and so
-    /// if it is in the history already, put there by a change that failed as far as was known, and came down all the same.
-    fn put_between(&mut self, stamp: Stamp) -> Result<(), Failure> {
-        let header = self.take_conflict(stamp)?.map(|conflict| conflict.header);
-        let there = self.record(stamp.revision)?;
-        let there = there.filter(|record| record.stamp == stamp);
+    /// Adds a revision to the history by its ID.
+    ///
+    /// The header is reused if the revision was a conflict, which it then ceases to be, or if it is already in the
+    /// history because an apparently failed change reached the disk.
+    fn put_between(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+        let header = self.take_conflict(revision_id)?.map(|conflict| conflict.header);
+        let existing = self.record(revision_id.revision)?;
+        let existing = existing.filter(|record| record.stamp == revision_id);
         self.put_record(&HistoryRecord {
-            stamp,
-            header: header.or_else(|| there.and_then(|record| record.header)),
+            stamp: revision_id,
+            header: header.or_else(|| existing.and_then(|record| record.header)),
         })
     }
 
@@ -370,21 +366,21 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Moves a revision from the history to the conflicts. One that is known by its stamp only was never held here, and
-    /// nothing is left of it.
+    /// Moves a revision from the history to the conflicts. An entry without a header was never stored here, and is just
+    /// deleted.
     fn lose(
         &mut self,
-        stamp: Stamp,
+        revision_id: Stamp,
         reason: ConflictReason,
         change: &Change,
     ) -> Result<(), Failure> {
-        let there = self.record(stamp.revision)?;
-        // Another one may have its place already, by a change that failed as far as was known, and came down all the same.
-        let Some(record) = there.filter(|record| record.stamp == stamp) else {
+        let existing = self.record(revision_id.revision)?;
+        // An apparently failed change may have reached the disk and already replaced the entry.
+        let Some(record) = existing.filter(|record| record.stamp == revision_id) else {
             return Ok(());
         };
         self.history
-            .remove(history_key(self.kind, stamp.revision))?;
+            .remove(history_key(self.kind, revision_id.revision))?;
         match record.header {
             Some(mut header) => {
                 header.origin = change.lost_of.or(header.origin);
@@ -403,31 +399,31 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    fn drop_conflict(&mut self, stamp: Stamp) -> Result<(), Failure> {
-        let Some(conflict) = self.take_conflict(stamp)? else {
+    fn drop_conflict(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+        let Some(conflict) = self.take_conflict(revision_id)? else {
             return Ok(());
         };
         self.unkeep(Some(&conflict.header));
-        self.remove_body(stamp)
+        self.remove_body(revision_id)
     }
 
-    fn remove_body(&mut self, stamp: Stamp) -> Result<(), Failure> {
-        let digest = stamp.digest.to_string();
-        let key = stamp_key(self.kind, stamp.revision, &digest);
+    fn remove_body(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+        let digest = revision_id.digest.to_string();
+        let key = stamp_key(self.kind, revision_id.revision, &digest);
         self.bodies.remove(key)?;
         Ok(())
     }
 
-    fn empty(&mut self, stamp: Stamp) -> Result<(), Failure> {
-        let record = self.record(stamp.revision)?;
+    fn empty(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+        let record = self.record(revision_id.revision)?;
         self.unkeep(record.and_then(|record| record.header).as_ref());
-        self.remove_body(stamp)
+        self.remove_body(revision_id)
     }
 
-    fn forget(&mut self, stamp: Stamp) -> Result<(), Failure> {
-        self.empty(stamp)?;
+    fn forget(&mut self, revision_id: Stamp) -> Result<(), Failure> {
+        self.empty(revision_id)?;
         self.history
-            .remove(history_key(self.kind, stamp.revision))?;
+            .remove(history_key(self.kind, revision_id.revision))?;
         Ok(())
     }
 }

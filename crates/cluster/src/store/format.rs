@@ -1,7 +1,6 @@
-//! The format of the store, and the way from each to the next.
+//! The store's format version and its migrations.
 //!
-//! A store of format n is brought to n + 1, n + 2 … by one step each, all in one transaction. A step is never changed
-//! once released.
+//! A store is migrated one version at a time, in a single transaction. A released migration step must never change.
 
 use std::path::Path;
 
@@ -11,28 +10,28 @@ use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
 use super::{Failure, META, META_TEXT, StoreError};
 
-/// The newest format.
+/// The current format version.
 pub(super) const FORMAT: u64 = 1;
 const FORMAT_KEY: &str = "format";
 
-/// Brings the store to [`FORMAT`].
+/// Migrates the store to [`FORMAT`].
 pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(), Failure> {
     let mut numbers = transaction.open_table(META)?;
-    let found = numbers.get(FORMAT_KEY)?.map_or(0, |format| format.value());
-    if found > FORMAT {
+    let stored_format = numbers.get(FORMAT_KEY)?.map_or(0, |format| format.value());
+    if stored_format > FORMAT {
         return Err(Failure::Refused(StoreError::TooNew {
             path: path.to_owned(),
-            found,
+            found: stored_format,
             known: FORMAT,
         }));
     }
-    for format in found..FORMAT {
+    for format in stored_format..FORMAT {
         // Format 0 is an empty file.
         if format == 0 {
             create_tables(transaction)?;
         }
     }
-    if found < FORMAT {
+    if stored_format < FORMAT {
         numbers.insert(FORMAT_KEY, FORMAT)?;
     }
     Ok(())
@@ -47,7 +46,7 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Pretends that a later version wrote the store.
+/// Overwrites the format version, to simulate a store written by a newer release.
 #[cfg(test)]
 pub(super) fn set_format(transaction: &WriteTransaction, format: u64) -> Result<(), Failure> {
     transaction.open_table(META)?.insert(FORMAT_KEY, format)?;

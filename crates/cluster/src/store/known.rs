@@ -1,8 +1,8 @@
-//! What an agent knows of the store that it has opened, and by which it recognises it after an error of the disk.
+//! Verifies that a store reopened after a disk error is the one that the agent was using.
 //!
-//! A disk that failed is unmounted and mounted again while the agent runs. Meanwhile there is nothing at the store's path,
-//! or what was there before the disk was; and what comes back may be a copy from before. A node that went on with either
-//! would have forgotten terms, and what it promised to leaders.
+//! A failed disk may be unmounted and remounted while the agent runs. In between, the path is empty or shows an older
+//! file under the mount point, and the disk may return with an old copy. Continuing with either would lose terms and
+//! promises.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use redb::{Database, ReadableDatabase as _, TableError};
 
 use super::{Failure, GENERATION, META, META_TEXT, NODE, StoreError, TERM};
 
-/// See the module.
+/// The minimum state that a reopened store must have. Also caches the highest term.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     facts: Mutex<Facts>,
@@ -20,14 +20,15 @@ pub(super) struct Known {
 
 #[derive(Debug, Default)]
 struct Facts {
+    /// The node ID and generation of this run.
     run: Option<(NodeId, u64)>,
-    /// The highest that was read or written.
+    /// The highest term that was read or successfully written.
     term: Option<Term>,
-    /// The highest that may be durable: it was to be written, and that may have failed.
+    /// The highest term whose write was attempted. It may be durable even if the write failed.
     tried: Term,
 }
 
-/// What a file says that is taken for the store.
+/// The identifying state read from a reopened file.
 #[derive(Debug, Default)]
 struct Found {
     node: Option<String>,
@@ -36,35 +37,35 @@ struct Found {
 }
 
 impl Known {
-    /// A run of `node` has begun.
+    /// Records the node ID and generation of this run.
     pub(super) fn begin(&self, node: &NodeId, generation: u64) {
         self.facts.lock().run = Some((node.clone(), generation));
     }
 
-    /// The highest term, unless that has to be read.
+    /// Returns the cached highest term, or `None` if it must be read from the store.
     pub(super) fn term(&self) -> Option<Term> {
-        let facts = self.facts.lock();
-        facts.term.filter(|term| *term >= facts.tried)
+        let state = self.facts.lock();
+        state.term.filter(|term| *term >= state.tried)
     }
 
-    /// `term` was read or written.
+    /// Records a term that was read or successfully written.
     pub(super) fn has_term(&self, term: Term) {
-        let mut facts = self.facts.lock();
-        facts.term = facts.term.max(Some(term));
+        let mut state = self.facts.lock();
+        state.term = state.term.max(Some(term));
     }
 
-    /// `term` is about to be written.
+    /// Records a term that is about to be written.
     pub(super) fn may_have_term(&self, term: Term) {
-        let mut facts = self.facts.lock();
-        facts.tried = facts.tried.max(term);
+        let mut state = self.facts.lock();
+        state.tried = state.tried.max(term);
     }
 
-    /// Refuses what is at `path` if it is not the store that was opened there.
+    /// Rejects `database` if it is not the store that was originally opened at `path`.
     pub(super) fn recognise(&self, database: &Database, path: &Path) -> Result<(), StoreError> {
-        let found = Found::read(database).map_err(|failure| failure.at(path))?;
+        let stored = Found::read(database).map_err(|failure| failure.at(path))?;
         self.facts
             .lock()
-            .difference(&found)
+            .difference(&stored)
             .map_or(Ok(()), |reason| {
                 Err(StoreError::Replaced {
                     path: path.to_owned(),
@@ -75,19 +76,19 @@ impl Known {
 }
 
 impl Facts {
-    fn difference(&self, found: &Found) -> Option<String> {
+    fn difference(&self, stored: &Found) -> Option<String> {
         let (node, generation) = self.run.as_ref()?;
-        if found.node.as_deref() != Some(node.as_str()) {
-            let owner = found.node.as_deref().unwrap_or("no node");
+        if stored.node.as_deref() != Some(node.as_str()) {
+            let owner = stored.node.as_deref().unwrap_or("no node");
             return Some(format!("it belongs to {owner}"));
         }
-        if found.generation < *generation {
+        if stored.generation < *generation {
             return Some("it predates the start of this agent".to_owned());
         }
-        let known = self.term.filter(|known| found.term < *known)?;
+        let known = self.term.filter(|known| stored.term < *known)?;
         Some(format!(
             "its term is {}, but term {known} was already stored",
-            found.term
+            stored.term
         ))
     }
 }
@@ -96,7 +97,7 @@ impl Found {
     fn read(database: &Database) -> Result<Self, Failure> {
         let transaction = database.begin_read()?;
         let numbers = match transaction.open_table(META) {
-            // An empty file was just made a store.
+            // The file was empty, so the database has no tables yet.
             Err(TableError::TableDoesNotExist(_)) => return Ok(Self::default()),
             numbers => numbers?,
         };

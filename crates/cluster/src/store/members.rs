@@ -1,6 +1,6 @@
-//! Who belongs to the fleet, remembered across restarts.
+//! The persisted member list.
 //!
-//! A node that starts alone in a small half of a fleet must know that there is a larger one.
+//! A node that restarts on the minority side of a partition must know that the rest of the fleet exists.
 
 use hafleet_model::report::NodeReport;
 use redb::{ReadableTable as _, TableDefinition};
@@ -11,12 +11,12 @@ use super::{Store, StoreError};
 /// Node id → JSON of [`KnownMember`].
 pub(super) const MEMBERS: TableDefinition<'_, &str, &str> = TableDefinition::new("members");
 
-/// Another node, as last heard of.
+/// A peer's persisted state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
-    /// What it last said of itself.
+    /// The peer's report when the entry was last written.
     pub report: NodeReport,
-    /// Milliseconds since 1970.
+    /// The Unix time at which the peer was last seen live.
     pub last_seen_ms: i64,
 }
 
@@ -32,21 +32,21 @@ impl Store {
         })
     }
 
-    /// Writes down `seen` and forgets `gone`.
+    /// Stores the `updated` members and deletes the `expired` ones.
     pub(crate) fn remember_members(
         &self,
-        seen: &[KnownMember],
-        gone: &[String],
+        updated: &[KnownMember],
+        expired: &[String],
     ) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut table = transaction.open_table(MEMBERS)?;
-            for member in seen {
+            for member in updated {
                 table.insert(
                     member.report.id.as_str(),
                     serde_json::to_string(member)?.as_str(),
                 )?;
             }
-            for id in gone {
+            for id in expired {
                 table.remove(id.as_str())?;
             }
             Ok(())

@@ -1,9 +1,8 @@
-//! What a node must not forget: its term and generation, the documents with their history and conflicts, and who
-//! belongs to the fleet. One redb file; each change is one transaction, synced before it is relied on, so that
-//! `kill -9` at any moment leaves the state before or after it.
+//! A node's durable state: its term, generation, documents and member list.
 //!
-//! Calls block for the time of a sync. Which revisions go where is decided by [`crate::history`]; this module only
-//! writes it down.
+//! The store is a single redb file. Each change is one transaction that is synced before it returns, so `kill -9`
+//! leaves either the old or the new state. Methods may block on an fsync. [`crate::history`] decides which revisions
+//! are kept; this module only persists the result.
 
 mod documents;
 mod format;
@@ -31,10 +30,10 @@ pub use members::KnownMember;
 use crate::storage::Promises;
 use known::Known;
 
-/// Numbers: `format`, `generation`, `term`, `promised_term`, `established` (1 once it is).
+/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set).
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-/// Texts: `node`, whose store this is; `promised_to`, the leader to whom `promised_term` was promised; `origin`, the
-/// identity of the fleet.
+/// String metadata: `node` (the store's owner), `promised_to` (the leader that holds `promised_term`) and `origin` (the
+/// fleet identity).
 const META_TEXT: TableDefinition<'_, &str, &str> = TableDefinition::new("meta_text");
 
 const GENERATION: &str = "generation";
@@ -45,104 +44,88 @@ const ESTABLISHED: &str = "established";
 const NODE: &str = "node";
 const ORIGIN: &str = "origin";
 
-/// What stops a store from being used. Each names the file, and the remedy where there is one.
+/// An error from the store. Each message names the file and, if there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has it open.
+    /// Another process has the store open.
     #[error(
         "{path} is in use by another agent: stop that agent, or give this one its own data directory"
     )]
     InUse {
-        /// The file.
         path: PathBuf,
     },
-    /// Written by a later version.
+    /// A newer release wrote the store.
     #[error(
         "{path} has format {found}, but this version of hafleet supports only formats up to \
          {known}: reinstall the newer version, or start with an empty data directory and let the \
          node replicate from the fleet"
     )]
     TooNew {
-        /// The file.
         path: PathBuf,
-        /// Its format.
         found: u64,
-        /// The newest that is understood.
+        /// The newest supported format.
         known: u64,
     },
-    /// Not a store, or a damaged one.
+    /// The file is corrupt or is not a store.
     #[error(
         "{path} is damaged or not a hafleet store ({reason}): move it aside (mv {path} \
          {path}.damaged); the agent then resumes automatically and replicates the fleet's documents \
          from the other nodes, while HAProxy keeps serving"
     )]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
-    /// Of another node.
     #[error(
         "{path} belongs to node {found}, but this is {expected}: each node needs its own data directory"
     )]
     OtherNode {
-        /// The file.
         path: PathBuf,
-        /// Whose it is.
         found: String,
-        /// Who asked.
         expected: NodeId,
     },
-    /// What is there is not what this agent opened.
+    /// The file found after a disk error is not the store that this agent opened.
     #[error(
         "{path} is not the store that this agent opened ({reason}): mount its disk or restore the \
          file, and the agent resumes automatically; or restart the agent to use the current file"
     )]
     Replaced {
-        /// The file.
         path: PathBuf,
-        /// How that is seen.
         reason: String,
     },
-    /// The file or its directory cannot be used.
+    /// The file or its directory is inaccessible.
     #[error("{path}: {source}{}", remedy(source))]
     File {
-        /// The file.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
-    /// A transaction failed: the disk is full, or fails.
+    /// A transaction failed, typically because the disk is full or faulty.
     #[error("cannot read or write {path}: {reason}")]
     Transaction {
-        /// The file.
         path: PathBuf,
-        /// What redb said.
         reason: String,
     },
 }
 
-/// The durable state of one node, in a file of redb's.
+/// A node's durable state, in a redb database.
 pub struct Store {
     path: PathBuf,
-    /// Opens what is at `path`; not always a file.
+    /// Opens the database, which is not necessarily a file.
     open: Box<Opening>,
-    /// Absent while it cannot be opened anew after an error of the disk.
+    /// `None` while the database cannot be reopened after a disk error.
     database: RwLock<Option<Database>>,
-    /// What it has to have when it is opened anew.
     known: Known,
 }
 
 type Opening = dyn Fn(Occasion) -> Result<Database, StoreError> + Send + Sync;
 
-/// When a store is opened.
+/// The circumstances in which the database is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Occasion {
-    /// At the start; one that is not there is made.
+    /// At startup, a missing database is created.
     Start,
-    /// After an error of the disk. What is not there may be on a disk that is not mounted, and an empty one in its place
-    /// would have forgotten what this node has promised.
+    /// After a disk error, a missing database is an error. Its disk may be unmounted, and an empty replacement would
+    /// lose this node's promises.
     Again,
 }
 
@@ -155,30 +138,31 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the store at `path`, and makes it (readable by its owner only: it holds secrets) when there is none.
+    /// Opens the store at `path`, creating it if necessary. A new file is readable only by its owner, because it holds
+    /// secrets.
     ///
     /// # Errors
-    /// When it is in use, damaged, of a later format, or the file system refuses.
+    /// Fails if the store is in use, damaged, inaccessible or in a newer format.
     pub fn open(path: impl Into<PathBuf>) -> Result<Arc<Self>, StoreError> {
         let path = path.into();
         let file = path.clone();
-        Self::opened_by(path, Box::new(move |when| open_database(&file, when)))
+        Self::opened_by(path, Box::new(move |mode| open_database(&file, mode)))
     }
 
-    /// Opens the store on another backend than a file. `backend` is asked for one now, and again whenever the one
-    /// before has failed; `name` is what errors call it.
+    /// Opens the store on a custom backend. `backend` is called now and again after each backend failure. `name`
+    /// appears in error messages.
     ///
     /// # Errors
-    /// As [`Store::open`].
+    /// See [`Store::open`].
     pub fn open_on<B: StorageBackend>(
         name: impl Into<PathBuf>,
         backend: impl Fn() -> B + Send + Sync + 'static,
     ) -> Result<Arc<Self>, StoreError> {
         let path = name.into();
-        let shown = path.clone();
+        let error_path = path.clone();
         let open = move |_| {
             let database = builder().create_with_backend(backend());
-            database.map_err(|error| refused(error, &shown))
+            database.map_err(|error| refused(error, &error_path))
         };
         Self::opened_by(path, Box::new(open))
     }
@@ -195,17 +179,17 @@ impl Store {
         Ok(Arc::new(store))
     }
 
-    /// The file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Binds the store to `node`, and returns the generation of this start: `now_ms`, the milliseconds since
-    /// 1970, so that it is higher than any before even when the store was lost; and always higher than the last that
-    /// is stored, whatever the clock says.
+    /// Binds the store to `node` and returns the generation of this run.
+    ///
+    /// The generation is at least `now_ms`, so it increases even if the store was lost. It also exceeds the stored
+    /// generation, so it increases even if the clock was set back.
     ///
     /// # Errors
-    /// When it is another node's, or cannot be written.
+    /// Fails if the store belongs to another node or cannot be written.
     pub(crate) fn begin_generation(&self, node: &NodeId, now_ms: i64) -> Result<u64, StoreError> {
         let generation = self.write(|transaction, path| {
             let mut texts = transaction.open_table(META_TEXT)?;
@@ -234,10 +218,7 @@ impl Store {
         Ok(generation)
     }
 
-    /// Makes sure that the next start's generation is above `generation`.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Ensures that the next run's generation exceeds `generation`.
     pub(crate) fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut numbers = transaction.open_table(META)?;
@@ -247,10 +228,7 @@ impl Store {
         })
     }
 
-    /// Whether this node has ever been part of a majority.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns whether this node has ever been part of a quorum.
     pub(crate) fn is_established(&self) -> Result<bool, StoreError> {
         self.read(|transaction| {
             let numbers = transaction.open_table(META)?;
@@ -258,10 +236,7 @@ impl Store {
         })
     }
 
-    /// Remembers that this node has been part of a majority.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Records that this node has been part of a quorum.
     pub(crate) fn establish(&self) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             transaction.open_table(META)?.insert(ESTABLISHED, 1)?;
@@ -269,24 +244,18 @@ impl Store {
         })
     }
 
-    /// The identity of the fleet whose documents these are, if a majority had stored that.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns the fleet identity, if a quorum is known to have stored it.
     pub(crate) fn origin(&self) -> Result<Option<Origin>, StoreError> {
         self.read(|transaction| {
             let texts = transaction.open_table(META_TEXT)?;
-            let Some(found) = texts.get(ORIGIN)? else {
+            let Some(origin) = texts.get(ORIGIN)? else {
                 return Ok(None);
             };
-            Ok(Some(found.value().parse()?))
+            Ok(Some(origin.value().parse()?))
         })
     }
 
-    /// Remembers it, or that there is none.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Sets or clears the fleet identity.
     pub(crate) fn set_origin(&self, origin: Option<Origin>) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut texts = transaction.open_table(META_TEXT)?;
@@ -298,12 +267,9 @@ impl Store {
         })
     }
 
-    /// The highest term ever seen.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns the highest term ever seen.
     pub fn highest_term(&self) -> Result<Term, StoreError> {
-        // Asked for all the time, also while the disk does not answer.
+        // The term is cached because it is needed constantly, even while the disk is unresponsive.
         if let Some(term) = self.known.term() {
             return Ok(term);
         }
@@ -315,10 +281,10 @@ impl Store {
         Ok(term)
     }
 
-    /// Makes `term` the highest ever seen, unless a higher one is; returns the highest.
+    /// Raises the highest seen term to `term`, and returns the resulting highest term.
     ///
     /// # Errors
-    /// When it cannot be made durable. Then it must not be acted upon.
+    /// Fails if the term cannot be persisted. The caller must then not act on it.
     pub(crate) fn raise_term(&self, term: Term) -> Result<Term, StoreError> {
         let known = self.highest_term()?;
         if known >= term {
@@ -339,34 +305,34 @@ impl Store {
     /// See [`Storage::promise`](crate::storage::Storage::promise).
     ///
     /// # Errors
-    /// When it cannot be made durable. Then it must not be acted upon.
+    /// Fails if the promise cannot be persisted. The caller must then not act on it.
     pub(crate) fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
-        let known = self.read(|transaction| {
+        let current = self.read(|transaction| {
             promises(
                 &transaction.open_table(META)?,
                 &transaction.open_table(META_TEXT)?,
             )
         })?;
-        if let Some(answer) = known.answer(term, leader) {
-            return Ok(answer);
+        if let Some(result) = current.answer(term, leader) {
+            return Ok(result);
         }
         self.known.may_have_term(term);
-        let answer = self.write(|transaction, _| {
+        let result = self.write(|transaction, _| {
             let mut numbers = transaction.open_table(META)?;
             let mut texts = transaction.open_table(META_TEXT)?;
-            // Somebody else may have promised since.
-            if let Some(answer) = promises(&numbers, &texts)?.answer(term, leader) {
-                return Ok(answer);
+            // Another promise may have been made since the read.
+            if let Some(result) = promises(&numbers, &texts)?.answer(term, leader) {
+                return Ok(result);
             }
             numbers.insert(TERM, term.0)?;
             numbers.insert(PROMISED_TERM, term.0)?;
             texts.insert(PROMISED_TO, leader.as_str())?;
             Ok(term)
         })?;
-        if answer == term {
+        if result == term {
             self.known.has_term(term);
         }
-        Ok(answer)
+        Ok(result)
     }
 
     fn read<T>(
@@ -388,14 +354,16 @@ impl Store {
         })
     }
 
-    /// Runs `body`. After an error of the disk redb refuses everything until the file is opened anew, so that is
-    /// done, once, before giving up. What is not the store of before is not taken for it.
+    /// Runs `body` on the database.
+    ///
+    /// After an I/O error, redb rejects all operations until the file is reopened. This method then reopens it once,
+    /// verifies that it is the same store, and retries.
     fn attempt<T>(&self, body: impl Fn(&Database) -> Result<T, Failure>) -> Result<T, StoreError> {
-        let first = {
+        let first_result = {
             let database = self.database.read();
             database.as_ref().map_or(Err(Failure::Poisoned), &body)
         };
-        match first {
+        match first_result {
             Err(Failure::Poisoned) => {
                 let mut database = self.database.write();
                 drop(database.take());
@@ -408,7 +376,7 @@ impl Store {
     }
 }
 
-/// What to do about an error of the disk, to be said after it; empty where the error says enough.
+/// Returns the remedy to append to an I/O error's message, or an empty string if the error is self-explanatory.
 fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
@@ -426,9 +394,9 @@ fn remedy(error: &io::Error) -> &'static str {
     }
 }
 
-/// Why a transaction did not happen, before the file's name is added.
+/// A transaction error that does not include the file's path yet.
 enum Failure {
-    /// An earlier error of the disk; the file has to be opened anew.
+    /// An earlier I/O error requires reopening the file.
     Poisoned,
     Refused(StoreError),
     Damaged(String),
@@ -493,7 +461,8 @@ impl From<serde_json::Error> for Failure {
     }
 }
 
-/// The most bytes of the file that are kept in memory. Documents that are in use are there already, and others are rarely read.
+/// The size of redb's page cache. It is small because current documents are already in memory, and others are rarely
+/// read.
 const CACHE: usize = 4 * 1024 * 1024;
 
 fn builder() -> Builder {
@@ -502,25 +471,25 @@ fn builder() -> Builder {
     builder
 }
 
-/// Opens the file, and reads all of it: each page has a checksum, which redb by itself looks at only after a crash. What
-/// is damaged is refused here rather than believed later.
-fn open_database(path: &Path, when: Occasion) -> Result<Database, StoreError> {
-    if when == Occasion::Start {
+/// Opens the file and verifies all page checksums, which redb otherwise does only after a crash. This detects
+/// corruption at startup, before any data is trusted.
+fn open_database(path: &Path, mode: Occasion) -> Result<Database, StoreError> {
+    if mode == Occasion::Start {
         make_database(path)?;
     }
     let file = file::open(path).map_err(|source| StoreError::File {
         path: path.to_owned(),
         source,
     })?;
-    // redb reads lengths and offsets before it compares checksums, and panics at some that make no sense.
+    // redb reads lengths and offsets before it verifies checksums, and panics on some invalid values.
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut database = builder().create_file(file)?;
-        let is_whole = database.check_integrity()?;
-        Ok((database, is_whole))
+        let is_intact = database.check_integrity()?;
+        Ok((database, is_intact))
     }));
     match opened {
-        Ok(Ok((database, is_whole))) => {
-            if !is_whole {
+        Ok(Ok((database, is_intact))) => {
+            if !is_intact {
                 tracing::warn!(path = %path.display(), "the store was partly damaged and has been rolled back to its last intact state");
             }
             Ok(database)
@@ -533,26 +502,26 @@ fn open_database(path: &Path, when: Occasion) -> Result<Database, StoreError> {
     }
 }
 
-/// Makes an empty store where nothing is. It gets its name when it is whole: half of one, from a disk that was full, could never
-/// be opened.
+/// Creates an empty store if `path` does not exist. The file gets its name only once it is complete, because a partial
+/// file left by a full disk could never be opened.
 fn make_database(path: &Path) -> Result<(), StoreError> {
-    let failed = |source| StoreError::File {
+    let file_error = |source| StoreError::File {
         path: path.to_owned(),
         source,
     };
-    if path.try_exists().map_err(failed)? {
+    if path.try_exists().map_err(file_error)? {
         return Ok(());
     }
     let staged = Staged::in_directory(file::directory_of(path), &[], file::PRIVATE);
-    let staged = staged.map_err(failed)?;
+    let staged = staged.map_err(file_error)?;
     drop(
         builder()
-            .create_file(staged.file().try_clone().map_err(failed)?)
+            .create_file(staged.file().try_clone().map_err(file_error)?)
             .map_err(|error| refused(error, path))?,
     );
     match staged.name(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        named => named.map_err(failed),
+        result => result.map_err(file_error),
     }
 }
 
@@ -574,7 +543,7 @@ fn refused(error: DatabaseError, path: &Path) -> StoreError {
     }
 }
 
-/// Whether an error says that the file is not what was written, and not that it cannot be read.
+/// Returns whether an I/O error indicates corrupt content rather than an inaccessible file.
 fn is_of_content(error: &io::Error) -> bool {
     matches!(
         error.kind(),

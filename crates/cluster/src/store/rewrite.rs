@@ -1,7 +1,7 @@
-//! Writing the store anew, so that nothing of what was erased is left in its file.
+//! Rewrites the store so that no erased data remains in its file.
 //!
-//! redb gives pages of what was removed to what comes next, and until then they hold what they held. So all that is there
-//! is copied into a new file, which takes the place of the old one.
+//! Freed pages in redb keep their contents until they are reused. The live data is therefore copied to a new file,
+//! which replaces the old one.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -18,37 +18,37 @@ use super::texts::{TEXTS, is_of_texts};
 use super::{Failure, META, META_TEXT, Occasion, Store, StoreError, open_database};
 
 impl Store {
-    /// Writes the store anew. `kill -9` at any moment leaves the file before or after it.
+    /// Copies the store to a new file and atomically replaces the old one, so that it is safe against `kill -9`.
     ///
     /// # Errors
-    /// When the file cannot be read or written; it is what it was then.
+    /// Fails if a file cannot be read or written. The stored data is then unchanged.
     pub(crate) fn rewrite(&self) -> Result<(), StoreError> {
-        let neighbour = neighbour_of(&self.path);
+        let temp_path = neighbour_of(&self.path);
         let file_error = |source| StoreError::File {
-            path: neighbour.clone(),
+            path: temp_path.clone(),
             source,
         };
-        // What an agent that was killed has left.
-        if let Err(error) = file::remove(&neighbour)
+        // Remove a temporary file left by a killed agent.
+        if let Err(error) = file::remove(&temp_path)
             && error.kind() != std::io::ErrorKind::NotFound
         {
             return Err(file_error(error));
         }
-        // Nobody reads or writes meanwhile.
+        // The write lock blocks all other access during the copy.
         let mut database = self.database.write();
         let Some(old) = database.as_ref() else {
             return Ok(());
         };
-        let renewed = open_database(&neighbour, Occasion::Start)?;
-        let copied = copy(old, &renewed).map_err(|failure| failure.at(&self.path));
-        let placed = copied.and_then(|()| file::rename(&neighbour, &self.path).map_err(file_error));
-        if let Err(error) = placed {
-            drop(renewed);
-            let _ = file::remove(&neighbour);
+        let new_database = open_database(&temp_path, Occasion::Start)?;
+        let copied = copy(old, &new_database).map_err(|failure| failure.at(&self.path));
+        let replaced = copied.and_then(|()| file::rename(&temp_path, &self.path).map_err(file_error));
+        if let Err(error) = replaced {
+            drop(new_database);
+            let _ = file::remove(&temp_path);
             return Err(error);
         }
-        // Whatever comes, this is the file from now on.
-        *database = Some(renewed);
+        // The rename has happened, so the new file is in use even if the sync fails.
+        *database = Some(new_database);
         let synced = File::open(file::directory_of(&self.path));
         let synced = synced.and_then(|directory| directory.sync_all());
         synced.map_err(file_error)
@@ -63,22 +63,22 @@ fn neighbour_of(path: &Path) -> PathBuf {
 fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
     let (read, write) = (from.begin_read()?, to.begin_write()?);
     let mut copied = Vec::new();
-    let mut each = |name: String| copied.push(name);
-    each(copy_table(&read, &write, META)?);
-    each(copy_table(&read, &write, META_TEXT)?);
-    each(copy_table(&read, &write, HISTORY)?);
-    each(copy_table(&read, &write, BODIES)?);
-    each(copy_table(&read, &write, CONFLICTS)?);
-    each(copy_table(&read, &write, MEMBERS)?);
+    let mut record = |name: String| copied.push(name);
+    record(copy_table(&read, &write, META)?);
+    record(copy_table(&read, &write, META_TEXT)?);
+    record(copy_table(&read, &write, HISTORY)?);
+    record(copy_table(&read, &write, BODIES)?);
+    record(copy_table(&read, &write, CONFLICTS)?);
+    record(copy_table(&read, &write, MEMBERS)?);
     if read.list_tables()?.any(|table| is_of_texts(&table)) {
-        each(copy_table(&read, &write, TEXTS)?);
+        record(copy_table(&read, &write, TEXTS)?);
     }
-    // A table that somebody added and did not name here must not be lost.
+    // Fail rather than lose a table that was added to the store but not to this list.
     let mut tables = read.list_tables()?;
-    if let Some(forgotten) = tables.find(|table| !copied.iter().any(|name| name == table.name())) {
+    if let Some(uncopied) = tables.find(|table| !copied.iter().any(|name| name == table.name())) {
         let reason = format!(
             "rewriting the store would lose table {}",
-            forgotten.name()
+            uncopied.name()
         );
         return Err(Failure::Disk(reason));
     }
@@ -92,11 +92,11 @@ fn copy_table<K: Key + 'static, V: Value + 'static>(
     to: &WriteTransaction,
     definition: TableDefinition<'_, K, V>,
 ) -> Result<String, Failure> {
-    let read = from.open_table(definition)?;
-    let mut written = to.open_table(definition)?;
-    for entry in read.iter()? {
+    let source = from.open_table(definition)?;
+    let mut target = to.open_table(definition)?;
+    for entry in source.iter()? {
         let (key, value) = entry?;
-        written.insert(key.value(), value.value())?;
+        target.insert(key.value(), value.value())?;
     }
     Ok(definition.name().to_owned())
 }

@@ -1,3 +1,5 @@
+//! Tests of the store's durability, corruption detection and recovery from disk errors.
+//!
 use std::fs;
 
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, Stamp, Texts};
@@ -11,13 +13,13 @@ fn node(name: &str) -> NodeId {
 }
 
 fn document(term: u64, sequence: u64, body: &str) -> Document {
-    let stamp = Stamp {
+    let revision_id = Stamp {
         revision: Revision::new(Term(term), sequence),
         digest: Digest::of(body.as_bytes()),
     };
     let header = Header {
         kind: DocumentKind::Spec,
-        stamp,
+        stamp: revision_id,
         parent: None,
         author: "ada (admin)".into(),
         comment: String::new(),
@@ -36,7 +38,7 @@ fn put(document: &Document) -> Change {
 }
 
 #[test]
-fn what_was_written_is_there_after_reopening() {
+fn data_survives_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let document = document(1, 1, "body");
@@ -73,7 +75,7 @@ fn what_was_written_is_there_after_reopening() {
 }
 
 #[test]
-fn only_the_owner_may_read_it() {
+fn file_is_readable_only_by_its_owner() {
     use std::os::unix::fs::PermissionsExt as _;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
@@ -84,19 +86,19 @@ fn only_the_owner_may_read_it() {
     );
 }
 
-/// What `kill -9` leaves: the file as it is while the store is open, between and during transactions.
+/// Simulates `kill -9` by copying the open file between and during transactions.
 #[test]
-fn a_copy_taken_at_any_moment_opens_and_has_all_that_was_acknowledged() {
+fn acknowledged_writes_survive_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let store = Store::open(&path).unwrap();
     let copies = std::thread::scope(|scope| {
         let (acknowledge, acknowledged) = std::sync::mpsc::channel();
-        let writing = Arc::clone(&store);
+        let writer_store = Arc::clone(&store);
         scope.spawn(move || {
             for sequence in 1..=40 {
                 let body = format!("{sequence}").repeat(3000);
-                writing
+                writer_store
                     .change(DocumentKind::Spec, &put(&document(1, sequence, &body)))
                     .unwrap();
                 acknowledge.send(sequence).unwrap();
@@ -105,8 +107,8 @@ fn a_copy_taken_at_any_moment_opens_and_has_all_that_was_acknowledged() {
         let mut copies = Vec::new();
         for sequence in acknowledged {
             let copy = directory.path().join(format!("{sequence}.redb"));
-            // A copy that another write overlaps is torn in a way that no crash is, so only the length of the
-            // acknowledged history is asked of it, and only if the file did not change meanwhile.
+            // A copy that overlaps a write can be torn in a way that no crash causes. A copy is therefore used only if
+            // the file did not change while it was read, and only has to contain the acknowledged history.
             let before = fs::read(&path).unwrap();
             let after = fs::read(&path).unwrap();
             if before == after {
@@ -137,7 +139,7 @@ fn a_copy_taken_at_any_moment_opens_and_has_all_that_was_acknowledged() {
 }
 
 #[test]
-fn another_agent_on_the_same_store_is_refused() {
+fn store_in_use_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let _first = Store::open(&path).unwrap();
@@ -152,7 +154,7 @@ fn another_agent_on_the_same_store_is_refused() {
 }
 
 #[test]
-fn a_store_of_a_later_format_is_refused_and_left_alone() {
+fn newer_format_is_rejected_and_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     {
@@ -178,7 +180,7 @@ fn a_store_of_a_later_format_is_refused_and_left_alone() {
 }
 
 #[test]
-fn a_file_that_is_no_store_is_refused_with_a_remedy() {
+fn invalid_file_is_rejected_with_a_remedy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     for content in [&b"not a store at all"[..], &[0; 4096], &[0xff; 100_000]] {
@@ -192,9 +194,9 @@ fn a_file_that_is_no_store_is_refused_with_a_remedy() {
     assert!(matches!(error, StoreError::File { .. }), "{error}");
 }
 
-/// Whatever becomes of the file, what is read of it is what was written, if anything is.
+/// After any corruption, the store either fails to open or returns only data that was written.
 #[test]
-fn a_damaged_store_is_refused_or_true() {
+fn damaged_store_never_returns_corrupt_data() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let bodies: Vec<_> = (0..20_u64)
@@ -208,15 +210,15 @@ fn a_damaged_store_is_refused_or_true() {
             store.change(DocumentKind::Spec, &put(&document)).unwrap();
         }
     }
-    let whole = fs::read(&path).unwrap();
-    let mut refused = 0;
+    let intact = fs::read(&path).unwrap();
+    let mut rejected = 0;
     for seed in 0..120 {
-        fs::write(&path, damage(whole.clone(), seed)).unwrap();
+        fs::write(&path, damage(intact.clone(), seed)).unwrap();
         let store = match Store::open(&path) {
             Ok(store) => store,
             Err(error) => {
                 assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
-                refused += 1;
+                rejected += 1;
                 continue;
             }
         };
@@ -227,10 +229,10 @@ fn a_damaged_store_is_refused_or_true() {
             assert_eq!(Digest::of(body.as_bytes()), record.stamp.digest);
         }
     }
-    assert!(refused > 0);
+    assert!(rejected > 0);
 }
 
-/// Cuts the end off, or flips some bits, as `seed` says.
+/// Truncates `bytes` or flips random bits, depending on `seed`.
 fn damage(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
     let mut random = StdRng::seed_from_u64(seed);
     if seed.is_multiple_of(4) {
@@ -238,14 +240,14 @@ fn damage(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
         return bytes;
     }
     for _ in 0..1 << random.random_range(0..12) {
-        let place = random.random_range(0..bytes.len());
-        bytes[place] ^= 1 << random.random_range(0..8);
+        let index = random.random_range(0..bytes.len());
+        bytes[index] ^= 1 << random.random_range(0..8);
     }
     bytes
 }
 
 #[test]
-fn a_store_of_another_node_is_refused() {
+fn store_of_another_node_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     store.begin_generation(&node("a"), 0).unwrap();
@@ -254,9 +256,9 @@ fn a_store_of_another_node_is_refused() {
     assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 2);
 }
 
-/// The clock makes generations grow when the store was lost, and the store when the clock was set back.
+/// The clock keeps generations increasing if the store is lost, and the store does if the clock is set back.
 #[test]
-fn generations_grow_whatever_the_clock_says() {
+fn generations_increase_despite_clock_changes() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let begin = |now_ms| store.begin_generation(&node("a"), now_ms).unwrap();
@@ -266,13 +268,13 @@ fn generations_grow_whatever_the_clock_says() {
     store.raise_generation(2_000).unwrap();
     store.raise_generation(1_500).unwrap();
     assert_eq!(begin(1_700), 2_001);
-    let lost = tempfile::tempdir().unwrap();
-    let store = Store::open(lost.path().join("state.redb")).unwrap();
+    let empty_directory = tempfile::tempdir().unwrap();
+    let store = Store::open(empty_directory.path().join("state.redb")).unwrap();
     assert_eq!(store.begin_generation(&node("a"), 5_000).unwrap(), 5_000);
 }
 
 #[test]
-fn members_are_remembered_and_forgotten() {
+fn members_are_stored_and_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let member = |name: &str| KnownMember {
@@ -287,7 +289,7 @@ fn members_are_remembered_and_forgotten() {
 }
 
 #[test]
-fn what_is_erased_is_in_no_byte_of_the_file() {
+fn erased_bodies_leave_no_trace_in_the_file() {
     const SECRET: &str = "a text that was never to be there";
     let contains = |path: &Path| {
         let bytes = fs::read(path).unwrap();
@@ -314,10 +316,10 @@ fn what_is_erased_is_in_no_byte_of_the_file() {
     assert_eq!(erased.unwrap(), 2);
     store.rewrite().unwrap();
     assert!(!contains(&path));
-    let again = store.erase_bodies(DocumentKind::Spec, new.stamp(), is_plain);
-    assert_eq!(again.unwrap(), 0);
+    let erased_again = store.erase_bodies(DocumentKind::Spec, new.stamp(), is_plain);
+    assert_eq!(erased_again.unwrap(), 0);
 
-    // It goes on as before, now and when it is opened again.
+    // The rewritten store remains usable, both now and after reopening.
     store
         .change(DocumentKind::Spec, &put(&document(1, 4, "sealed")))
         .unwrap();
@@ -333,33 +335,33 @@ fn what_is_erased_is_in_no_byte_of_the_file() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
-/// The `sequence`th revision, with `texts` beside its body.
+/// Returns the revision `sequence` with `texts` attached.
 fn with_texts(sequence: u64, texts: &[&str]) -> Document {
-    let mut beside = Texts::default();
-    let kept = texts.iter().map(|text| beside.add(*text)).collect();
+    let mut attached = Texts::default();
+    let digests = texts.iter().map(|text| attached.add(*text)).collect();
     let plain = document(1, sequence, &format!("body {sequence}"));
     let header = Header {
-        kept,
+        kept: digests,
         ..plain.header().clone()
     };
-    Document::new(header, plain.body()).unwrap().with(&beside)
+    Document::new(header, plain.body()).unwrap().with(&attached)
 }
 
 #[test]
-fn a_text_beside_bodies_is_held_once_and_as_long_as_one_has_it() {
+fn attached_files_are_deduplicated_and_garbage_collected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let store = Store::open(&path).unwrap();
     let kind = DocumentKind::Spec;
-    let held = |store: &Store| store.text_lengths().unwrap().len();
-    assert_eq!(held(&store), 0);
-    let texts = |names: &[&str]| {
+    let file_count = |store: &Store| store.text_lengths().unwrap().len();
+    assert_eq!(file_count(&store), 0);
+    let digests = |names: &[&str]| {
         names
             .iter()
             .map(|name| Digest::of(name.as_bytes()))
             .collect()
     };
-    let (both, new): (Vec<_>, Vec<_>) = (texts(&["map", "page"]), texts(&["map", "new"]));
+    let (old_digests, new_digests): (Vec<_>, Vec<_>) = (digests(&["map", "page"]), digests(&["map", "new"]));
     let (first, second, third) = (
         with_texts(1, &["map", "page"]),
         with_texts(2, &["map", "page"]),
@@ -368,44 +370,44 @@ fn a_text_beside_bodies_is_held_once_and_as_long_as_one_has_it() {
     for document in [&first, &second, &third] {
         store.change(kind, &put(document)).unwrap();
     }
-    assert_eq!(held(&store), 3);
-    assert_eq!(store.text(both[1]).unwrap().as_deref(), Some("page"));
+    assert_eq!(file_count(&store), 3);
+    assert_eq!(store.text(old_digests[1]).unwrap().as_deref(), Some("page"));
 
     let trim = Change {
         trimmed: vec![first.stamp()],
         ..Change::default()
     };
     store.change(kind, &trim).unwrap();
-    assert_eq!(held(&store), 3, "the second revision still references the files");
-    // One that lost has its texts, too.
+    assert_eq!(file_count(&store), 3, "the second revision still references the files");
+    // A conflict keeps its attached files too.
     let lose = Change {
         lost: vec![(second.stamp(), ConflictReason::Fork)],
         ..Change::default()
     };
     store.change(kind, &lose).unwrap();
-    assert_eq!(held(&store), 3);
-    let drop_it = Change {
+    assert_eq!(file_count(&store), 3);
+    let evict = Change {
         dropped: vec![second.stamp()],
         ..Change::default()
     };
-    store.change(kind, &drop_it).unwrap();
-    assert_eq!(store.text(both[1]).unwrap(), None);
+    store.change(kind, &evict).unwrap();
+    assert_eq!(store.text(old_digests[1]).unwrap(), None);
     store.rewrite().unwrap();
     drop(store);
     let store = Store::open(&path).unwrap();
-    for digest in new {
+    for digest in new_digests {
         assert!(store.text(digest).unwrap().is_some(), "{digest}");
     }
-    assert_eq!(held(&store), 2);
+    assert_eq!(file_count(&store), 2);
 }
 
-/// As after an error of the disk.
+/// Closes the database, as a disk error would.
 fn lose(store: &Store) {
     drop(store.database.write().take());
 }
 
 #[test]
-fn what_is_gone_after_an_error_of_the_disk_is_not_begun_anew() {
+fn missing_store_is_not_recreated_after_a_disk_error() {
     let directory = tempfile::tempdir().unwrap();
     let (path, aside) = (
         directory.path().join("state.redb"),
@@ -415,21 +417,21 @@ fn what_is_gone_after_an_error_of_the_disk_is_not_begun_anew() {
     store.begin_generation(&node("a"), 0).unwrap();
     store.promise(Term(4), &node("b")).unwrap();
     lose(&store);
-    // Its disk is not mounted.
+    // Simulate an unmounted disk.
     fs::rename(&path, &aside).unwrap();
     for _ in 0..2 {
-        let refused = store.promise(Term(4), &node("c")).unwrap_err().to_string();
-        assert!(refused.contains("mount its disk"), "{refused}");
+        let error = store.promise(Term(4), &node("c")).unwrap_err().to_string();
+        assert!(error.contains("mount its disk"), "{error}");
         assert!(!path.exists());
     }
     assert_eq!(store.highest_term().unwrap(), Term(4), "the cached term remains available");
-    // An empty store is there, as on the disk below; or one of another node.
+    // The path shows an empty store, as under the mount point, or another node's store.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
         owner.map(|owner| other.begin_generation(&node(owner), 9).unwrap());
         drop(other);
-        let refused = store.promise(Term(4), &node("c")).unwrap_err();
-        assert!(matches!(&refused, StoreError::Replaced { .. }), "{refused}");
+        let error = store.promise(Term(4), &node("c")).unwrap_err();
+        assert!(matches!(&error, StoreError::Replaced { .. }), "{error}");
         fs::remove_file(&path).unwrap();
     }
     fs::rename(&aside, &path).unwrap();
@@ -441,7 +443,7 @@ fn what_is_gone_after_an_error_of_the_disk_is_not_begun_anew() {
 }
 
 #[test]
-fn a_copy_from_before_is_not_taken_for_the_store() {
+fn outdated_copy_is_rejected_on_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let copy = |name: &str| {
@@ -456,16 +458,16 @@ fn a_copy_from_before_is_not_taken_for_the_store() {
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), 0).unwrap();
     lose(&store);
-    let earlier = copy("earlier");
+    let earlier_term = copy("earlier");
     store.raise_term(Term(2)).unwrap();
     lose(&store);
-    let now = copy("now");
-    for (other, said) in [(earlier_run, "predates the start"), (earlier, "its term is 0")] {
-        fs::copy(other, &path).unwrap();
-        let refused = store.history(DocumentKind::Spec).unwrap_err().to_string();
-        assert!(refused.contains(said), "{refused}");
+    let current = copy("now");
+    for (outdated, expected) in [(earlier_run, "predates the start"), (earlier_term, "its term is 0")] {
+        fs::copy(outdated, &path).unwrap();
+        let error = store.history(DocumentKind::Spec).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
-    fs::copy(now, &path).unwrap();
+    fs::copy(current, &path).unwrap();
     assert_eq!(store.raise_term(Term(3)).unwrap(), Term(3));
     assert!(store.history(DocumentKind::Spec).unwrap().is_empty());
 }

@@ -1,4 +1,4 @@
-//! Texts that revisions have beside their bodies, each once, however many revisions have it.
+//! Content-addressed storage for attached files, which revisions share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +11,15 @@ use redb::{
 use super::documents::{BODIES, CONFLICTS, Conflict, HISTORY, HistoryRecord};
 use super::{Failure, Store, StoreError};
 
-/// Digest in hexadecimal → text. It is made with the first one: a store without any is as earlier versions know it.
+/// Digest in hexadecimal → content. The table is created on first use, so a store without files stays compatible with
+/// older releases.
 pub(super) const TEXTS: TableDefinition<'_, &str, &str> = TableDefinition::new("texts");
 
-/// Whether `table` is the one of texts.
 pub(super) fn is_of_texts(table: &UntypedTableHandle) -> bool {
     table.name() == TEXTS.name()
 }
 
 impl Store {
-    /// The text of that digest.
     pub(crate) fn text(&self, digest: Digest) -> Result<Option<String>, StoreError> {
         self.read(|transaction| match transaction.open_table(TEXTS) {
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
@@ -32,7 +31,7 @@ impl Store {
         })
     }
 
-    /// How long each text is, in bytes.
+    /// Returns the length in bytes of each attached file.
     pub(crate) fn text_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
         self.read(|transaction| {
             let table = match transaction.open_table(TEXTS) {
@@ -49,7 +48,7 @@ impl Store {
     }
 }
 
-/// Puts those of `texts` that are not among `known`.
+/// Stores the files in `texts`, skipping the digests in `known`.
 pub(super) fn put(
     transaction: &WriteTransaction,
     texts: &Texts,
@@ -62,46 +61,46 @@ pub(super) fn put(
     let mut table = transaction.open_table(TEXTS)?;
     for (digest, text) in [first].into_iter().chain(new) {
         let digest = digest.to_string();
-        // An earlier revision may have it still, and to read it takes less than to write it.
-        let is_there = table.get(digest.as_str())?.is_some();
-        if !is_there {
+        // An older revision may still reference the file, and reading is cheaper than writing.
+        let exists = table.get(digest.as_str())?.is_some();
+        if !exists {
             table.insert(digest.as_str(), &**text)?;
         }
     }
     Ok(())
 }
 
-/// Removes those of `doubtful` that no revision has any more whose body is held.
+/// Deletes the `candidates` that no revision with a stored body references.
 pub(super) fn sweep(
     transaction: &WriteTransaction,
-    mut doubtful: BTreeSet<Digest>,
+    mut candidates: BTreeSet<Digest>,
 ) -> Result<(), Failure> {
-    if doubtful.is_empty() {
+    if candidates.is_empty() {
         return Ok(());
     }
     let bodies = transaction.open_table(BODIES)?;
-    let mut keep = |kind: u8, header: &Header| -> Result<(), Failure> {
+    let mut mark_referenced = |kind: u8, header: &Header| -> Result<(), Failure> {
         let (revision, digest) = (header.stamp.revision, header.stamp.digest.to_string());
         let key = (kind, revision.term.0, revision.sequence, digest.as_str());
-        if header.kept.iter().any(|digest| doubtful.contains(digest)) && bodies.get(key)?.is_some()
+        if header.kept.iter().any(|digest| candidates.contains(digest)) && bodies.get(key)?.is_some()
         {
-            doubtful.retain(|digest| !header.kept.contains(digest));
+            candidates.retain(|digest| !header.kept.contains(digest));
         }
         Ok(())
     };
     for entry in transaction.open_table(HISTORY)?.iter()? {
         let (key, record) = entry?;
         if let Some(header) = serde_json::from_str::<HistoryRecord>(record.value())?.header {
-            keep(key.value().0, &header)?;
+            mark_referenced(key.value().0, &header)?;
         }
     }
     for entry in transaction.open_table(CONFLICTS)?.iter()? {
         let (key, conflict) = entry?;
         let conflict: Conflict = serde_json::from_str(conflict.value())?;
-        keep(key.value().0, &conflict.header)?;
+        mark_referenced(key.value().0, &conflict.header)?;
     }
     let mut table = transaction.open_table(TEXTS)?;
-    for digest in doubtful {
+    for digest in candidates {
         table.remove(digest.to_string().as_str())?;
     }
     Ok(())

@@ -1,10 +1,12 @@
-//! Taking over from a leader that a majority does not hear, without waiting for time to prove that it is gone.
+//! Fast failover: replaces a leader that a quorum cannot reach, without waiting for the election delay.
 //!
-//! A node does not hear its leader when the port refuses, or when the connection is broken and no heartbeat comes through anybody
-//! else. It then asks the others whom they hear lead. Where more than half of the fleet hears nobody, and promises a term to this
-//! node, it claims that term. A node that alone does not hear the leader learns that others do, and goes on following.
+//! A node considers its leader unreachable if the leader's port refuses connections, or if the connection is down and
+//! no heartbeats arrive through other nodes. It then asks its peers which leader they can reach. If a quorum reaches
+//! none and promises the next term to this node, it claims that term. If only this node has lost the leader, it keeps
+//! following.
 //!
-//! Agents of 0.2.0 and before do not know the question. Without enough answers, time decides: see [`crate::leadership`].
+//! Agents up to 0.2.0 do not support the query. Without enough responses, the election delay in [`crate::leadership`]
+//! applies.
 
 pub mod rules;
 mod successor;
@@ -15,47 +17,51 @@ use crate::config::Timing;
 
 pub(crate) use successor::Successor;
 
-/// The pause after the first attempt that failed: others may not have looked yet. It doubles with each further one.
+/// The delay after the first failed attempt, which is short because peers may not have noticed the failure yet. It
+/// doubles with each further attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Since when a node hears nobody lead, and when it asks the others.
+/// Schedules succession attempts while no leader is reachable.
 #[derive(Debug, Default)]
 pub(crate) struct Doubt {
     since: Option<Instant>,
     is_asking: bool,
-    /// When it may ask again, and how long it rests after that.
+    /// The earliest time of the next attempt, and the backoff after that attempt.
     again: Option<(Instant, Duration)>,
 }
 
 impl Doubt {
-    /// Somebody is heard, or this node cannot tell.
+    /// Resets the timer, because a leader is reachable or this node cannot tell.
     pub(crate) fn end(&mut self) {
         self.since = None;
         self.again = None;
     }
 
-    /// Nobody is heard at `now`, and `before` others come first in order. Whether to ask the others; each time that is so,
-    /// [`Doubt::answered`] has to follow.
-    pub(crate) fn is_to_ask(&mut self, now: Instant, before: u32, timing: &Timing) -> bool {
+    /// Returns whether to start an attempt, given that no leader is reachable and `nodes_ahead` nodes precede this one
+    /// in the election order.
+    ///
+    /// After `true`, the caller must call [`SuccessionTimer::on_attempt_finished`].
+    pub(crate) fn is_to_ask(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
         let since = *self.since.get_or_insert(now);
-        let turn = since + timing.turn.saturating_mul(before);
-        let from = self.again.map_or(turn, |(again, _)| again.max(turn));
-        if self.is_asking || now < from {
+        let slot = since + timing.turn.saturating_mul(nodes_ahead);
+        let earliest = self.again.map_or(slot, |(retry_at, _)| retry_at.max(slot));
+        if self.is_asking || now < earliest {
             return false;
         }
         self.is_asking = true;
         true
     }
 
-    /// The others were asked, in vain. Returns how long to rest.
+    /// Records the end of an attempt, and returns the backoff before the next one.
     pub(crate) fn answered(&mut self, now: Instant, timing: &Timing) -> Duration {
         self.is_asking = false;
-        let pause = self.again.map_or(FIRST_PAUSE, |(_, pause)| pause);
-        self.again = Some((now + pause, (pause * 2).min(timing.settle_silent)));
-        pause
+        let backoff = self.again.map_or(FIRST_PAUSE, |(_, backoff)| backoff);
+        self.again = Some((now + backoff, (backoff * 2).min(timing.settle_silent)));
+        backoff
     }
 
-    /// Whether it has lasted for so long that the others have noticed what was to be noticed.
+    /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
+    /// too.
     pub(crate) fn has_lasted(&self, now: Instant, timing: &Timing) -> bool {
         self.since
             .is_some_and(|since| now.saturating_duration_since(since) >= timing.turn)

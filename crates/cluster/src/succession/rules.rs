@@ -1,4 +1,4 @@
-//! The rules of one attempt to take over, without the wire: whom to ask, and what the answers mean.
+//! The state machine of one succession attempt.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,80 +11,80 @@ use crate::exchange::client::AskError;
 use crate::view::{LinkState, View};
 use crate::vote::TermVote;
 
-/// What to do next.
+/// The caller's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing, until another answer is there.
+    /// Wait for another response.
     Wait,
-    /// [`Succession::promise`], and if that is done, ask those for their promise in [`Succession::term`], as a leader does before
-    /// it writes; then [`Succession::promised`].
+    /// Call [`Succession::start_vote`]. If it succeeds, request these peers' promises for [`Succession::term`], as a
+    /// leader does before writing, and pass each response to [`Succession::on_promise`].
     AskPromises(Vec<NodeId>),
-    /// The attempt is over.
     End(Outcome),
 }
 
-/// What an attempt came to.
+/// The result of a succession attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// A majority hears nobody lead, and has promised this term: it is to be claimed at once.
+    /// A quorum reaches no leader and has promised this term, which the node should claim immediately.
     Elected(Term),
-    /// A peer hears this node lead.
+    /// A peer can still reach this leader.
     Heard(NodeId),
-    /// Too few have answered, or promised.
+    /// Too few peers responded or promised.
     Missed,
 }
 
-/// An attempt to take over from a leader that is not heard here.
+/// One attempt to replace a leader that this node cannot reach.
 #[derive(Debug, Clone)]
 pub struct Succession {
     me: NodeId,
     view: Arc<View>,
     /// The peers that have not reported their leader yet.
     missing: BTreeSet<NodeId>,
-    /// Who hears nobody lead.
+    /// The nodes that reach no leader.
     deaf: BTreeSet<NodeId>,
     heard: Option<NodeId>,
-    /// The vote on the next term, which starts once a majority hears no leader.
+    /// The vote on the next term, which starts once a quorum reaches no leader.
     vote: Option<TermVote>,
 }
 
 impl Succession {
-    /// Begins one on the node `me`. Ask each of [`Succession::peers`] whom it hears lead; then [`Succession::heard`].
-    pub fn begin(me: &NodeId, view: &Arc<View>) -> Self {
+    /// Starts an attempt. The caller queries each of [`Succession::peers`] for its leader, and passes the responses to
+    /// [`Succession::on_leader_response`].
+    pub fn begin(local_id: &NodeId, view: &Arc<View>) -> Self {
         Self {
-            me: me.clone(),
+            me: local_id.clone(),
             view: Arc::clone(view),
             missing: connected(view),
-            deaf: BTreeSet::from([me.clone()]),
+            deaf: BTreeSet::from([local_id.clone()]),
             heard: None,
             vote: None,
         }
     }
 
-    /// All who are connected: they answer soon, or not at all.
+    /// Returns the peers to query. Only connected peers are included, because the others would not respond in time.
     pub fn peers(&self) -> Vec<NodeId> {
         self.missing.iter().cloned().collect()
     }
 
-    /// The term that is asked for; none before a majority was found to hear nobody.
+    /// Returns the term being voted on, once the vote has started.
     pub fn term(&self) -> Option<Term> {
         self.vote.as_ref().map(TermVote::term)
     }
 
-    /// Whom a peer hears lead, if it answered.
-    pub fn heard(&mut self, from: &NodeId, answer: Result<Option<NodeId>, AskError>) -> Next {
+    /// Records which leader a peer can reach.
+    pub fn heard(&mut self, from: &NodeId, response: Result<Option<NodeId>, AskError>) -> Next {
         if self.vote.is_some() || !self.missing.remove(from) {
             return Next::Wait;
         }
-        match answer {
+        match response {
             Ok(None) => drop(self.deaf.insert(from.clone())),
-            Ok(heard) => self.heard = heard,
+            Ok(leader) => self.heard = leader,
             Err(_) => {}
         }
         if self.view.is_majority(&self.deaf) {
-            let mut others = self.deaf.clone();
-            others.remove(&self.me);
-            return Next::AskPromises(others.into_iter().collect());
+            let mut voters = self.deaf.clone();
+            voters.remove(&self.me);
+            return Next::AskPromises(voters.into_iter().collect());
         }
         if !self.missing.is_empty() {
             return Next::Wait;
@@ -92,10 +92,10 @@ impl Succession {
         Next::End(self.heard.take().map_or(Outcome::Missed, Outcome::Heard))
     }
 
-    /// Promises itself the next term, so that nobody else gets it from here.
+    /// Promises the next term to this node itself, so that it cannot promise that term to another candidate.
     ///
     /// # Errors
-    /// When it has promised another node a later one, or the promise cannot be made durable.
+    /// Fails if this node has promised a later term to another node, or if the promise cannot be persisted.
     pub fn promise(&mut self, documents: &Documents) -> Result<Term, Refusal> {
         let term = documents.highest_term()?.next();
         let peers = self.deaf.iter().cloned();
@@ -105,7 +105,7 @@ impl Succession {
         Ok(term)
     }
 
-    /// Whether a peer has promised [`Succession::term`] to this node.
+    /// Records whether a peer has promised [`Succession::term`] to this node.
     pub fn promised(&mut self, from: &NodeId, has_promised: bool) -> Next {
         let Some(vote) = &mut self.vote else {
             return Next::Wait;

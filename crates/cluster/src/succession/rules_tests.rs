@@ -1,3 +1,5 @@
+//! Tests of the succession state machine.
+//!
 use std::collections::BTreeMap;
 
 use tempfile::TempDir;
@@ -14,7 +16,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// What `a` sees of `a` to `e`, where `e` has led and does not answer any more.
+/// Returns node `a`'s view of nodes `a` to `e`, in which the leader `e` is no longer connected.
 fn view() -> Arc<View> {
     let members = ["a", "b", "c", "d", "e"].map(|name| Member {
         report: blank_report(id(name), 1, "192.0.2.1:1".parse().unwrap()).into(),
@@ -48,13 +50,13 @@ fn documents() -> (TempDir, Documents) {
 }
 
 #[test]
-fn a_majority_that_hears_nobody_and_promises_elects() {
+fn leaderless_quorum_elects_the_candidate() {
     let (_directory, documents) = documents();
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.peers(), ["b", "c", "d"].map(id));
     assert_eq!(succession.heard(&id("b"), Ok(None)), Next::Wait);
-    let next = succession.heard(&id("d"), Ok(None));
-    assert_eq!(next, Next::AskPromises(vec![id("b"), id("d")]));
+    let action = succession.heard(&id("d"), Ok(None));
+    assert_eq!(action, Next::AskPromises(vec![id("b"), id("d")]));
     assert_eq!(succession.promise(&documents).unwrap(), Term(5));
     assert_eq!(
         succession.heard(&id("c"), Ok(Some(id("e")))),
@@ -67,28 +69,28 @@ fn a_majority_that_hears_nobody_and_promises_elects() {
         succession.promised(&id("d"), true),
         Next::End(Outcome::Elected(Term(5)))
     );
-    // Nobody else gets that term from here.
-    let refused = answer::heads(&documents, &id("b"), Term(5));
+    // This node does not promise the same term to another candidate.
+    let rival = answer::heads(&documents, &id("b"), Term(5));
     assert!(
-        matches!(refused, Err(Refusal::LaterTerm(Term(6)))),
-        "{refused:?}"
+        matches!(rival, Err(Refusal::LaterTerm(Term(6)))),
+        "{rival:?}"
     );
 }
 
 #[test]
-fn who_alone_hears_nobody_learns_whom_the_others_hear() {
+fn isolated_node_learns_that_the_leader_is_reachable() {
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.heard(&id("b"), Ok(Some(id("e")))), Next::Wait);
     assert_eq!(succession.heard(&id("c"), Ok(None)), Next::Wait);
-    let unknown = Err(AskError::Failed("Unimplemented".to_owned()));
+    let unimplemented = Err(AskError::Failed("Unimplemented".to_owned()));
     assert_eq!(
-        succession.heard(&id("d"), unknown),
+        succession.heard(&id("d"), unimplemented),
         Next::End(Outcome::Heard(id("e")))
     );
 }
 
 #[test]
-fn a_promise_that_another_has_got_is_missed() {
+fn attempt_fails_without_enough_promises() {
     let (_directory, documents) = documents();
     let mut succession = Succession::begin(&id("a"), &view());
     succession.heard(&id("b"), Ok(None));

@@ -1,4 +1,4 @@
-//! Asks the others whether anybody hears the leader, as the rules want it.
+//! Performs the RPCs of a succession attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,41 +16,41 @@ use crate::membership::Membership;
 use crate::storage::offload;
 use crate::view::View;
 
-/// What an attempt to take over needs.
+/// Drives a [`Succession`] over the network.
 #[derive(Debug, Clone)]
 pub(crate) struct Successor {
     pub(crate) me: NodeId,
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) membership: Arc<Mutex<Membership>>,
-    /// How long each answer may take.
+    /// The timeout per RPC.
     pub(crate) deadline: Duration,
-    /// Has the driver look.
+    /// Wakes the driver.
     pub(crate) wake: Arc<Notify>,
 }
 
 impl Successor {
-    /// One attempt, and the rest after it where it was in vain.
+    /// Runs one attempt, waits for the backoff if it failed, and then wakes the driver.
     pub(crate) async fn attempt(self, view: Arc<View>) {
         let outcome = self.ask(Succession::begin(&self.me, &view)).await;
         tracing::debug!(?outcome, "succession attempt finished");
         let membership = Arc::clone(&self.membership);
-        let ended = offload(move || membership.lock().succession_ended(outcome)).await;
-        tokio::time::sleep(ended.unwrap_or_default()).await;
+        let backoff = offload(move || membership.lock().succession_ended(outcome)).await;
+        tokio::time::sleep(backoff.unwrap_or_default()).await;
         self.wake.notify_one();
     }
 
     async fn ask(&self, mut succession: Succession) -> Outcome {
-        let asked = succession.peers().into_iter().map(|id| async {
-            let answer = match self.peer(&id) {
+        let requests = succession.peers().into_iter().map(|id| async {
+            let response = match self.peer(&id) {
                 Some(mut peer) => peer.leader_heard().await,
                 None => Err(AskError::Unavailable("the peer is not connected".to_owned())),
             };
-            (id, answer)
+            (id, response)
         });
-        let mut answers: FuturesUnordered<_> = asked.collect();
-        while let Some((id, answer)) = answers.next().await {
-            match succession.heard(&id, answer) {
+        let mut responses: FuturesUnordered<_> = requests.collect();
+        while let Some((id, response)) = responses.next().await {
+            match succession.heard(&id, response) {
                 Next::Wait => {}
                 Next::AskPromises(peers) => return self.ask_promises(succession, peers).await,
                 Next::End(outcome) => return outcome,
@@ -75,15 +75,15 @@ impl Successor {
         let Some((mut succession, term)) = offload(promise).await.flatten() else {
             return Outcome::Missed;
         };
-        let asked = peers.into_iter().map(|id| async {
+        let requests = peers.into_iter().map(|id| async {
             let has_promised = match self.peer(&id) {
                 Some(mut peer) => peer.heads(term).await.is_ok(),
                 None => false,
             };
             (id, has_promised)
         });
-        let mut answers: FuturesUnordered<_> = asked.collect();
-        while let Some((id, has_promised)) = answers.next().await {
+        let mut responses: FuturesUnordered<_> = requests.collect();
+        while let Some((id, has_promised)) = responses.next().await {
             if let Next::End(outcome) = succession.promised(&id, has_promised) {
                 return outcome;
             }

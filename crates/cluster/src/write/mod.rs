@@ -1,5 +1,6 @@
-//! A leader's write: checked, stored here, pushed to everyone live. The rules are in [`rules`], pure; [`Writer`] drives
-//! them.
+//! The leader's write path, which validates a request, stores it locally and pushes it to all live peers.
+//!
+//! [`rules`] contains the logic, and [`Writer`] performs the I/O.
 
 pub mod rules;
 mod writer;
@@ -15,14 +16,14 @@ use crate::store::StoreError;
 
 pub(crate) use writer::Writer;
 
-/// What the writer thinks is there.
+/// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
-    /// Whatever.
+    /// The write is unconditional.
     Any,
-    /// Nothing yet.
+    /// The document must not exist yet.
     Absent,
-    /// This revision.
+    /// The newest revision must be this one.
     Revision(Revision),
 }
 
@@ -36,22 +37,20 @@ impl std::fmt::Display for Expect {
     }
 }
 
-/// A new body for a document. It is not shown by `Debug`, since it may hold keys.
+/// A request to write a new revision. `Debug` omits the body, which may contain private keys.
 #[derive(Clone)]
 pub struct WriteRequest {
-    /// Which document.
     pub kind: DocumentKind,
-    /// The body, whole, at most [`MAX_BODY_LEN`](crate::MAX_BODY_LEN) bytes. It is the caller's to validate.
+    /// The complete body, at most [`MAX_BODY_LEN`](crate::MAX_BODY_LEN) bytes. The caller must validate its content.
     pub body: Arc<str>,
-    /// What must be there for the write to happen.
     pub expect: Expect,
-    /// Who asks, at most [`MAX_COMMENT_LEN`](crate::MAX_COMMENT_LEN) bytes.
+    /// The requesting user, at most [`MAX_COMMENT_LEN`](crate::MAX_COMMENT_LEN) bytes.
     pub author: String,
-    /// Why, at most [`MAX_COMMENT_LEN`](crate::MAX_COMMENT_LEN) bytes.
+    /// The reason for the change, at most [`MAX_COMMENT_LEN`](crate::MAX_COMMENT_LEN) bytes.
     pub comment: String,
-    /// Whether to write even without a live majority. Endpoints always are: whoever survives goes on with what it finds.
+    /// Whether to write without a quorum. Endpoints never need one, so that discovery continues in every partition.
     pub force: bool,
-    /// Texts that the body names and that are beside it, at most [`Texts::MAX_BYTES`] bytes in all.
+    /// The files that the body references, at most [`Texts::MAX_BYTES`] bytes in total.
     pub texts: Texts,
 }
 
@@ -67,103 +66,94 @@ impl std::fmt::Debug for WriteRequest {
     }
 }
 
-/// A write that happened.
+/// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The new revision.
     pub header: Header,
-    /// The nodes that have stored it, this one included.
+    /// The nodes that stored the revision, including this one.
     pub stored_by: Vec<NodeId>,
-    /// How many nodes are known, or may be: see [`View::known_count`](crate::View::known_count).
+    /// The fleet size; see [`View::known_count`](crate::View::known_count).
     pub known_members: usize,
-    /// Whether more than half of the known nodes have stored it. When not, it may yet lose against a write of
-    /// another leader, and then it is kept as a conflict.
+    /// Whether a quorum stored the revision. If not, it may still lose to another leader's write and become a conflict.
     pub committed: bool,
 }
 
-/// Which nodes have stored a revision, as far as is known.
+/// The known replication state of a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holding {
-    /// Those that said so, dead ones included if they answered this leader.
+    /// The nodes that have the revision, including dead nodes that acknowledged it to this leader.
     pub nodes: Vec<NodeId>,
-    /// How many nodes are known: see [`View::known_count`](crate::View::known_count).
+    /// The fleet size; see [`View::known_count`](crate::View::known_count).
     pub known: usize,
-    /// Whether it is certain to stay in the history: more than half have acknowledged it to the leader that wrote it, or all
-    /// have it as their newest. That more than half have it by now is not enough: one that fetched it may have promised a
-    /// later leader before, and that one may have written without knowledge of it.
+    /// Whether the revision is certain to stay in the history: a quorum acknowledged it to the leader that wrote it, or
+    /// it is the newest on all nodes.
+    ///
+    /// It is not enough that a majority has it now. A node that fetched it may already have made a promise to a later
+    /// leader, which may have written without seeing it.
     pub is_committed: bool,
 }
 
-/// A revision that was there before somebody asked for it.
+/// The result of [`Cluster::ensure_committed`](crate::Cluster::ensure_committed).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Confirmed {
-    /// It, or the one with the same body that follows it.
+    /// The original revision, or its rewritten successor with the same body.
     pub header: Header,
-    /// Who has it.
     pub holding: Holding,
 }
 
-/// Why nothing was written.
+/// The reason why nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// Another node leads, or none.
+    /// Another node is the leader, or there is none.
     #[error("this node is not the leader: {reason}")]
     NotLeader {
-        /// The leader, where known: send the write there.
+        /// The leader to which the write should be sent, if known.
         leader: Option<(NodeId, SocketAddr)>,
-        /// What this node is instead.
+        /// A description of this node's current role.
         reason: String,
     },
-    /// Too few nodes are there.
+    /// Too few nodes are live.
     #[error(
         "no quorum: only {live} of {known} known nodes are live, and more than half are required \
          (missing: {}): wait for them, or force the write",
         absent::list(.missing)
     )]
     NoMajority {
-        /// The nodes that are live, or that answered.
+        /// The number of nodes that are live or that responded.
         live: usize,
-        /// The nodes that are known, and seeds that were never met and may be nodes.
+        /// The number of known nodes, including unreached seeds.
         known: usize,
-        /// Those that are counted and not there.
+        /// The nodes that count towards the quorum but are unavailable.
         missing: Vec<Absent>,
     },
-    /// Somebody else has written in the meantime.
+    /// The newest revision does not match [`WriteRequest::expect`].
     #[error("{kind} is at {}, but {expected} was expected: review the changes and try again", revision_text(.found))]
     Unexpected {
-        /// Which document.
         kind: DocumentKind,
-        /// What the writer thought.
         expected: Expect,
-        /// What is there.
+        /// The actual newest revision.
         found: Option<Revision>,
     },
-    /// Too large.
     #[error("the {what} is {len} bytes, which exceeds the limit of {limit}")]
     TooLarge {
-        /// Of what there is too much.
+        /// The name of the oversized part.
         what: &'static str,
-        /// Its length.
         len: usize,
-        /// The longest that is allowed.
         limit: usize,
     },
-    /// Too many files.
     #[error("{0} attached files exceed the limit of {MAX_TEXTS}")]
     TooManyTexts(usize),
-    /// Somebody else has begun to lead while the write was being prepared.
+    /// This leader's term was superseded while the write was being prepared.
     #[error("another node became the leader: try again")]
     Overtaken,
-    /// The disk refused.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The agent is stopping.
     #[error("this agent is stopping")]
     Stopping,
 }
 
-fn revision_text(found: &Option<Revision>) -> String {
-    found.map_or_else(
+fn revision_text(newest: &Option<Revision>) -> String {
+    newest.map_or_else(
         || "no revision".to_owned(),
         |revision| format!("revision {revision}"),
     )

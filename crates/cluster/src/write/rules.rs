@@ -1,8 +1,8 @@
-//! The rules of one write, without the wire: what to ask of whom, what the answers mean, when it is committed.
+//! The state machine of one write.
 //!
-//! Each step says what to do next; what comes of it goes into the method that the step names. Before the first write of
-//! a term the leader hears from a majority what the newest revision is, and makes them promise not to store for another
-//! leader of that term, or of an earlier one.
+//! Each [`WriteStep`] names the caller's next action and the method that receives its result. Before its first write in
+//! a term, the leader asks a quorum for their newest revisions and for their promises to reject other leaders of the
+//! same or earlier terms.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,69 +20,67 @@ use crate::store::StoreError;
 use crate::terms::is_far_above;
 use crate::view::View;
 
-/// How many stamps of ancestry a push carries at first. A peer that was away for longer asks for more.
+/// The number of ancestor IDs in the first push. A peer that is further behind requests the full ancestry.
 const SHORT_ANCESTRY: usize = 16;
 
-/// What to do next for a write.
+/// The caller's next action for a write.
 #[derive(Debug)]
 pub enum Step {
-    /// Ask those peers for their heads and their promise for [`Write::term`]; then [`Write::heard`].
+    /// Request these peers' heads and promises for [`PendingWrite::term`], then call [`PendingWrite::on_heads`].
     AskHeads {
-        /// All who seem to be live.
         peers: Vec<NodeId>,
     },
-    /// Fetch the newest revision that this peer holds and take it in; then [`Write::fetched`].
+    /// Fetch and adopt this peer's newest revision, then call [`PendingWrite::on_fetched`].
     Fetch {
-        /// Who holds the newest of all.
         from: NodeId,
     },
-    /// [`Write::append`], then hand what it gives to all live peers, each with a [`Push`]; then [`Write::pushed`].
+    /// Call [`PendingWrite::append`], send the result to each live peer with a [`Push`], then call
+    /// [`PendingWrite::finish`].
     Append,
-    /// Nothing was written.
+    /// Fail the write. Nothing was stored.
     Refuse {
-        /// Why.
         error: WriteError,
-        /// A later term that has to be noted: once it is known here, this node claims above it, and peers store what it
-        /// writes again.
+        /// A later term that the caller must record, so that this node claims a higher term and peers accept its writes
+        /// again.
         learned: Option<Term>,
     },
 }
 
-/// What a peer holds, if it answered.
+/// A peer's response to a heads request.
 pub type Answer = Result<Vec<(DocumentKind, Stamp)>, AskError>;
 
-/// One write under way. Writes of one document are one at a time.
+/// A write in progress. The caller must serialize the writes of each document.
 #[derive(Debug)]
 pub struct Write {
     me: NodeId,
     request: WriteRequest,
     term: Term,
     goes_on_alone: bool,
-    /// The fleet as it was when heads were asked for.
+    /// The view at the start of the write.
     view: Arc<View>,
     now_ms: i64,
 }
 
 impl Write {
-    /// Begins a write on the node `me`, at `now_ms` (milliseconds since 1970). `ready` is the term for which the
-    /// document was made ready by an earlier write.
+    /// Starts a write at the Unix time `now_ms`. `prepared_term` is the term in which an earlier write of this document
+    /// already collected promises.
     ///
     /// # Errors
-    /// When the request is too large, this node does not lead, or too few nodes are live.
+    /// Fails if the request is too large, this node is not the leader, or there is no quorum.
     pub fn begin(
-        me: &NodeId,
+        local_id: &NodeId,
         request: WriteRequest,
         view: &Arc<View>,
-        ready: Option<Term>,
+        prepared_term: Option<Term>,
         now_ms: i64,
     ) -> Result<(Self, Step), WriteError> {
         check_size(&request)?;
         let term = leading(view)?;
-        let goes_on_alone = request.force || request.kind.is_observed();
-        if !goes_on_alone && !view.has_majority() {
+        let skips_quorum = request.force || request.kind.is_observed();
+        if !skips_quorum && !view.has_majority() {
             return Err(no_majority(view, now_ms));
         }
-        let step = if ready == Some(term) {
+        let step = if prepared_term == Some(term) {
             Step::Append
         } else {
             Step::AskHeads {
@@ -90,33 +88,31 @@ impl Write {
             }
         };
         let write = Self {
-            me: me.clone(),
+            me: local_id.clone(),
             request,
             term,
-            goes_on_alone,
+            goes_on_alone: skips_quorum,
             view: Arc::clone(view),
             now_ms,
         };
         Ok((write, step))
     }
 
-    /// The term in which it is written.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// Which document is written.
     pub fn kind(&self) -> DocumentKind {
         self.request.kind
     }
 
-    /// What the peers that could be asked answered. What they hold of another fleet than the own `documents` is left out.
-    pub fn heard(&self, documents: &Documents, answers: &[(NodeId, Answer)]) -> Step {
-        let own = documents.newest(self.kind()).map(|newest| newest.stamp());
-        let later = answers
+    /// Processes the peers' heads. Revisions from another fleet are ignored.
+    pub fn heard(&self, documents: &Documents, responses: &[(NodeId, Answer)]) -> Step {
+        let local_head = documents.newest(self.kind()).map(|newest| newest.stamp());
+        let later = responses
             .iter()
-            .filter_map(|(_, answer)| answer.as_ref().err().and_then(later_term))
-            // Who names one that cannot be true has not answered.
+            .filter_map(|(_, response)| response.as_ref().err().and_then(later_term))
+            // A response with an implausible term counts as no response.
             .filter(|later| !is_far_above(*later, self.term));
         if let Some(later) = later.max() {
             return Step::Refuse {
@@ -124,37 +120,37 @@ impl Write {
                 learned: Some(later),
             };
         }
-        let answered = answers.iter().filter(|(_, answer)| answer.is_ok());
-        let answered: Vec<_> = answered.map(|(id, _)| id).chain([&self.me]).collect();
-        if !self.view.is_majority(answered.iter().copied()) && !self.goes_on_alone {
-            return refuse(self.unanswered(answered.len(), answers));
+        let responders = responses.iter().filter(|(_, response)| response.is_ok());
+        let responders: Vec<_> = responders.map(|(id, _)| id).chain([&self.me]).collect();
+        if !self.view.is_majority(responders.iter().copied()) && !self.goes_on_alone {
+            return refuse(self.unanswered(responders.len(), responses));
         }
         let origin = documents.named_origin();
-        let is_of_others = |id: &NodeId| {
+        let is_foreign = |id: &NodeId| {
             let holder = self.view.member(id);
             holder.is_some_and(|holder| self.view.is_foreign(origin, holder))
         };
-        let ours = answers.iter().filter(|(id, _)| !is_of_others(id));
-        let heads = ours.flat_map(|(id, answer)| {
-            let heads = answer.as_ref().map(Vec::as_slice).unwrap_or_default();
+        let same_fleet = responses.iter().filter(|(id, _)| !is_foreign(id));
+        let heads = same_fleet.flat_map(|(id, response)| {
+            let heads = response.as_ref().map(Vec::as_slice).unwrap_or_default();
             heads
                 .iter()
-                .filter(|(kind, stamp)| {
+                .filter(|(kind, revision_id)| {
                     *kind == self.kind()
-                        && !is_far_above(stamp.revision.term, self.term)
-                        && !documents.is_of_others(*kind, *stamp)
+                        && !is_far_above(revision_id.revision.term, self.term)
+                        && !documents.is_of_others(*kind, *revision_id)
                 })
-                .map(move |(_, stamp)| (*stamp, id))
+                .map(move |(_, revision_id)| (*revision_id, id))
         });
         match heads.max() {
-            Some((highest, holder)) if own.is_none_or(|own| own < highest) => Step::Fetch {
+            Some((highest, holder)) if local_head.is_none_or(|local_head| local_head < highest) => Step::Fetch {
                 from: holder.clone(),
             },
             _ => Step::Append,
         }
     }
 
-    /// What became of fetching the newest revision.
+    /// Processes the result of fetching the newest revision.
     pub fn fetched(&self, result: Result<(), RepairError>) -> Step {
         match result {
             Ok(()) => Step::Append,
@@ -166,22 +162,23 @@ impl Write {
         }
     }
 
-    /// Writes the successor of this node's newest revision. `still_leads` says whether it leads in that term, and is
-    /// asked under the document's lock: what was prepared may have been overtaken since. `lot` is drawn at random, for the identity that the fleet
-    /// gets if it has none and may get one by this write.
+    /// Appends the new revision to the local history.
+    ///
+    /// `still_leads` is called under the document's lock, because this node may have lost its term since the write
+    /// started. `entropy` is a random number for the fleet identity, in case this write generates it.
     ///
     /// # Errors
-    /// When it has been, when something else is there than was expected, or when the store fails.
+    /// Fails if the term was superseded, the precondition does not hold, or the store fails.
     pub fn append(
         &self,
         documents: &Documents,
-        lot: u128,
+        entropy: u128,
         still_leads: impl FnOnce(Term) -> bool,
     ) -> Result<Arc<Document>, WriteError> {
         let origin = documents.named_origin();
         let origin = origin.or_else(|| {
             self.may_draw_origin()
-                .then(|| Origin::drawn(self.view.known_count(), lot))
+                .then(|| Origin::drawn(self.view.known_count(), entropy))
         });
         let append = || {
             documents.append(self.kind(), |newest| {
@@ -193,44 +190,45 @@ impl Write {
                 self.successor(newest, origin)
             })
         };
-        // This node may have promised another leader already, and not have looked around since.
+        // This node may have made a promise to another leader since its view was last refreshed.
         match documents.promised((&self.me, self.term), append)? {
             Ok(appended) => appended,
             Err(later) => {
-                // It then claims above that, if it is still to lead.
+                // If this node remains the leader, it will claim a term above this one.
                 documents.raise_term(later)?;
                 Err(WriteError::Overtaken)
             }
         }
     }
 
-    /// Specs alone give a fleet its identity: whoever writes the next one has heard of it by the same majority.
+    /// Returns whether this write may generate the fleet identity. Only spec writes do, because the next spec's writer
+    /// learns of the identity from its quorum.
     fn may_draw_origin(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.may_draw_origin()
     }
 
-    /// What follows `newest`, if the writer expected that.
+    /// Checks the precondition and builds the successor of `newest`.
     fn successor(
         &self,
         newest: Option<Stamp>,
         origin: Option<Origin>,
     ) -> Result<Document, WriteError> {
         let request = &self.request;
-        let found = newest.map(|newest| newest.revision);
+        let current = newest.map(|newest| newest.revision);
         let is_expected = match request.expect {
             Expect::Any => true,
-            Expect::Absent => found.is_none(),
-            Expect::Revision(revision) => found == Some(revision),
+            Expect::Absent => current.is_none(),
+            Expect::Revision(revision) => current == Some(revision),
         };
         if !is_expected {
             return Err(WriteError::Unexpected {
                 kind: request.kind,
                 expected: request.expect,
-                found,
+                found: current,
             });
         }
-        let sequence = found.map_or(0, |found| found.sequence).saturating_add(1);
+        let sequence = current.map_or(0, |current| current.sequence).saturating_add(1);
         let revision = Revision::new(self.term, sequence);
         let document = Document::of(Arc::clone(&request.body), |digest| Header {
             kind: request.kind,
@@ -245,7 +243,7 @@ impl Write {
         Ok(document.with(&request.texts))
     }
 
-    /// The end: `stored` are the peers of `view` that have stored `document`.
+    /// Completes the write. `stored` lists the peers that acknowledged `document`.
     pub fn pushed(&self, document: &Document, view: &View, stored: Vec<NodeId>) -> Written {
         let mut stored_by = stored;
         stored_by.push(self.me.clone());
@@ -258,18 +256,18 @@ impl Write {
         }
     }
 
-    /// Takes the identity that a spec names for the fleet's, once a majority has stored it.
+    /// Persists the identity in a spec as the fleet identity, once a quorum has stored that spec.
     ///
     /// # Errors
-    /// When that cannot be written down. The next write of a spec tries again.
+    /// Fails if the store cannot be written. The next spec write retries.
     pub fn settle_origin(
         &self,
         documents: &Documents,
-        written: &Written,
+        receipt: &Written,
     ) -> Result<(), StoreError> {
-        let Header { kind, origin, .. } = written.header;
-        let is_settled = written.committed && kind == DocumentKind::Spec && !self.request.force;
-        match origin.filter(|_| is_settled && documents.origin().is_none()) {
+        let Header { kind, origin, .. } = receipt.header;
+        let is_committed = receipt.committed && kind == DocumentKind::Spec && !self.request.force;
+        match origin.filter(|_| is_committed && documents.origin().is_none()) {
             Some(origin) => {
                 tracing::info!(%origin, "a quorum has stored the fleet identity");
                 documents.set_origin(Some(origin))
@@ -278,12 +276,12 @@ impl Write {
         }
     }
 
-    /// Too few answered, though enough seemed to be live.
-    fn unanswered(&self, answered: usize, answers: &[(NodeId, Answer)]) -> WriteError {
+    /// Builds the error for a write in which too few peers responded, although enough appeared live.
+    fn unanswered(&self, responder_count: usize, responses: &[(NodeId, Answer)]) -> WriteError {
         let mut missing = self.view.absent(self.now_ms);
         for id in live_peers(&self.view) {
-            let answer = answers.iter().find(|(answering, _)| *answering == id);
-            let reason = match answer {
+            let response = responses.iter().find(|(peer, _)| *peer == id);
+            let reason = match response {
                 Some((_, Ok(_))) => continue,
                 Some((_, Err(error))) => error.to_string(),
                 None => "not connected".to_owned(),
@@ -295,43 +293,42 @@ impl Write {
             });
         }
         WriteError::NoMajority {
-            live: answered,
+            live: responder_count,
             known: self.view.known_count(),
             missing,
         }
     }
 }
 
-/// Handing one revision to one peer: first with the last stamps of its ancestry, and with all of them if it says that it
-/// needs more.
+/// The push of one revision to one peer. It starts with a short ancestry, and sends the full one if the peer requests
+/// it.
 #[derive(Debug, Clone)]
 pub struct Push {
     ancestry: Arc<[Stamp]>,
     is_whole: bool,
 }
 
-/// What an answer to a push means.
+/// The interpretation of a peer's response to a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pushed {
-    /// The peer has stored the revision.
     Stored,
-    /// Send it again, with what [`Push::ancestry`] gives now.
+    /// Push again with the updated [`Push::ancestry`].
     Again,
-    /// It has not stored it, as far as is known.
+    /// The peer is not known to have stored the revision.
     NotStored {
-        /// A later term that it knows, to be noted.
+        /// A later term that the peer reported, which the caller must record.
         learned: Option<Term>,
     },
 }
 
 impl Push {
-    /// The push of a revision with that ancestry, newest first.
+    /// Creates the push of a revision with this ancestry, newest first.
     pub fn new(ancestry: Arc<[Stamp]>) -> Self {
-        let is_whole = ancestry.len() <= SHORT_ANCESTRY;
-        Self { ancestry, is_whole }
+        let sends_full_ancestry = ancestry.len() <= SHORT_ANCESTRY;
+        Self { ancestry, is_whole: sends_full_ancestry }
     }
 
-    /// What to send along.
+    /// Returns the ancestry to send with the next attempt.
     pub fn ancestry(&self) -> &[Stamp] {
         match self.is_whole {
             true => &self.ancestry,
@@ -339,9 +336,9 @@ impl Push {
         }
     }
 
-    /// The peer's answer.
-    pub fn answered(&mut self, answer: &Result<PushOutcome, AskError>) -> Pushed {
-        match answer {
+    /// Processes the peer's response.
+    pub fn answered(&mut self, response: &Result<PushOutcome, AskError>) -> Pushed {
+        match response {
             Ok(PushOutcome::Stored) => Pushed::Stored,
             Ok(PushOutcome::NeedsAncestry) if !self.is_whole => {
                 self.is_whole = true;
@@ -357,8 +354,8 @@ impl Push {
     }
 }
 
-/// What is known of a revision that `acknowledged` have stored for the leader that wrote it, and that `newest` say is their
-/// newest.
+/// Returns a revision's replication status. `acknowledged` are the nodes that stored it for the leader that wrote it,
+/// and `newest` are those that report it as their head.
 pub fn holding(view: &View, acknowledged: &BTreeSet<NodeId>, newest: &BTreeSet<NodeId>) -> Holding {
     Holding {
         nodes: acknowledged.union(newest).cloned().collect(),
@@ -367,7 +364,6 @@ pub fn holding(view: &View, acknowledged: &BTreeSet<NodeId>, newest: &BTreeSet<N
     }
 }
 
-/// The peers that seem to be live.
 pub fn live_peers(view: &View) -> Vec<NodeId> {
     let peers = view.live_peers();
     peers.map(|member| member.report.id.clone()).collect()
@@ -419,7 +415,7 @@ fn check_size(request: &WriteRequest) -> Result<(), WriteError> {
         return Err(WriteError::TooManyTexts(files));
     }
     match parts.into_iter().find(|(_, len, limit)| len > limit) {
-        Some((what, len, limit)) => Err(WriteError::TooLarge { what, len, limit }),
+        Some((part, len, limit)) => Err(WriteError::TooLarge { what: part, len, limit }),
         None => Ok(()),
     }
 }

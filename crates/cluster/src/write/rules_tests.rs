@@ -1,3 +1,5 @@
+//! Tests of promises, commitment and fleet identity in the write state machine.
+//!
 use std::collections::BTreeMap;
 
 use super::*;
@@ -11,12 +13,12 @@ fn node() -> NodeId {
     NodeId::new("a").unwrap()
 }
 
-/// A fleet of one that leads in `term`, as far as it has looked.
+/// Returns the view of a single node that leads `term`.
 fn view(term: Term) -> Arc<View> {
     fleet(&["a"], term)
 }
 
-/// A fleet of which `a` leads in `term`.
+/// Returns the view of a fleet in which `a` leads `term`.
 fn fleet(names: &[&str], term: Term) -> Arc<View> {
     let member = |name: &&str| Member {
         report: std::sync::Arc::new(blank_report(
@@ -57,7 +59,7 @@ fn begin_by(leader: &NodeId, view: &Arc<View>) -> Write {
 }
 
 #[test]
-fn a_leader_that_has_promised_a_later_one_writes_no_more() {
+fn leader_cannot_write_after_promising_a_later_term() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let documents = Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap();
@@ -66,17 +68,17 @@ fn a_leader_that_has_promised_a_later_one_writes_no_more() {
     let other = NodeId::new("n9").unwrap();
     let (first, second) = (begin(&view), begin(&view));
     assert!(first.append(&documents, 1 << 64, |_| true).is_ok());
-    // A later leader hears what is newest here, and writes after that.
+    // A later leader reads this node's heads, and will write on top of them.
     assert_eq!(answer::heads(&documents, &other, Term(6)).unwrap().len(), 1);
     let late = second.append(&documents, 1 << 64, |_| true);
     assert!(matches!(late, Err(WriteError::Overtaken)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
-    let refused = answer::heads(&documents, &node(), Term(5));
-    assert!(matches!(refused, Err(Refusal::LaterTerm(Term(6)))));
+    let stale = answer::heads(&documents, &node(), Term(5));
+    assert!(matches!(stale, Err(Refusal::LaterTerm(Term(6)))));
 }
 
 #[test]
-fn of_two_leaders_of_one_term_one_is_promised_it_also_after_a_restart() {
+fn term_is_promised_to_one_leader_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let other = NodeId::new("n9").unwrap();
@@ -89,9 +91,9 @@ fn of_two_leaders_of_one_term_one_is_promised_it_also_after_a_restart() {
     drop(documents);
     let documents = load();
     let write = begin(&view(Term(5)));
-    let refused = write.append(&documents, 1 << 64, |_| true);
-    assert!(matches!(refused, Err(WriteError::Overtaken)), "{refused:?}");
-    // So it claims above that, and is no leader of the term in which the other one writes.
+    let result = write.append(&documents, 1 << 64, |_| true);
+    assert!(matches!(result, Err(WriteError::Overtaken)), "{result:?}");
+    // The node raises its term, so it cannot lead the term in which the other leader writes.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
     let rival = answer::heads(&documents, &node(), Term(5));
     assert!(
@@ -115,15 +117,15 @@ fn open(directory: &tempfile::TempDir, name: &str) -> Documents {
 }
 
 #[test]
-fn what_a_majority_has_fetched_may_still_lose_against_a_later_leader() {
+fn revision_fetched_by_a_majority_is_not_committed() {
     let directory = tempfile::tempdir().unwrap();
     let id = |name: &str| NodeId::new(name).unwrap();
     let [a, b, c] = ["a", "b", "c"].map(|name| open(&directory, name));
     let names = ["a", "b", "c"];
-    // The leader of term 1 writes, and is heard by nobody.
-    let seen = fleet(&names, Term(1));
-    let first = begin(&seen).append(&a, 1 << 64, |_| true).unwrap();
-    // The leader of term 2 has the promise of a majority, one of which fetches that write afterwards.
+    // The leader of term 1 writes, but its push reaches no peer.
+    let first_view = fleet(&names, Term(1));
+    let first = begin(&first_view).append(&a, 1 << 64, |_| true).unwrap();
+    // A quorum makes its promise to the leader of term 2, and one of its members then fetches that write.
     for documents in [&b, &c] {
         assert!(
             answer::heads(documents, &id("b"), Term(2))
@@ -134,61 +136,61 @@ fn what_a_majority_has_fetched_may_still_lose_against_a_later_leader() {
     let (document, ancestry) = answer::fetch(&a, DocumentKind::Spec, Some(first.stamp())).unwrap();
     crate::repair::rules::take_in(&c, document, &ancestry).unwrap();
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
-    let held = holding(&seen, &ids(&["a"]), &ids(&["a", "c"]));
-    assert_eq!((held.nodes.len(), held.is_committed), (2, false));
-    // Rightly so: what that leader writes wins, and the other is a conflict wherever it is known.
+    let status = holding(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
+    assert_eq!((status.nodes.len(), status.is_committed), (2, false));
+    // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
     let later = begin_by(&id("b"), &fleet(&names, Term(2)));
     let later = later.append(&b, 1 << 64, |_| true).unwrap();
     let stored = answer::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
     assert_eq!(stored, crate::documents::Outcome::Adopted { lost: 1 });
     assert!(c.is_conflict(DocumentKind::Spec, first.stamp()));
-    // What all have as their newest, or what a majority has stored for its leader, stays.
-    assert!(holding(&seen, &ids(&["a"]), &ids(&names)).is_committed);
-    assert!(holding(&seen, &ids(&["a", "b"]), &ids(&["a"])).is_committed);
+    // A revision is committed if it is the newest on all nodes, or if a quorum acknowledged it to its leader.
+    assert!(holding(&first_view, &ids(&["a"]), &ids(&names)).is_committed);
+    assert!(holding(&first_view, &ids(&["a", "b"]), &ids(&["a"])).is_committed);
 }
 
 #[test]
-fn what_a_fleet_took_before_it_had_an_identity_is_handed_on_as_its_own() {
+fn revision_adopted_before_the_identity_is_served_as_local() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
-    let (ours, theirs) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
-    let tried = begin(&fleet(&["a", "b"], Term(1))).append(&a, 1 << 64, |_| true);
-    let tried = (*tried.unwrap()).clone().of_fleet(theirs);
+    let (local_origin, foreign_origin) = (Origin::drawn(3, 0), Origin::drawn(1, 0));
+    let foreign = begin(&fleet(&["a", "b"], Term(1))).append(&a, 1 << 64, |_| true);
+    let foreign = (*foreign.unwrap()).clone().of_fleet(foreign_origin);
     let other = open(&directory, "other");
-    other.adopt(tried.clone(), &[], true).unwrap();
+    other.adopt(foreign.clone(), &[], true).unwrap();
     for documents in [&other, &b] {
-        documents.set_origin(Some(ours)).unwrap();
+        documents.set_origin(Some(local_origin)).unwrap();
     }
     let (document, ancestry) = answer::fetch(&other, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::take_in(&b, document, &ancestry).unwrap();
-    assert!(b.is_in_history(DocumentKind::Spec, tried.stamp()));
+    assert!(b.is_in_history(DocumentKind::Spec, foreign.stamp()));
 }
 
 #[test]
-fn a_term_far_above_all_known_is_neither_promised_nor_learned() {
+fn implausible_term_is_neither_promised_nor_learned() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, "a");
-    let (far, liar) = (Term(1 << 50), NodeId::new("n9").unwrap());
+    let (implausible, liar) = (Term(1 << 50), NodeId::new("n9").unwrap());
     documents.raise_term(Term(7)).unwrap();
-    let promised = answer::heads(&documents, &liar, far);
+    let promised = answer::heads(&documents, &liar, implausible);
     assert!(matches!(promised, Err(Refusal::Invalid(_))), "{promised:?}");
     let pushed = begin(&view(Term(8))).append(&documents, 0, |_| true);
     let document = (*pushed.unwrap()).clone();
-    let stored = answer::store(&documents, leader_of(&liar, far), document, &[]);
+    let stored = answer::store(&documents, leader_of(&liar, implausible), document, &[]);
     assert!(matches!(stored, Err(Refusal::Invalid(_))), "{stored:?}");
-    assert_eq!(documents.learn_term(far).unwrap(), Term(8));
+    assert_eq!(documents.learn_term(implausible).unwrap(), Term(8));
     assert_eq!(documents.highest_term().unwrap(), Term(8));
-    // Who names one when asked for heads has not answered, and is no reason to begin anew.
+    // A heads response with an implausible term counts as no response, and does not abort the write.
     let fleet = fleet(&["a", "b", "c"], Term(9));
-    let answers = [
-        (NodeId::new("b").unwrap(), Err(AskError::LaterTerm(far))),
+    let responses = [
+        (NodeId::new("b").unwrap(), Err(AskError::LaterTerm(implausible))),
         (NodeId::new("c").unwrap(), Ok(Vec::new())),
     ];
-    let step = begin(&fleet).heard(&documents, &answers);
+    let step = begin(&fleet).heard(&documents, &responses);
     assert!(matches!(step, Step::Append), "{step:?}");
 }
 
-/// The fleet where all agents but `old` know identities.
+/// Returns a view in which all agents except `old` support fleet identities.
 fn knowing(names: &[&str], old: &[&str]) -> Arc<View> {
     let mut view = View::clone(&fleet(names, Term(1)));
     for member in &mut view.members {
@@ -199,7 +201,7 @@ fn knowing(names: &[&str], old: &[&str]) -> Arc<View> {
 }
 
 #[test]
-fn a_fleet_gets_its_identity_by_a_write_that_a_majority_has_stored() {
+fn identity_is_committed_by_a_quorum_write() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, "a");
     let names = ["a", "b", "c"];
@@ -209,20 +211,20 @@ fn a_fleet_gets_its_identity_by_a_write_that_a_majority_has_stored() {
         let document = write.append(&documents, 5 << 64, |_| true).unwrap();
         (write, document)
     };
-    let (all_know, some_do) = (knowing(&names, &[]), knowing(&names, &["c"]));
-    assert_eq!(write(&some_do, false).1.header().origin, None);
-    assert_eq!(write(&all_know, true).1.header().origin, None, "forced");
-    let (first, document) = write(&all_know, false);
-    let drawn = document.header().origin;
-    assert!(drawn.is_some());
-    // It is the fleet's once a majority has it, and no other is drawn before.
-    let alone = first.pushed(&document, &all_know, Vec::new());
-    first.settle_origin(&documents, &alone).unwrap();
+    let (upgraded, mixed) = (knowing(&names, &[]), knowing(&names, &["c"]));
+    assert_eq!(write(&mixed, false).1.header().origin, None);
+    assert_eq!(write(&upgraded, true).1.header().origin, None, "forced");
+    let (first, document) = write(&upgraded, false);
+    let generated = document.header().origin;
+    assert!(generated.is_some());
+    // The identity takes effect once a quorum has it, and no other identity is generated in the meantime.
+    let uncommitted = first.pushed(&document, &upgraded, Vec::new());
+    first.settle_origin(&documents, &uncommitted).unwrap();
     assert_eq!(documents.origin(), None);
-    let (second, document) = write(&all_know, false);
-    assert_eq!(document.header().origin, drawn);
-    let stored = second.pushed(&document, &all_know, vec![NodeId::new("b").unwrap()]);
-    second.settle_origin(&documents, &stored).unwrap();
-    assert_eq!(documents.origin(), drawn);
-    assert_eq!(write(&some_do, true).1.header().origin, drawn);
+    let (second, document) = write(&upgraded, false);
+    assert_eq!(document.header().origin, generated);
+    let committed = second.pushed(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
+    second.settle_origin(&documents, &committed).unwrap();
+    assert_eq!(documents.origin(), generated);
+    assert_eq!(write(&mixed, true).1.header().origin, generated);
 }

@@ -1,4 +1,4 @@
-//! The leader's part, driven: carries out what the rules of a write ask for.
+//! Performs the I/O of the leader's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::terms::is_far_above;
 use crate::view::View;
 use crate::vote::TermVote;
 
-/// How long after a peer could not answer yet it is asked again.
+/// The delay before a temporarily unavailable peer is queried again.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Writes documents while this node leads.
@@ -34,27 +34,28 @@ pub(crate) struct Writer {
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) push_deadline: Duration,
-    /// The term for which each document was made ready, one lock each: writes of one document are one at a time.
+    /// For each document, the term in which promises were last collected. The lock also serializes the document's
+    /// writes.
     pub(crate) ready: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
-    /// The last revision of each document that was written here, and who acknowledged it.
+    /// For each document, the last revision written by this node and the nodes that acknowledged it.
     pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, (Stamp, Vec<NodeId>)>>,
 }
 
 impl Writer {
     pub(crate) async fn write(&self, request: WriteRequest) -> Result<Written, WriteError> {
         let [spec, endpoints, overrides, secrets, blocks] = &self.ready;
-        let ready = match request.kind {
+        let prepared_term = match request.kind {
             DocumentKind::Spec => spec,
             DocumentKind::Endpoints => endpoints,
             DocumentKind::Overrides => overrides,
             DocumentKind::Secrets => secrets,
             DocumentKind::Blocks => blocks,
         };
-        let mut ready = ready.lock().await;
+        let mut prepared_term = prepared_term.lock().await;
         let deadline = tokio::time::Instant::now() + self.push_deadline;
         loop {
             let view = self.view();
-            match self.write_once(request.clone(), &view, &mut ready).await {
+            match self.write_once(request.clone(), &view, &mut prepared_term).await {
                 Err(WriteError::Overtaken)
                     if self.is_reelected(view.leadership.term, deadline).await => {}
                 result => return result,
@@ -85,9 +86,9 @@ impl Writer {
         &self,
         request: WriteRequest,
         view: &Arc<View>,
-        ready: &mut Option<Term>,
+        prepared_term: &mut Option<Term>,
     ) -> Result<Written, WriteError> {
-        let (write, mut step) = Write::begin(&self.me, request, view, *ready, now_ms())?;
+        let (write, mut step) = Write::begin(&self.me, request, view, *prepared_term, now_ms())?;
         loop {
             step = match step {
                 Step::AskHeads { peers } => self.hear(&write, &peers).await,
@@ -101,16 +102,16 @@ impl Writer {
                 Step::Append => break,
             };
         }
-        *ready = Some(write.term());
+        *prepared_term = Some(write.term());
         let write = Arc::new(write);
         let document = self.append(&write).await?;
-        let written = self.push(&write, &document).await;
-        let (documents, settled) = (Arc::clone(&self.documents), written.clone());
-        let settled = offload(move || write.settle_origin(&documents, &settled));
-        if let Some(Err(error)) = settled.await {
+        let receipt = self.push(&write, &document).await;
+        let (documents, task_receipt) = (Arc::clone(&self.documents), receipt.clone());
+        let commit = offload(move || write.settle_origin(&documents, &task_receipt));
+        if let Some(Err(error)) = commit.await {
             tracing::error!(%error, "failed to persist the fleet identity");
         }
-        Ok(written)
+        Ok(receipt)
     }
 
     /// Asks the live peers to promise `term` to this node, and returns as soon as a quorum has or cannot.
@@ -119,8 +120,8 @@ impl Writer {
         if view.leadership.role != Role::Leader(term) || !view.has_majority() {
             return false;
         }
-        let (documents, me) = (Arc::clone(&self.documents), self.me.clone());
-        let start = move || TermVote::start(&me, &view, term, live_peers(&view), &documents);
+        let (documents, local_id) = (Arc::clone(&self.documents), self.me.clone());
+        let start = move || TermVote::start(&local_id, &view, term, live_peers(&view), &documents);
         let mut vote = match offload(start).await {
             Some(Ok(vote)) => vote,
             Some(Err(Refusal::LaterTerm(later))) => {
@@ -147,23 +148,24 @@ impl Writer {
         vote.outcome() == Some(true)
     }
 
-    /// Waits for the writes that are under way; no other begins until what is returned is dropped.
+    /// Waits for the writes in progress, and blocks new writes until the guards are dropped.
     pub(crate) async fn hold(&self) -> Vec<MutexGuard<'_, Option<Term>>> {
         join_all(self.ready.iter().map(Mutex::lock)).await
     }
 
-    /// Which nodes have stored `stamp`: those that acknowledged it here, and live ones that say it is their newest.
-    pub(crate) fn holding(&self, kind: DocumentKind, stamp: Stamp) -> Holding {
+    /// Returns the replication status of a revision, based on acknowledgements to this leader and on the heads of live
+    /// members.
+    pub(crate) fn holding(&self, kind: DocumentKind, revision_id: Stamp) -> Holding {
         let view = self.view();
-        let mut newest: BTreeSet<NodeId> = view.holders(kind, stamp).cloned().collect();
-        if self.documents.newest(kind).map(|newest| newest.stamp()) == Some(stamp) {
+        let mut newest: BTreeSet<NodeId> = view.holders(kind, revision_id).cloned().collect();
+        if self.documents.newest(kind).map(|newest| newest.stamp()) == Some(revision_id) {
             newest.insert(self.me.clone());
         }
         let acknowledged = self.acknowledged.lock();
-        let acknowledged = acknowledged.get(&kind).filter(|(last, _)| *last == stamp);
-        let by = acknowledged.iter().flat_map(|(_, by)| by);
-        let by = by.filter(|id| view.member(id).is_some()).cloned();
-        holding(&view, &by.collect(), &newest)
+        let acknowledged = acknowledged.get(&kind).filter(|(last, _)| *last == revision_id);
+        let nodes = acknowledged.iter().flat_map(|(_, nodes)| nodes);
+        let nodes = nodes.filter(|id| view.member(id).is_some()).cloned();
+        holding(&view, &nodes.collect(), &newest)
     }
 
     fn view(&self) -> Arc<View> {
@@ -174,24 +176,25 @@ impl Writer {
         Some(Peer::new(self.links.channel(id)?, self.push_deadline))
     }
 
-    /// Asks `peers` for their heads, and again while too few can answer yet: those that have just started soon do.
+    /// Requests the heads of `peers`. Retries while the quorum depends on peers that are temporarily unavailable, such
+    /// as starting nodes.
     async fn hear(&self, write: &Write, peers: &[NodeId]) -> Step {
-        let until = Instant::now() + self.push_deadline;
+        let deadline = Instant::now() + self.push_deadline;
         loop {
-            let answers = self.ask_heads(peers, write.term()).await;
-            let step = write.heard(&self.documents, &answers);
-            let lacks_majority = matches!(
+            let responses = self.ask_heads(peers, write.term()).await;
+            let step = write.heard(&self.documents, &responses);
+            let lacks_quorum = matches!(
                 step,
                 Step::Refuse {
                     error: WriteError::NoMajority { .. },
                     ..
                 }
             );
-            let mut errors = answers
+            let mut errors = responses
                 .iter()
-                .filter_map(|(_, answer)| answer.as_ref().err());
-            let may_soon = errors.any(|error| matches!(error, AskError::Unavailable(_)));
-            if !lacks_majority || !may_soon || Instant::now() >= until {
+                .filter_map(|(_, response)| response.as_ref().err());
+            let is_transient = errors.any(|error| matches!(error, AskError::Unavailable(_)));
+            if !lacks_quorum || !is_transient || Instant::now() >= deadline {
                 return step;
             }
             tokio::time::sleep(ASK_AGAIN).await;
@@ -199,11 +202,11 @@ impl Writer {
     }
 
     async fn ask_heads(&self, peers: &[NodeId], term: Term) -> Vec<(NodeId, Answer)> {
-        let asked = peers.iter().filter_map(|id| {
+        let requests = peers.iter().filter_map(|id| {
             let mut peer = self.peer(id)?;
             Some(async move { (id.clone(), peer.heads(term).await) })
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 
     async fn fetch(&self, from: &NodeId, kind: DocumentKind) -> Result<(), RepairError> {
@@ -221,9 +224,9 @@ impl Writer {
     async fn append(&self, write: &Arc<Write>) -> Result<Arc<Document>, WriteError> {
         let (documents, write) = (Arc::clone(&self.documents), Arc::clone(write));
         let view = self.view.clone();
-        let lot = rand::random();
+        let entropy = rand::random();
         let still_leads = move |term| view.borrow().leadership.role == Role::Leader(term);
-        let appended = offload(move || write.append(&documents, lot, still_leads));
+        let appended = offload(move || write.append(&documents, entropy, still_leads));
         appended.await.ok_or(WriteError::Stopping)?
     }
 
@@ -238,13 +241,13 @@ impl Writer {
             .filter_map(|id| {
                 let (peer, document) = (self.peer(&id)?, Arc::clone(document));
                 let push = Push::new(Arc::clone(&ancestry));
-                let by = (write.term(), self.documents.origin());
-                Some(async move { (push_to(peer, &id, by, &document, push).await, id) })
+                let leader = (write.term(), self.documents.origin());
+                Some(async move { (push_to(peer, &id, leader, &document, push).await, id) })
             })
             .collect();
         let mut stored = Vec::new();
-        while let Some((pushed, id)) = pushes.next().await {
-            match pushed {
+        while let Some((status, id)) = pushes.next().await {
+            match status {
                 Pushed::Stored => stored.push(id),
                 Pushed::NotStored {
                     learned: Some(later),
@@ -252,31 +255,31 @@ impl Writer {
                 Pushed::NotStored { learned: None } | Pushed::Again => {}
             }
         }
-        let written = write.pushed(document, &view, stored);
+        let receipt = write.pushed(document, &view, stored);
         self.acknowledged.lock().insert(
             document.kind(),
-            (document.stamp(), written.stored_by.clone()),
+            (document.stamp(), receipt.stored_by.clone()),
         );
-        written
+        receipt
     }
 }
 
 async fn push_to(
     mut peer: Peer,
     id: &NodeId,
-    by: (Term, Option<Origin>),
+    leader: (Term, Option<Origin>),
     document: &Document,
     mut push: Push,
 ) -> Pushed {
     loop {
-        let answer = peer.store(by, document, push.ancestry()).await;
-        match push.answered(&answer) {
+        let response = peer.store(leader, document, push.ancestry()).await;
+        match push.answered(&response) {
             Pushed::Again => {}
-            pushed => {
-                if pushed != Pushed::Stored {
-                    tracing::warn!(node = %id, stamp = %document.stamp(), ?answer, "peer did not store the pushed revision");
+            status => {
+                if status != Pushed::Stored {
+                    tracing::warn!(node = %id, stamp = %document.stamp(), answer = ?response, "peer did not store the pushed revision");
                 }
-                return pushed;
+                return status;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What the fleet writes, and what becomes of it when nodes are away.
+//! Tests of document replication, including node failures and partitions.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use crate::support::{Fleet, Node, write_spec};
 async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
     let fleet = Fleet::of(3).await;
     let leader = fleet.agreed_leader().await;
-    let written = leader.cluster.write(write_spec("one", Expect::Absent));
-    let written = written.await.unwrap();
-    assert!(written.committed, "{written:?}");
-    assert_eq!(written.stored_by.len(), 3);
-    assert_eq!(written.header.stamp.digest, Digest::of(b"one"));
+    let receipt = leader.cluster.write(write_spec("one", Expect::Absent));
+    let receipt = receipt.await.unwrap();
+    assert!(receipt.committed, "{receipt:?}");
+    assert_eq!(receipt.stored_by.len(), 3);
+    assert_eq!(receipt.header.stamp.digest, Digest::of(b"one"));
     for node in fleet.nodes() {
         node.until_spec_is("one").await;
     }
 
-    // A follower names the leader to write to, and has a channel there.
+    // A follower's error names the leader, and the follower has a channel to it.
     let follower = fleet.nodes().find(|node| node.id != leader.id).unwrap();
     let error = follower.refusal().await;
     let WriteError::NotLeader {
@@ -35,12 +35,12 @@ async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_expects_something_else_changes_nothing() {
+async fn failed_precondition_changes_nothing() {
     let fleet = Fleet::of(1).await;
     let leader = fleet.agreed_leader().await;
-    let absent = async |body| leader.cluster.write(write_spec(body, Expect::Absent)).await;
-    let first = absent("one").await.unwrap();
-    let error = absent("two").await.unwrap_err();
+    let create = async |body| leader.cluster.write(write_spec(body, Expect::Absent)).await;
+    let first = create("one").await.unwrap();
+    let error = create("two").await.unwrap_err();
     assert!(matches!(error, WriteError::Unexpected { .. }), "{error}");
     let revision = first.header.stamp.revision;
     let second = leader.write_after(revision, "two").await;
@@ -50,16 +50,16 @@ async fn a_write_that_expects_something_else_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_catches_up_with_all_of_the_history() {
+async fn restarted_node_fetches_the_whole_history() {
     let mut fleet = Fleet::of(3).await;
-    let (leader, others) = fleet.leader_and_others().await;
-    let away = &others[0];
-    fleet.kill(away).await;
+    let (leader, followers) = fleet.leader_and_others().await;
+    let offline = &followers[0];
+    fleet.kill(offline).await;
     for number in 0..30 {
         fleet.node(&leader).write(&format!("number {number}")).await;
     }
-    fleet.start(away).await;
-    let node = fleet.node(away);
+    fleet.start(offline).await;
+    let node = fleet.node(offline);
     node.until_spec_is("number 29").await;
     node.until("the history is backfilled", |node| {
         node.cluster.history(DocumentKind::Spec).unwrap().len() == 30
@@ -69,13 +69,13 @@ async fn a_node_that_was_away_catches_up_with_all_of_the_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_written_unless_forced() {
+async fn write_without_quorum_requires_force() {
     let mut fleet = Fleet::of(3).await;
-    let (leader, others) = fleet.leader_and_others().await;
-    fleet.node(&others[0]).cluster.shutdown().await;
+    let (leader, followers) = fleet.leader_and_others().await;
+    fleet.node(&followers[0]).cluster.shutdown().await;
     fleet.leave_alone(&leader).await;
-    let last = fleet.node(&leader);
-    let error = last.refusal().await;
+    let survivor = fleet.node(&leader);
+    let error = survivor.refusal().await;
     let WriteError::NoMajority {
         live: 1,
         known: 3,
@@ -85,49 +85,49 @@ async fn without_a_majority_nothing_is_written_unless_forced() {
         panic!("{error}")
     };
     let names: Vec<_> = missing.iter().map(|absent| absent.name.clone()).collect();
-    assert_eq!(names, [others[0].to_string(), others[1].to_string()]);
+    assert_eq!(names, [followers[0].to_string(), followers[1].to_string()]);
     assert_eq!(missing[0].reason, "it has left");
     for absent in missing {
-        let unseen_for = absent.unseen_for.unwrap();
-        assert!(unseen_for < Duration::from_secs(60), "{absent}");
+        let elapsed = absent.unseen_for.unwrap();
+        assert!(elapsed < Duration::from_secs(60), "{absent}");
     }
-    let written = last.cluster.write(forced("forced")).await.unwrap();
-    assert!(!written.committed);
-    assert_eq!(written.stored_by, std::slice::from_ref(&leader));
+    let receipt = survivor.cluster.write(forced("forced")).await.unwrap();
+    assert!(!receipt.committed);
+    assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // Asked again, it is no more than that. Who comes back and fetches it makes it no more certain, as long as somebody else
-    // may know of another leader's write; that all have it does.
-    let newest = last.newest(DocumentKind::Spec).unwrap();
-    let stamp = newest.stamp();
-    let moment = Duration::from_millis(50);
-    let held = |cluster: &Cluster, patience| {
+    // The revision stays uncommitted. A returning node that fetches it does not change that while a third node might
+    // know another leader's write; only a copy on every node would.
+    let newest = survivor.newest(DocumentKind::Spec).unwrap();
+    let revision_id = newest.stamp();
+    let short_wait = Duration::from_millis(50);
+    let status_of = |cluster: &Cluster, max_wait| {
         let cluster = cluster.clone();
-        async move { cluster.holding(DocumentKind::Spec, stamp, patience).await }
+        async move { cluster.holding(DocumentKind::Spec, revision_id, max_wait).await }
     };
-    let holding = held(&last.cluster, moment).await;
+    let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!(
-        (holding.nodes, holding.known, holding.is_committed),
+        (status.nodes, status.known, status.is_committed),
         (vec![leader.clone()], 3, false)
     );
-    fleet.start(&others[0]).await;
-    let last = fleet.node(&leader);
-    last.until("a second node has fetched the revision", |node| {
-        node.view().holders(DocumentKind::Spec, stamp).count() == 2
+    fleet.start(&followers[0]).await;
+    let survivor = fleet.node(&leader);
+    survivor.until("a second node has fetched the revision", |node| {
+        node.view().holders(DocumentKind::Spec, revision_id).count() == 2
     })
     .await;
-    let holding = held(&last.cluster, moment).await;
-    assert_eq!((holding.nodes.len(), holding.is_committed), (2, false));
-    // Written again it is certain, and the one before it with it.
-    let confirmed = last.cluster.confirm(&newest, "ada", moment).await;
+    let status = status_of(&survivor.cluster, short_wait).await;
+    assert_eq!((status.nodes.len(), status.is_committed), (2, false));
+    // Rewriting the body commits the new revision, and with it its parent.
+    let confirmed = survivor.cluster.confirm(&newest, "ada", short_wait).await;
     assert!(confirmed.holding.is_committed, "{confirmed:?}");
-    assert_eq!(confirmed.header.parent, Some(stamp));
-    let again = last.newest(DocumentKind::Spec).unwrap();
-    assert_eq!(again.body(), newest.body());
-    let confirmed = last.cluster.confirm(&again, "ada", moment).await;
-    assert_eq!(confirmed.header, *again.header(), "a committed revision is not rewritten");
+    assert_eq!(confirmed.header.parent, Some(revision_id));
+    let rewritten = survivor.newest(DocumentKind::Spec).unwrap();
+    assert_eq!(rewritten.body(), newest.body());
+    let confirmed = survivor.cluster.confirm(&rewritten, "ada", short_wait).await;
+    assert_eq!(confirmed.header, *rewritten.header(), "a committed revision is not rewritten");
 }
 
-/// A write of a spec that needs no majority.
+/// Returns a spec write that needs no quorum.
 fn forced(body: &str) -> WriteRequest {
     WriteRequest {
         force: true,
@@ -135,14 +135,14 @@ fn forced(body: &str) -> WriteRequest {
     }
 }
 
-/// Has the nodes `left` and `right` write one after the other, each while the other is down; then both run.
+/// Makes `left` and `right` each write while the other is down, and leaves both running.
 async fn write_apart(
     fleet: &mut Fleet,
     [left, right]: [&NodeId; 2],
     write: impl Fn(&str) -> WriteRequest,
 ) {
-    let written = fleet.node(left).cluster.write(write("left")).await.unwrap();
-    assert!(!written.committed, "{written:?}");
+    let receipt = fleet.node(left).cluster.write(write("left")).await.unwrap();
+    assert!(!receipt.committed, "{receipt:?}");
     fleet.kill(left).await;
     fleet.start(right).await;
     let other = fleet.node(right);
@@ -152,18 +152,18 @@ async fn write_apart(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_go_on_without_a_majority_and_their_forks_are_no_conflicts() {
+async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
     let mut fleet = Fleet::of(3).await;
-    let (leader, others) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.leader_and_others().await;
     let endpoints = |body: &str| WriteRequest {
         kind: DocumentKind::Endpoints,
         ..write_spec(body, Expect::Any)
     };
-    let written = fleet.node(&leader).cluster.write(endpoints("all")).await;
-    assert!(written.unwrap().committed);
+    let receipt = fleet.node(&leader).cluster.write(endpoints("all")).await;
+    assert!(receipt.unwrap().committed);
     fleet.leave_alone(&leader).await;
-    // The other side never hears of the first write, has one node of three, and goes on as well.
-    let sides = [&leader, &others[0]];
+    // The other side never sees the first write, and also writes with only one of three nodes.
+    let sides = [&leader, &followers[0]];
     write_apart(&mut fleet, sides, endpoints).await;
     for id in sides {
         let node = fleet.node(id);
@@ -177,10 +177,10 @@ async fn endpoints_go_on_without_a_majority_and_their_forks_are_no_conflicts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_sides_that_both_wrote_end_with_one_document_and_one_conflict() {
+async fn divergent_writes_converge_with_one_conflict() {
     let mut fleet = Fleet::of(2).await;
-    let (leader, others) = fleet.leader_and_others().await;
-    let other = &others[0];
+    let (leader, followers) = fleet.leader_and_others().await;
+    let other = &followers[0];
     fleet.node(&leader).write("common").await;
     fleet.node(other).until_spec_is("common").await;
     fleet.leave_alone(&leader).await;
@@ -189,7 +189,7 @@ async fn two_sides_that_both_wrote_end_with_one_document_and_one_conflict() {
     for id in [&leader, other] {
         fleet.node(id).until_spec_is("right").await;
     }
-    // The node that never had it lists it too, and has it when the other is gone and it has been started again.
+    // The node that never held the losing revision also lists it, and keeps it across a restart while its peer is down.
     for id in [&leader, other] {
         fleet.node(id).until_conflict_is("left").await;
     }
@@ -199,21 +199,21 @@ async fn two_sides_that_both_wrote_end_with_one_document_and_one_conflict() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_document_reaches_everyone_and_a_larger_one_is_refused() {
+async fn large_document_replicates_and_oversized_one_is_rejected() {
     let fleet = Fleet::of(2).await;
     let leader = fleet.agreed_leader().await;
-    let written = leader.write(&"x".repeat(8 * 1024 * 1024)).await;
-    assert_eq!(written.stored_by.len(), 2);
+    let receipt = leader.write(&"x".repeat(8 * 1024 * 1024)).await;
+    assert_eq!(receipt.stored_by.len(), 2);
     let too_large = "x".repeat(hafleet_cluster::MAX_BODY_LEN + 1);
-    let written = leader.cluster.write(write_spec(&too_large, Expect::Any));
-    let error = written.await.unwrap_err();
+    let receipt = leader.cluster.write(write_spec(&too_large, Expect::Any));
+    let error = receipt.await.unwrap_err();
     assert!(
         matches!(error, WriteError::TooLarge { what: "body", .. }),
         "{error}"
     );
 }
 
-/// A write of a spec with `texts` beside its body.
+/// Returns a spec write with `texts` attached.
 fn write_with(body: &str, texts: &[&str]) -> WriteRequest {
     let mut request = write_spec(body, Expect::Any);
     for text in texts {
@@ -223,38 +223,38 @@ fn write_with(body: &str, texts: &[&str]) -> WriteRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn texts_beside_a_spec_are_on_every_node_that_has_it() {
+async fn attached_files_replicate_with_the_spec() {
     let mut fleet = Fleet::of(3).await;
-    let (leader, others) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.leader_and_others().await;
     let (map, page) = ("a b\n".repeat(1 << 18), "x".repeat(1 << 20));
-    let away = &others[0];
-    let leading = &fleet.node(&leader).cluster;
-    let written = leading.write(write_with("one", &[&map, &page])).await;
-    let written = written.unwrap();
-    assert_eq!(written.stored_by.len(), 3, "{written:?}");
-    let has = |node: &Node, texts: &[&str]| {
+    let offline = &followers[0];
+    let leader_cluster = &fleet.node(&leader).cluster;
+    let receipt = leader_cluster.write(write_with("one", &[&map, &page])).await;
+    let receipt = receipt.unwrap();
+    assert_eq!(receipt.stored_by.len(), 3, "{receipt:?}");
+    let has_texts = |node: &Node, texts: &[&str]| {
         let newest = node.newest(DocumentKind::Spec).unwrap();
-        let found = |text: &&str| {
-            let found = newest.texts().get(Digest::of(text.as_bytes()));
-            found.is_some_and(|found| **found == **text)
+        let is_attached = |text: &&str| {
+            let attached = newest.texts().get(Digest::of(text.as_bytes()));
+            attached.is_some_and(|attached| **attached == **text)
         };
-        newest.lacking().is_empty() && texts.iter().all(found)
+        newest.lacking().is_empty() && texts.iter().all(is_attached)
     };
     for node in fleet.nodes() {
-        assert!(has(node, &[&map, &page]), "{}", node.id);
+        assert!(has_texts(node, &[&map, &page]), "{}", node.id);
     }
 
-    // One that was away catches up, with what it lacks.
-    fleet.kill(away).await;
-    let leading = &fleet.node(&leader).cluster;
-    let written = leading.write(write_with("two", &[&map, "new"]));
-    written.await.unwrap();
-    fleet.start(away).await;
-    let back = fleet.node(away);
-    back.until_spec_is("two").await;
-    assert!(has(back, &[&map, "new"]));
-    let first = back.cluster.history(DocumentKind::Spec).unwrap();
+    // A node that was down fetches the files that it lacks.
+    fleet.kill(offline).await;
+    let leader_cluster = &fleet.node(&leader).cluster;
+    let receipt = leader_cluster.write(write_with("two", &[&map, "new"]));
+    receipt.await.unwrap();
+    fleet.start(offline).await;
+    let restarted = fleet.node(offline);
+    restarted.until_spec_is("two").await;
+    assert!(has_texts(restarted, &[&map, "new"]));
+    let first = restarted.cluster.history(DocumentKind::Spec).unwrap();
     let first = first.last().unwrap().stamp.revision;
-    let first = back.cluster.revision(DocumentKind::Spec, first).unwrap();
+    let first = restarted.cluster.revision(DocumentKind::Spec, first).unwrap();
     assert_eq!(first.unwrap().lacking(), [], "the older revision has its files too");
 }

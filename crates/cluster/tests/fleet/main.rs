@@ -1,4 +1,5 @@
-//! Whole fleets in one process: real stores, real TLS, real ports on loopback; only time runs faster.
+//! Integration tests that run whole fleets in one process, with real stores, TLS and loopback ports, and shortened
+//! timing.
 
 #![cfg(test)]
 

@@ -1,4 +1,4 @@
-//! Who is there, and who leads.
+//! Tests of membership and leader election.
 
 use std::time::Duration;
 
@@ -8,26 +8,26 @@ use hafleet_model::{DocumentKind, Term};
 use crate::support::Fleet;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_dies_is_replaced_and_the_next_takes_writes() {
+async fn killed_leader_is_replaced_and_writes_continue() {
     let mut fleet = Fleet::of(3).await;
     let leader = fleet.agreed_leader().await;
-    let (old, first) = (leader.id.clone(), leader.write("one").await);
-    fleet.kill(&old).await;
+    let (old_id, first) = (leader.id.clone(), leader.write("one").await);
+    fleet.kill(&old_id).await;
     let next = fleet.agreed_leader().await;
-    assert_ne!(next.id, old);
+    assert_ne!(next.id, old_id);
     let next_id = next.id.clone();
     let first = first.header.stamp.revision;
-    let written = next.write_after(first, "two").await;
+    let receipt = next.write_after(first, "two").await;
     assert!(
-        written.committed,
-        "two of three nodes form a quorum: {written:?}"
+        receipt.committed,
+        "two of three nodes form a quorum: {receipt:?}"
     );
-    assert!(written.header.stamp.revision.term > first.term);
+    assert!(receipt.header.stamp.revision.term > first.term);
 
-    // The old leader comes back, follows, and has the write that it missed.
-    fleet.start(&old).await;
-    let back = fleet.node(&old);
-    back.until_spec_is("two").await;
+    // The old leader returns as a follower and fetches the write that it missed.
+    fleet.start(&old_id).await;
+    let restarted = fleet.node(&old_id);
+    restarted.until_spec_is("two").await;
     let agreed = fleet.agreed_leader().await;
     assert_eq!(
         agreed.id, next_id,
@@ -36,14 +36,14 @@ async fn a_leader_that_dies_is_replaced_and_the_next_takes_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_says_goodbye_is_gone_at_once_and_its_reports_are_seen() {
+async fn reports_and_graceful_shutdown_reach_peers() {
     let fleet = Fleet::of(3).await;
     let leader = fleet.agreed_leader().await;
-    let witness = fleet.nodes().find(|node| node.id != leader.id).unwrap();
+    let observer = fleet.nodes().find(|node| node.id != leader.id).unwrap();
     leader
         .cluster
         .report(|report| report.zone = Some("b".into()));
-    witness
+    observer
         .until("the report has arrived", |node| {
             let view = node.view();
             let member = view.member(&leader.id).unwrap();
@@ -51,13 +51,13 @@ async fn a_node_that_says_goodbye_is_gone_at_once_and_its_reports_are_seen() {
         })
         .await;
     leader.cluster.shutdown().await;
-    witness
+    observer
         .until("the shutdown has been announced", |node| {
-            let left = node.view().member(&leader.id).unwrap().liveness.to_string();
-            left == "dead: it has left"
+            let liveness = node.view().member(&leader.id).unwrap().liveness.to_string();
+            liveness == "dead: it has left"
         })
         .await;
-    witness
+    observer
         .until("another node is the leader", |node| {
             let next = node.view().leadership.leader.clone();
             next.is_some_and(|id| id != leader.id)
@@ -66,28 +66,28 @@ async fn a_node_that_says_goodbye_is_gone_at_once_and_its_reports_are_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_stops_writes_no_more_though_its_successor_is_late() {
+async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
     let fleet = Fleet::of(3).await;
-    let (leader, others) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.leader_and_others().await;
     let leader = fleet.node(&leader);
     leader.write("one").await;
-    let mut still = Vec::new();
-    for other in &others {
-        still.push(fleet.node(other).stand_still().await);
+    let mut freeze_guards = Vec::new();
+    for follower in &followers {
+        freeze_guards.push(fleet.node(follower).stand_still().await);
     }
-    let mut stops = std::pin::pin!(leader.cluster.shutdown());
-    // From its first step on it holds writes back.
-    assert!(futures_util::poll!(&mut stops).is_pending());
-    let ((), refusal) = tokio::join!(stops, leader.refusal());
+    let mut shutdown = std::pin::pin!(leader.cluster.shutdown());
+    // The shutdown blocks writes from its first poll.
+    assert!(futures_util::poll!(&mut shutdown).is_pending());
+    let ((), error) = tokio::join!(shutdown, leader.refusal());
     assert!(
-        matches!(refusal, WriteError::NotLeader { .. }),
-        "{refusal:?}"
+        matches!(error, WriteError::NotLeader { .. }),
+        "{error:?}"
     );
     assert_eq!(leader.newest(DocumentKind::Spec).unwrap().body(), "one");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_becomes_unfit_hands_over() {
+async fn ineligible_leader_is_replaced() {
     let fleet = Fleet::of(3).await;
     let leader = fleet.agreed_leader().await;
     let term = leader.view().leadership.term;
@@ -103,33 +103,33 @@ async fn a_leader_that_becomes_unfit_hands_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_authority_learns_nothing() {
+async fn node_from_another_ca_cannot_join() {
     let fleet = Fleet::of(1).await;
-    let stranger = fleet.stranger().await;
-    stranger
+    let untrusted = fleet.stranger().await;
+    untrusted
         .until("the untrusted node has been rejected", |node| {
-            fleet.nodes().all(|ours| {
-                let link = node.link_to(ours.address);
+            fleet.nodes().all(|member| {
+                let link = node.link_to(member.address);
                 matches!(link, None | Some(LinkState::Unreachable { .. }))
             }) && node.view().leadership.term > Term(0)
         })
         .await;
-    assert_eq!(stranger.view().members.len(), 1);
+    assert_eq!(untrusted.view().members.len(), 1);
     for node in fleet.nodes() {
         assert_eq!(node.view().members.len(), 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_store_is_back_at_once_under_its_id() {
+async fn node_that_lost_its_store_rejoins_with_the_same_id() {
     let mut fleet = Fleet::of(3).await;
     let leader = fleet.agreed_leader().await;
-    let lost = leader.id.clone();
+    let wiped = leader.id.clone();
     leader.write("one").await;
-    fleet.kill(&lost).await;
-    fleet.wipe(&lost);
-    fleet.start(&lost).await;
-    fleet.node(&lost).until_spec_is("one").await;
+    fleet.kill(&wiped).await;
+    fleet.wipe(&wiped);
+    fleet.start(&wiped).await;
+    fleet.node(&wiped).until_spec_is("one").await;
     for node in fleet.nodes() {
         node.until("all nodes are live", |node| node.view().live_count() == 3)
             .await;
@@ -141,26 +141,26 @@ async fn a_node_that_lost_its_store_is_back_at_once_under_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fresh_node_takes_no_writes_before_it_has_met_a_majority_of_its_seeds() {
+async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     let mut fleet = Fleet::planned(3).await;
     let ids = fleet.ids();
     fleet.start(&ids[0]).await;
     let first = fleet.node(&ids[0]);
     first.until_it_leads().await;
     let error = first.refusal().await;
-    let words = error.to_string();
+    let message = error.to_string();
     let WriteError::NoMajority {
         live: 1,
         known: 3,
         missing,
     } = error
     else {
-        panic!("{words}")
+        panic!("{message}")
     };
     assert_eq!(missing.len(), 2);
-    assert!(words.contains("never reached"), "{words}");
+    assert!(message.contains("never reached"), "{message}");
 
-    // Restarted in this state, it has still met nobody.
+    // A restart does not make the node established.
     fleet.restart(&ids[0]).await;
     let first = fleet.node(&ids[0]);
     first.until_it_leads().await;
@@ -171,13 +171,13 @@ async fn a_fresh_node_takes_no_writes_before_it_has_met_a_majority_of_its_seeds(
         node.until("two of three nodes are live", |node| node.view().has_majority())
             .await;
     }
-    let written = fleet.agreed_leader().await.write("one").await;
-    assert!(written.committed, "{written:?}");
-    assert_eq!(written.stored_by, ids[..2]);
+    let receipt = fleet.agreed_leader().await.write("one").await;
+    assert!(receipt.committed, "{receipt:?}");
+    assert_eq!(receipt.stored_by, ids[..2]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_minority_does_not_take_itself_for_the_fleet() {
+async fn restarted_minority_has_no_quorum() {
     let mut fleet = Fleet::of(3).await;
     fleet.agreed_leader().await;
     let ids = fleet.ids();
@@ -189,7 +189,7 @@ async fn a_restarted_minority_does_not_take_itself_for_the_fleet() {
     alone.until_it_leads().await;
     assert_eq!(alone.view().members.len(), 3);
     let error = alone.refusal().await;
-    let is_alone = matches!(
+    let lacks_quorum = matches!(
         error,
         WriteError::NoMajority {
             live: 1,
@@ -197,11 +197,11 @@ async fn a_restarted_minority_does_not_take_itself_for_the_fleet() {
             ..
         }
     );
-    assert!(is_alone, "{error}");
+    assert!(lacks_quorum, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generations_grow_and_the_old_ones_do_not_come_back() {
+async fn each_restart_supersedes_the_previous_generation() {
     let mut fleet = Fleet::of(2).await;
     fleet.agreed_leader().await;
     let ids = fleet.ids();
@@ -211,21 +211,21 @@ async fn generations_grow_and_the_old_ones_do_not_come_back() {
         let next = fleet.node(&ids[1]).generation();
         assert!(next > last, "{next} after {last}");
         last = next;
-        let witness = fleet.node(&ids[0]);
-        witness
+        let observer = fleet.node(&ids[0]);
+        observer
             .until("the new generation is live", |node| {
                 let view = node.view();
                 let member = view.member(&ids[1]).unwrap();
                 member.report.generation == next && member.liveness.is_live()
             })
             .await;
-        assert_eq!(witness.view().members.len(), 2);
+        assert_eq!(observer.view().members.len(), 2);
     }
     fleet.agreed_leader().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_healthy_fleet_refuses_no_gossip() {
+async fn busy_healthy_fleet_rejects_no_gossip() {
     let fleet = Fleet::of(4).await;
     let leader = fleet.agreed_leader().await;
     for number in 0..150 {
@@ -234,8 +234,8 @@ async fn a_busy_healthy_fleet_refuses_no_gossip() {
                 .report(|report| report.zone = Some(format!("z{number}")));
         }
         if number % 10 == 0 {
-            let written = leader.write(&number.to_string()).await;
-            assert_eq!(written.stored_by.len(), 4);
+            let receipt = leader.write(&number.to_string()).await;
+            assert_eq!(receipt.stored_by.len(), 4);
         }
         tokio::time::sleep(Duration::from_millis(3)).await;
     }

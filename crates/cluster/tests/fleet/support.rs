@@ -1,4 +1,4 @@
-//! A fleet in one process.
+//! A harness that runs a fleet in one process.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,10 +15,9 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
-/// Nothing here may take longer.
+/// The timeout for every wait.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A write of the spec.
 pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {
     WriteRequest {
         kind: DocumentKind::Spec,
@@ -31,7 +30,7 @@ pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {
     }
 }
 
-/// A running node. It has a runtime of its own, so that it can end as a process does: all at once.
+/// A running node. It has its own runtime, so that all of its tasks can stop together, as in a process exit.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) address: SocketAddr,
@@ -57,54 +56,53 @@ impl Node {
         member.and_then(|member| member.link.clone())
     }
 
-    pub(crate) async fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let waited = tokio::time::timeout(DEADLINE, async {
+    pub(crate) async fn until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let wait = tokio::time::timeout(DEADLINE, async {
             let mut view = self.cluster.view();
             while !condition(self) {
-                // Documents do not change the view at once, so it is looked at regularly, too.
+                // A document change does not update the view immediately, so the condition is also polled.
                 let _ = tokio::time::timeout(Duration::from_millis(20), view.changed()).await;
             }
         });
         assert!(
-            waited.await.is_ok(),
-            "{}: timed out waiting until {what}: {:#?}",
+            wait.await.is_ok(),
+            "{}: timed out waiting until {description}: {:#?}",
             self.id,
             self.view()
         );
     }
 
-    /// Has it do nothing, with its connections open, until what is returned is dropped.
+    /// Freezes the node with its connections open, until the returned sender is dropped.
     pub(crate) async fn stand_still(&self) -> std::sync::mpsc::Sender<()> {
-        let (goes_on, waits) = std::sync::mpsc::channel();
-        let (stands, seen) = tokio::sync::oneshot::channel();
-        // Its runtime has one thread.
+        let (resume_sender, resume_receiver) = std::sync::mpsc::channel();
+        let (frozen_sender, frozen_receiver) = tokio::sync::oneshot::channel();
+        // The runtime has one worker thread, so blocking it stops every task.
         self.runtime.as_ref().unwrap().spawn(async move {
-            stands.send(()).unwrap();
-            waits.recv()
+            frozen_sender.send(()).unwrap();
+            resume_receiver.recv()
         });
-        seen.await.unwrap();
-        goes_on
+        frozen_receiver.await.unwrap();
+        resume_sender
     }
 
-    /// Writes a spec, whatever was there before.
+    /// Writes a spec unconditionally.
     pub(crate) async fn write(&self, body: &str) -> Written {
-        let written = self.cluster.write(write_spec(body, Expect::Any)).await;
-        written.unwrap()
+        let result = self.cluster.write(write_spec(body, Expect::Any)).await;
+        result.unwrap()
     }
 
-    /// Writes a spec that follows `revision`.
+    /// Writes a spec on the condition that the newest revision is `revision`.
     pub(crate) async fn write_after(&self, revision: Revision, body: &str) -> Written {
         let expect = Expect::Revision(revision);
         self.cluster.write(write_spec(body, expect)).await.unwrap()
     }
 
-    /// Why a write of a spec is refused here.
+    /// Attempts a spec write that must fail, and returns the error.
     pub(crate) async fn refusal(&self) -> WriteError {
-        let written = self.cluster.write(write_spec("x", Expect::Any)).await;
-        written.unwrap_err()
+        let result = self.cluster.write(write_spec("x", Expect::Any)).await;
+        result.unwrap_err()
     }
 
-    /// The newest revision of a document that it has.
     pub(crate) fn newest(&self, kind: DocumentKind) -> Option<Arc<Document>> {
         self.cluster.document(kind).borrow().clone()
     }
@@ -120,9 +118,9 @@ impl Node {
             let [conflict] = conflicts.as_ref() else {
                 return false;
             };
-            let stamp = conflict.header.stamp;
-            let lost = node.cluster.stamped(DocumentKind::Spec, stamp).unwrap();
-            lost.unwrap().body() == body
+            let revision_id = conflict.header.stamp;
+            let document = node.cluster.stamped(DocumentKind::Spec, revision_id).unwrap();
+            document.unwrap().body() == body
         })
         .await;
     }
@@ -144,14 +142,14 @@ impl Drop for Node {
     }
 }
 
-/// What outlives a node's process.
+/// The state that survives a node's restart.
 struct Home {
     directory: TempDir,
     address: SocketAddr,
     credentials: Arc<Credentials>,
 }
 
-/// Nodes of one fleet, some of them running.
+/// A set of nodes, each of which may be running or stopped.
 pub(crate) struct Fleet {
     authority: Authority,
     homes: BTreeMap<NodeId, Home>,
@@ -160,7 +158,7 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `count` nodes that all have each other as seeds, and that move ten times as fast as in production.
+    /// Starts `count` nodes that use each other as seeds, with timing ten times as fast as in production.
     pub(crate) async fn of(count: usize) -> Self {
         let timing = Timing {
             settle_refused: Duration::from_millis(300),
@@ -173,16 +171,16 @@ impl Fleet {
         fleet
     }
 
-    /// `count` nodes that all have each other as seeds, none of them started yet.
+    /// Prepares `count` nodes that use each other as seeds, without starting them.
     pub(crate) async fn planned(count: usize) -> Self {
         let timing = Timing::from_interval(Duration::from_millis(100));
         Self::prepare(count, timing).await.0
     }
 
     async fn prepare(count: usize, timing: Timing) -> (Self, Vec<(NodeId, TcpListener)>) {
-        let authority = Authority::create(FleetName::new("test").unwrap()).unwrap();
+        let ca = Authority::create(FleetName::new("test").unwrap()).unwrap();
         let mut fleet = Self {
-            authority,
+            authority: ca,
             homes: BTreeMap::new(),
             running: BTreeMap::new(),
             timing,
@@ -191,19 +189,19 @@ impl Fleet {
         for number in 1..=count {
             let id = NodeId::new(format!("lb{number}")).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let home = fleet.home(&fleet.authority, &id, listener.local_addr().unwrap());
-            fleet.homes.insert(id.clone(), home);
+            let machine = fleet.home(&fleet.authority, &id, listener.local_addr().unwrap());
+            fleet.homes.insert(id.clone(), machine);
             listeners.push((id, listener));
         }
         (fleet, listeners)
     }
 
-    fn home(&self, authority: &Authority, id: &NodeId, address: SocketAddr) -> Home {
-        let issued = authority
+    fn home(&self, ca: &Authority, id: &NodeId, address: SocketAddr) -> Home {
+        let issued = ca
             .issue(&IssueRequest::node(id.clone(), vec![address.ip()]))
             .unwrap();
         let pem = [
-            authority.certificate_pem(),
+            ca.certificate_pem(),
             &issued.certificate_pem,
             &issued.key_pem,
         ]
@@ -218,34 +216,33 @@ impl Fleet {
     }
 
     async fn start_on(&mut self, id: &NodeId, listener: TcpListener) {
-        let home = self.homes.get(id).unwrap();
+        let machine = self.homes.get(id).unwrap();
         let seeds = self
             .homes
             .values()
-            .map(|home| home.address.to_string())
+            .map(|machine| machine.address.to_string())
             .collect();
-        let node = start_node(id, home, seeds, listener, self.timing).await;
+        let node = start_node(id, machine, seeds, listener, self.timing).await;
         self.running.insert(id.clone(), node);
     }
 
-    /// Starts a node that was killed, on the address that it had.
+    /// Starts a stopped node at its assigned address.
     pub(crate) async fn start(&mut self, id: &NodeId) {
         let address = self.homes.get(id).unwrap().address;
         let listener = bind_again(address).await;
         self.start_on(id, listener).await;
     }
 
-    /// Kills a node, and starts it again.
     pub(crate) async fn restart(&mut self, id: &NodeId) {
         self.kill(id).await;
         self.start(id).await;
     }
 
-    /// Ends a node as `kill -9` would: connections and port close, and nobody is told.
+    /// Stops a node as `kill -9` would: its connections and port close without an announcement.
     pub(crate) async fn kill(&mut self, id: &NodeId) {
         let node = self.running.remove(id).unwrap();
         drop(node);
-        // Its store is free again when its last task has ended.
+        // The store can be reopened once the node's last task has exited.
         let path = self.homes[id].directory.path().join("state.redb");
         let closed = tokio::time::timeout(DEADLINE, async {
             while Store::open(&path).is_err() {
@@ -255,31 +252,31 @@ impl Fleet {
         assert!(closed.await.is_ok(), "{id} did not release its store");
     }
 
-    /// Takes its store from a node that was killed.
+    /// Deletes the store of a stopped node.
     pub(crate) fn wipe(&mut self, id: &NodeId) {
         self.homes.get_mut(id).unwrap().directory = tempfile::tempdir().unwrap();
     }
 
-    /// Who leads, and the other running nodes.
+    /// Returns the agreed leader and the other running nodes.
     pub(crate) async fn leader_and_others(&self) -> (NodeId, Vec<NodeId>) {
         let leader = self.agreed_leader().await.id.clone();
         let others = self.running.keys().filter(|id| **id != leader);
         (leader.clone(), others.cloned().collect())
     }
 
-    /// Ends all nodes but `last`, and waits until it has seen that.
-    pub(crate) async fn leave_alone(&mut self, last: &NodeId) {
+    /// Kills all nodes except `survivor`, and waits until it has detected that.
+    pub(crate) async fn leave_alone(&mut self, survivor: &NodeId) {
         for id in self.ids() {
-            if id != *last && self.running.contains_key(&id) {
+            if id != *survivor && self.running.contains_key(&id) {
                 self.kill(&id).await;
             }
         }
         let is_alone = |node: &Node| node.view().live_count() == 1;
-        let last = self.node(last);
-        last.until("the other nodes are reported dead", is_alone).await;
+        let survivor = self.node(survivor);
+        survivor.until("the other nodes are reported dead", is_alone).await;
     }
 
-    /// All nodes, running or not.
+    /// Returns the IDs of all nodes, including stopped ones.
     pub(crate) fn ids(&self) -> Vec<NodeId> {
         self.homes.keys().cloned().collect()
     }
@@ -292,7 +289,7 @@ impl Fleet {
         self.running.get(id).unwrap()
     }
 
-    /// Waits until all running nodes name the same leader, and it agrees.
+    /// Waits until all running nodes, including the leader itself, agree on the leader.
     pub(crate) async fn agreed_leader(&self) -> &Node {
         let agreed = tokio::time::timeout(DEADLINE, async {
             loop {
@@ -312,27 +309,27 @@ impl Fleet {
     }
 
     fn leader(&self) -> Option<&Node> {
-        let mut named = self.nodes().map(|node| node.view().leadership.clone());
-        let first = named.next()?;
-        let is_agreed = named.all(|other| other.leader == first.leader && other.term == first.term);
+        let mut statuses = self.nodes().map(|node| node.view().leadership.clone());
+        let first = statuses.next()?;
+        let is_agreed = statuses.all(|other| other.leader == first.leader && other.term == first.term);
         let leader = self
             .running
             .get(first.leader.as_ref().filter(|_| is_agreed)?)?;
         matches!(leader.view().leadership.role, Role::Leader(_)).then_some(leader)
     }
 
-    /// A node of the same fleet's name with this fleet as seeds, certified by another authority.
+    /// Starts a node with the same fleet name and seeds, but with a certificate from another CA.
     pub(crate) async fn stranger(&self) -> Node {
-        let other = Authority::create(FleetName::new("test").unwrap()).unwrap();
+        let other_ca = Authority::create(FleetName::new("test").unwrap()).unwrap();
         let id = NodeId::new("stranger").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let home = self.home(&other, &id, listener.local_addr().unwrap());
+        let machine = self.home(&other_ca, &id, listener.local_addr().unwrap());
         let seeds = self
             .homes
             .values()
-            .map(|home| home.address.to_string())
+            .map(|machine| machine.address.to_string())
             .collect();
-        start_node(&id, &home, seeds, listener, self.timing).await
+        start_node(&id, &machine, seeds, listener, self.timing).await
     }
 }
 
@@ -350,7 +347,7 @@ async fn bind_again(address: SocketAddr) -> TcpListener {
 
 async fn start_node(
     id: &NodeId,
-    home: &Home,
+    machine: &Home,
     seeds: Vec<String>,
     listener: TcpListener,
     timing: Timing,
@@ -358,15 +355,15 @@ async fn start_node(
     let config = ClusterConfig {
         seeds,
         timing,
-        ..ClusterConfig::new(FleetName::new("test").unwrap(), id.clone(), home.address)
+        ..ClusterConfig::new(FleetName::new("test").unwrap(), id.clone(), machine.address)
     };
-    let store = Store::open(home.directory.path().join("state.redb")).unwrap();
+    let store = Store::open(machine.directory.path().join("state.redb")).unwrap();
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let credentials = Arc::clone(&home.credentials);
+    let credentials = Arc::clone(&machine.credentials);
     let listener = listener.into_std().unwrap();
     let started = runtime.spawn(async move {
         let listener = TcpListener::from_std(listener).unwrap();
@@ -378,7 +375,7 @@ async fn start_node(
     let cluster = started.await.unwrap();
     Node {
         id: id.clone(),
-        address: home.address,
+        address: machine.address,
         cluster,
         runtime: Some(runtime),
     }
