@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "the directory of a build is the builder's own"
+    reason = "only the build writes to its output directory"
 )]
 
 use std::error::Error;

@@ -138,7 +138,7 @@ impl Answer {
         }
         for missing in &self.missing {
             text = format!(
-                "{text}\n{}: no answer: {}",
+                "{text}\n{}: no response: {}",
                 missing.node_id,
                 plain(&missing.reason)
             );

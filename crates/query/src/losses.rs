@@ -26,7 +26,7 @@ pub fn last_servers(taken: &[ServerPath], answer: Value) -> Vec<String> {
     let serving: Vec<_> = serde_json::from_value(answer).unwrap_or_default();
     let emptied = emptied(taken, &serving).into_iter();
     emptied
-        .map(|backend| format!("the last server of {backend} that serves"))
+        .map(|backend| format!("the last available server of {backend}"))
         .collect()
 }
 

@@ -174,7 +174,7 @@ impl Overview {
                 missing.map(|missing| format!(" ({}: {})", missing.node_id, missing.reason));
             format!("{words}{}", reason.unwrap_or_default())
         })?;
-        let nodes = nodes(value).ok_or("the agent answers in a form that is not known here")?;
+        let nodes = nodes(value).ok_or("the agent's response has an unknown format")?;
         Ok(Self {
             nodes,
             missing: evaluation.missing,
@@ -359,12 +359,12 @@ mod tests {
             assert!(of(value).is_err());
         }
         let nobody = Evaluation {
-            outcome: Err("1 of 1 load balancers did not answer: n1".into()),
+            outcome: Err("1 of 1 load balancers did not respond: n1".into()),
             asked: 1,
             missing: Vec::new(),
         };
         let words = Overview::of(nobody).unwrap_err();
-        assert!(words.contains("did not answer"));
+        assert!(words.contains("did not respond"));
     }
 
     #[test]

@@ -238,7 +238,7 @@ impl Asked {
         let mut missing = self.missing;
         missing.extend(old.into_iter().map(|part| Missing {
             reason: format!(
-                "its data is {} s old, and --max-age is {} s",
+                "the data is {} s old, which exceeds --max-age ({} s)",
                 part.age.as_secs(),
                 limit.as_secs_f64()
             ),
@@ -257,10 +257,10 @@ impl Asked {
         if self.parts.is_empty() {
             return Some(match self.missing.first() {
                 Some(first) => format!(
-                    "no load balancer answered; {}: {}",
+                    "no load balancer responded; {}: {}",
                     first.node_id, first.reason
                 ),
-                None => "there is no load balancer to ask".to_owned(),
+                None => "there are no load balancers to query".to_owned(),
             });
         }
         let missing = u32::try_from(self.missing.len()).unwrap_or(u32::MAX);
@@ -281,7 +281,7 @@ impl Asked {
             String::new()
         };
         Some(format!(
-            "{missing} of {all} load balancers did not answer: {}{more}",
+            "{missing} of {all} load balancers did not respond: {}{more}",
             named.join(", ")
         ))
     }

@@ -13,7 +13,7 @@ pub(crate) fn suggestion(wrong: &str, known: &[&str], are: &str) -> String {
         Some(name) if distance(&name) <= (wrong.len() / 2).min(2) => {
             format!("did you mean {name}?")
         }
-        _ if known.len() <= 20 => format!("there are {}", known.join(", ")),
+        _ if known.len() <= 20 => format!("expected one of {}", known.join(", ")),
         _ => are.to_owned(),
     }
 }

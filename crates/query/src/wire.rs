@@ -8,7 +8,7 @@ use crate::{Evaluation, ProcessInfo, v1};
 
 /// A message of another agent that is not what it should be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the other agent's answer has no usable {field}")]
+#[error("the other agent's response has an invalid {field} field")]
 pub struct BadAnswer {
     field: &'static str,
 }

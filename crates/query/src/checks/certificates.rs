@@ -41,12 +41,12 @@ pub(super) fn answer(asked: &Asked, check: &CertificatesCheck) -> Answer {
     let [warn, _] = limits;
     let limit_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
     if known == 0 && !asked.parts.is_empty() {
-        return Answer::unknown("", "nobody has a certificate, or could tell of one");
+        return Answer::unknown("", "no node reported a certificate");
     }
     let summary = match verdicts.len() {
-        0 if by_life => format!("none of {} ends soon", counted(known, "certificate")),
+        0 if by_life => format!("none of {} expires soon", counted(known, "certificate")),
         0 => format!(
-            "{} last more than {limit_days} days",
+            "{} valid for more than {limit_days} days",
             counted(known, "certificate")
         ),
         ending => {
@@ -58,7 +58,7 @@ pub(super) fn answer(asked: &Asked, check: &CertificatesCheck) -> Answer {
                 })
                 .map(|verdict| format!("; {}: {}", verdict.node_id, verdict.words));
             format!(
-                "{ending} of {} need a look{}",
+                "{ending} of {} need attention{}",
                 counted(known, "certificate"),
                 soonest.unwrap_or_default()
             )
@@ -110,22 +110,22 @@ fn judge(
     if end <= now {
         (
             Standing::Critical,
-            format!("certificate {name} ended at {end}"),
+            format!("certificate {name} expired at {end}"),
         )
     } else if ends_within(crit) {
         (
             Standing::Critical,
-            format!("certificate {name} ends in {days}, at {end}"),
+            format!("certificate {name} expires in {days}, at {end}"),
         )
     } else if ends_within(warn) {
         (
             Standing::Warning,
-            format!("certificate {name} ends in {days}, at {end}"),
+            format!("certificate {name} expires in {days}, at {end}"),
         )
     } else {
         (
             Standing::Ok,
-            format!("certificate {name} ends in {days}, at {end}"),
+            format!("certificate {name} expires in {days}, at {end}"),
         )
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn answer(asked: &Asked, check: &ConnectionsCheck) -> Answer {
         let all = counted(current(part), "connection");
         let words = match part.message.old_connections {
             0 => all,
-            old => format!("{all}, {old} of them of old processes"),
+            old => format!("{all}, including {old} on old processes"),
         };
         part.verdict((Standing::Ok, words))
     });

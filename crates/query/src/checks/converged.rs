@@ -8,7 +8,7 @@ use crate::v1::NodePart;
 pub(super) fn answer(asked: &Asked) -> Answer {
     let newest = &asked.newest_revision;
     if newest.is_empty() {
-        return Answer::unknown("", "nobody has a spec yet");
+        return Answer::unknown("", "no node has a spec yet");
     }
     let verdicts: Vec<_> = asked
         .parts
@@ -18,9 +18,9 @@ pub(super) fn answer(asked: &Asked) -> Answer {
     let done = of_standing(&verdicts, Standing::Ok);
     let all = verdicts.len();
     let summary = if done == all {
-        format!("{} run {newest}", counted(all as u64, "load balancer"))
+        format!("revision {newest} is running on {}", counted(all as u64, "load balancer"))
     } else {
-        format!("{done} of {all} load balancers run {newest}")
+        format!("revision {newest} is running on {done} of {all} load balancers")
     };
     let figure = Datum {
         max: Some(i64::try_from(all).unwrap_or(i64::MAX)),
@@ -34,12 +34,12 @@ fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, St
         return (Standing::Critical, node.apply_error.clone());
     }
     if node.tries {
-        let words = "it tries another spec, which `hafleet rollout` shows";
+        let words = "running a canary spec; see `hafleet rollout`";
         return (Standing::Warning, words.to_owned());
     }
     let or_none = |revision: &str| {
         if revision.is_empty() {
-            "nothing".to_owned()
+            "no spec".to_owned()
         } else {
             revision.to_owned()
         }
@@ -48,7 +48,7 @@ fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, St
         let runs = or_none(&node.applied_revision);
         return (
             Standing::Warning,
-            format!("it runs {runs}, and {newest} is the newest"),
+            format!("running {runs}; the latest is {newest}"),
         );
     }
     let has_others =
@@ -57,8 +57,8 @@ fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, St
         let has = &node.applied_endpoints;
         return (
             Standing::Warning,
-            format!("it has endpoints {has}, and {newest_endpoints} are the newest"),
+            format!("running endpoints {has}; the latest are {newest_endpoints}"),
         );
     }
-    (Standing::Ok, format!("it runs {newest}"))
+    (Standing::Ok, format!("running {newest}"))
 }

@@ -42,9 +42,9 @@ fn of_problems(problems: Vec<Problem>) -> Answer {
     };
     let (critical, warnings) = (of(Level::Critical), of(Level::Warning));
     let summary = match (critical, warnings) {
-        (0, 0) => "all is well".to_owned(),
-        (0, warnings) => format!("{} to look at", counted(warnings, "problem")),
-        (critical, _) => format!("clients notice {}", counted(critical, "problem")),
+        (0, 0) => "no problems".to_owned(),
+        (0, warnings) => format!("{}, no client impact", counted(warnings, "warning")),
+        (critical, _) => format!("{} affecting clients", counted(critical, "critical problem")),
     };
     let worst = problems.iter().map(|problem| problem.level.standing());
     let standing = worst.fold(Standing::Ok, Standing::and);

@@ -9,7 +9,7 @@ use crate::tally::{Tally, count, total};
 pub(super) fn answer(asked: &Asked, servers: &[String]) -> Answer {
     let named = servers.join(", ");
     if asked.lacks_backends() {
-        return Answer::unknown("", format!("no load balancer has a server {named}"));
+        return Answer::unknown("", format!("no load balancer has a server named {named}"));
     }
     let verdicts: Vec<_> = asked.parts.iter().flat_map(verdicts).collect();
     let of = |standing| {
@@ -29,12 +29,12 @@ pub(super) fn answer(asked: &Asked, servers: &[String]) -> Answer {
         )
     } else if !of(Standing::Unknown).is_empty() {
         format!(
-            "nobody knows whether {} survives a restart of {named}",
+            "cannot determine whether {} survives a restart of {named}",
             of(Standing::Unknown).join(", ")
         )
     } else if !of(Standing::Warning).is_empty() {
         format!(
-            "restarting {named} leaves {} to backups",
+            "restarting {named} leaves only backup servers in {}",
             of(Standing::Warning).join(", ")
         )
     } else {
@@ -55,7 +55,7 @@ pub(super) fn answer(asked: &Asked, servers: &[String]) -> Answer {
 
 fn verdicts(part: &Part) -> Vec<Verdict> {
     if part.message.tallies.is_empty() {
-        return vec![part.verdict((Standing::Ok, "it does not have them".to_owned()))];
+        return vec![part.verdict((Standing::Ok, "has none of these servers".to_owned()))];
     }
     let tallies = part.message.tallies.iter();
     tallies.map(|tally| part.verdict(judge(tally))).collect()
@@ -94,16 +94,16 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
         return (
             Standing::Unknown,
             format!(
-                "{change}, and nobody checks {}",
-                counted(unchecked, "other")
+                "{change}, and {} without health checks",
+                counted(unchecked, "other server")
             ),
         );
     }
     let shaky = match shaky {
         0 => String::new(),
         shaky => format!(
-            ", and the checks of {} are failing",
-            counted(shaky, "other")
+            ", and {} with failing health checks",
+            counted(shaky, "other server")
         ),
     };
     (Standing::Critical, format!("{change}{shaky}"))

@@ -120,18 +120,18 @@ fn on_backend(
         known.dedup();
         let known: Vec<_> = known.into_iter().map(String::as_str).collect();
         let has = match known.is_empty() {
-            true => "there is none at all".to_owned(),
-            false => suggestion(backend, &known, "`hafleet servers` lists them"),
+            true => "there are no backends".to_owned(),
+            false => suggestion(backend, &known, "run `hafleet servers` to list the backends"),
         };
         return Err(Box::new(Answer::unknown(
             "",
-            format!("there is no backend {backend:?}; {has}"),
+            format!("unknown backend {backend:?}; {has}"),
         )));
     }
     let verdict = |part: &Part| {
         part.verdict(match part.message.tallies.first() {
             Some(tally) => judge(tally),
-            None => (Standing::Critical, format!("it has no backend {backend}")),
+            None => (Standing::Critical, format!("backend {backend} does not exist")),
         })
     };
     Ok(asked.parts.iter().map(verdict).collect())
@@ -163,7 +163,7 @@ const WHOLE: u32 = 1_000_000;
 
 /// Not a share.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{found:?} is not a share: write 0% to 100%, or 0 to 1")]
+#[error("{found:?} is not a percentage; expected 0% to 100%, or 0 to 1")]
 pub struct ShareError {
     found: String,
 }
@@ -178,7 +178,7 @@ impl Share {
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
-                reason = "it is within 0 to 1,000,000"
+                reason = "the value is between 0 and 1,000,000"
             )]
             return Ok(Self((share * f64::from(WHOLE)).round() as u32));
         }

@@ -16,18 +16,18 @@ pub(super) fn answer(asked: &Asked, check: &RollingRestartCheck) -> Answer {
     };
     let noes = of_standing(&verdicts, Standing::Critical);
     let unsure = of_standing(&verdicts, Standing::Unknown);
-    let question = format!("restarts of {backend}, {at_a_time} at a time with {min_up} up");
+    let question = format!("a rolling restart of {backend} ({at_a_time} at a time, {min_up} up)");
     let summary = match (noes, unsure) {
         (0, 0) => format!(
-            "{} can do {question}",
+            "{} can tolerate {question}",
             counted(verdicts.len() as u64, "load balancer")
         ),
         (0, unsure) => format!(
-            "{unsure} of {} load balancers cannot say whether {question}, would do",
+            "{unsure} of {} load balancers cannot determine whether {question} is safe",
             verdicts.len()
         ),
         (noes, _) => format!(
-            "{noes} of {} load balancers say no to {question}",
+            "{noes} of {} load balancers cannot tolerate {question}",
             verdicts.len()
         ),
     };
@@ -54,7 +54,7 @@ pub(super) fn judge(tally: &Tally, at_a_time: u32, min_up: Share) -> (Standing, 
     if all == 0 {
         let backups = match total(&tally.backup) {
             0 => String::new(),
-            backups => format!(", and {} do not count", counted(backups, "backup")),
+            backups => format!(" (not counting {})", counted(backups, "backup")),
         };
         (
             Standing::Critical,
@@ -70,7 +70,8 @@ pub(super) fn judge(tally: &Tally, at_a_time: u32, min_up: Share) -> (Standing, 
         (
             Standing::Unknown,
             format!(
-                "{up} of {all} up for sure, {needed} needed during a restart, and nobody checks {unchecked}{exceptions}"
+                "{up} of {all} confirmed up, {needed} needed during a restart, and {unchecked} \
+                 without health checks{exceptions}"
             ),
         )
     } else {

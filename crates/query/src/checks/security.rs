@@ -18,9 +18,9 @@ pub(super) fn answer(asked: &Asked) -> Answer {
     let (critical, warnings) = (of(Level::Critical), of(Level::Warning));
     let nodes = counted(asked.parts.len() as u64, "node");
     let summary = match critical + warnings {
-        0 => format!("{nodes} lack nothing that is known of"),
-        1 => format!("1 thing to mend on {nodes}"),
-        found => format!("{found} things to mend on {nodes}"),
+        0 => format!("no known security problems on {nodes}"),
+        1 => format!("1 security problem on {nodes}"),
+        found => format!("{found} security problems on {nodes}"),
     };
     let performance = vec![
         Datum::count("critical", critical),
@@ -37,7 +37,7 @@ fn judge(part: &Part) -> (Standing, String) {
         None => (
             Standing::Unknown,
             format!(
-                "its agent is of version {}, which cannot tell; upgrade it",
+                "agent version {} does not support this check; upgrade it",
                 part.message.agent_version
             ),
         ),
@@ -45,7 +45,7 @@ fn judge(part: &Part) -> (Standing, String) {
             let worst = problems.iter().map(|problem| problem.level.standing());
             let ids: Vec<_> = problems.iter().map(|problem| problem.id.as_str()).collect();
             let words = match ids.is_empty() {
-                true => "it lacks nothing that is known of".to_owned(),
+                true => "no known security problems".to_owned(),
                 false => ids.join(", "),
             };
             (worst.fold(Standing::Ok, Standing::and), words)

@@ -173,14 +173,15 @@ fn who_does_not_answer_makes_an_answer_unknown_but_not_a_no_a_yes() {
     assert_eq!(all.standing(), Standing::Ok);
     assert_eq!(
         all.lines().lines().next().unwrap(),
-        "ROLLING-RESTART OK - 2 load balancers can do restarts of app, 1 at a time with 80% up | least_up=10;;;0;10"
+        "ROLLING-RESTART OK - 2 load balancers can tolerate a rolling restart of app (1 at a time, \
+         80% up) | least_up=10;;;0;10"
     );
     let one_missing = restartable(vec![part("lb1", good())], vec![missing("lb2")], 0);
     assert_eq!(one_missing.standing(), Standing::Unknown);
     assert!(
         one_missing
             .summary
-            .contains("1 of 2 load balancers did not answer: lb2")
+            .contains("1 of 2 load balancers did not respond: lb2")
     );
     let allowed = restartable(vec![part("lb1", good())], vec![missing("lb2")], 1);
     assert_eq!(allowed.standing(), Standing::Ok);
@@ -203,7 +204,7 @@ fn a_backend_that_one_does_not_have_is_a_no_and_one_that_nobody_has_is_not_known
     assert_eq!(nobody.standing(), Standing::Unknown);
     assert_eq!(
         nobody.summary,
-        "there is no backend \"app\"; did you mean api?"
+        "unknown backend \"app\"; did you mean api?"
     );
 }
 
@@ -218,7 +219,7 @@ fn data_that_is_too_old_is_missing() {
     assert_eq!(asked.parts.len(), 1);
     assert_eq!(
         asked.missing[0].reason,
-        "its data is 12 s old, and --max-age is 10 s"
+        "the data is 12 s old, which exceeds --max-age (10 s)"
     );
 }
 
@@ -240,8 +241,8 @@ fn connections_are_summed_and_compared() {
     assert_eq!(answer.standing(), Standing::Ok);
     assert_eq!(
         answer.lines(),
-        "CONNECTIONS OK - 123 connections on 2 load balancers | current=123;500;800;0\n\
-         lb1: OK: 103 connections, 3 of them of old processes\nlb2: OK: 20 connections"
+        "CONNECTIONS OK - 123 connections on 2 load balancers | current=123;500;800;0\nlb1: OK: 103 \
+         connections, including 3 on old processes\nlb2: OK: 20 connections"
     );
     // As other plugins have it, a threshold is the most that is well.
     assert_eq!(ask(Some(123), Some(123), vec![]).standing(), Standing::Ok);
@@ -308,11 +309,11 @@ fn certificates_warn_before_they_end() {
         (answer.standing(), answer.verdicts.len()),
         (Standing::Ok, 0)
     );
-    assert_eq!(answer.summary, "2 certificates last more than 21 days");
+    assert_eq!(answer.summary, "2 certificates valid for more than 21 days");
     let answer = ends(&[later, Some("2026-01-15T00:00:00Z")]);
     assert_eq!(answer.standing(), Standing::Warning);
     assert!(
-        answer.summary.contains("c1 ends in 14 days"),
+        answer.summary.contains("c1 expires in 14 days"),
         "{}",
         answer.summary
     );
@@ -419,7 +420,7 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
         nodes: vec![node.into()],
         sentence: format!("{id} is wrong"),
         cause: "because".into(),
-        next: "mend it".into(),
+        next: "fix it".into(),
     }
 }
 
@@ -444,8 +445,8 @@ fn who_cannot_judge_itself_is_not_taken_for_safe() {
     assert_eq!(answer.standing(), Standing::Warning);
     assert_eq!(
         answer.lines(),
-        "SECURITY WARNING - 1 thing to mend on 2 nodes | critical=0;;;0 warnings=1;;;0\n\
-         warning: secrets-open is wrong (lb1, lb2) [secrets-open]\n  because\n  mend it"
+        "SECURITY WARNING - 1 security problem on 2 nodes | critical=0;;;0 warnings=1;;;0\nwarning: \
+         secrets-open is wrong (lb1, lb2) [secrets-open]\n  because\n  fix it"
     );
     let with_old = both().into_iter().chain([judged("lb3", None)]).collect();
     let answer = Check::Security(SecurityCheck {}).answer(&asked(with_old, vec![]), 0);
@@ -453,7 +454,7 @@ fn who_cannot_judge_itself_is_not_taken_for_safe() {
     assert!(
         answer
             .lines()
-            .contains("lb3: UNKNOWN: its agent is of version 0.1.0")
+            .contains("lb3: UNKNOWN: agent version 0.1.0 does not support")
     );
     let well = vec![judged("lb1", Some(vec![]))];
     let answer = Check::Security(SecurityCheck {}).answer(&asked(well, vec![]), 0);

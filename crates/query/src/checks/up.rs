@@ -24,10 +24,10 @@ pub(super) fn answer(asked: &Asked, check: &UpCheck) -> Answer {
             counted(all as u64, "load balancer")
         ),
         (0, 0, partly) => {
-            format!("{backend} is up, but lacks servers on {partly} of {all} load balancers")
+            format!("{backend} is up, but degraded on {partly} of {all} load balancers")
         }
         (0, unsure, _) => {
-            format!("{unsure} of {all} load balancers cannot say whether {backend} is up")
+            format!("{unsure} of {all} load balancers cannot determine whether {backend} is up")
         }
         (noes, ..) => format!("{backend} is not up on {noes} of {all} load balancers"),
     };
@@ -87,7 +87,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
         let servers = counted(unchecked, "server");
         return (
             Standing::Unknown,
-            format!("nobody checks {servers} of {all}, and no other is up{exceptions}"),
+            format!("{servers} of {all} without health checks, and no other is up{exceptions}"),
         );
     }
     if untested > 0 {
@@ -106,7 +106,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
     if count(&tally.backup, Unchecked) > 0 {
         return (
             Standing::Unknown,
-            format!("none of {all} up, and nobody checks its backups{exceptions}"),
+            format!("none of {all} up, and the backups have no health checks{exceptions}"),
         );
     }
     (Standing::Critical, format!("none of {all} up{exceptions}"))

@@ -83,7 +83,7 @@ impl Budget {
         let left = self.steps.checked_sub(count as u64);
         let left = left.ok_or_else(|| {
             Stop::Over(
-                "it takes too many steps, and was ended: ask for less at once, and do not compare everything with everything"
+                "evaluation aborted: too many steps; query less data, and avoid comparing all pairs of rows"
                     .into(),
             )
         })?;
@@ -91,7 +91,7 @@ impl Budget {
         self.steps = left;
         if has_to_look && Instant::now() > self.ends {
             let words = format!(
-                "it takes longer than {} s, and was ended: ask for less at once, or again when the machine has less to do",
+                "evaluation aborted: it took longer than {} s; query less data, or retry when the machine is less busy",
                 TIME.as_secs()
             );
             return Err(Stop::Over(words.into()));
@@ -105,7 +105,7 @@ impl Budget {
         let left = self.bytes.checked_sub(bytes as u64);
         self.bytes = left.ok_or_else(|| {
             Stop::Over(
-                "it makes more than there is memory for, and was ended: ask for fewer columns, or for less at once"
+                "evaluation aborted: memory limit exceeded; query fewer columns or less data"
                     .into(),
             )
         })?;

@@ -68,7 +68,7 @@ impl<'a> Checker<'a> {
                 LiteralValue::Bytes(_) => {
                     return Err(self.error(
                         expression,
-                        "there are no bytes in the snapshot; write a string",
+                        "bytes literals are not supported; use a string",
                     ));
                 }
             }),
@@ -96,7 +96,7 @@ impl<'a> Checker<'a> {
                     // Types of keys that were maps themselves could double with each word.
                     if !key.is_key() {
                         let words = format!(
-                            "a key is a string, a whole number, true or false, and this is {} {key}",
+                            "a map key must be a string, int, uint or bool, found {} {key}",
                             article(&key)
                         );
                         return Err(self.error(&entry.key, words));
@@ -109,7 +109,7 @@ impl<'a> Checker<'a> {
             }
             Expr::Comprehension(comprehension) => self.comprehension(comprehension),
             Expr::Struct(_) | Expr::Unspecified => {
-                Err(self.error(expression, "there are no messages to make here"))
+                Err(self.error(expression, "message literals are not supported"))
             }
         }
     }
@@ -127,7 +127,7 @@ impl<'a> Checker<'a> {
         let known: Vec<_> = types::VARIABLES.into_iter().chain(named).collect();
         Err(self.error(
             at,
-            format!("there is no {name} here; {}", suggestion(name, &known)),
+            format!("unknown variable {name}; {}", suggestion(name, &known)),
         ))
     }
 
@@ -146,13 +146,13 @@ impl<'a> Checker<'a> {
                     let words = suggestion(field, &record.field_names());
                     return Err(self.error(
                         at,
-                        format!("{} {record} has no {field}; {words}", article(record)),
+                        format!("{record} has no field {field}; {words}", article(record)),
                     ));
                 }
             },
             Type::List(element) => {
                 let words = format!(
-                    "a list has no fields; write .map(x, x.{field}) or .all(x, …) to look at each {element}"
+                    "a list has no fields; use .map(x, x.{field}) or .all(x, …) to access each {element}"
                 );
                 return Err(self.error(at, words));
             }
@@ -171,7 +171,7 @@ impl<'a> Checker<'a> {
             open if open.is_open() => Type::Dyn,
             other => {
                 let words = format!(
-                    "only lists and maps can be looked through, and this is {} {other}",
+                    "can only iterate over a list or map, found {} {other}",
                     article(&other)
                 );
                 return Err(self.error(&comprehension.iter_range, words));
@@ -228,7 +228,7 @@ impl<'a> Checker<'a> {
             let given = given.join(", ");
             return Err(self.error(
                 at,
-                format!("write {}; this has ({given})", function.usage()),
+                format!("expected {}; found arguments ({given})", function.usage()),
             ));
         };
         match function {
@@ -261,20 +261,20 @@ impl<'a> Checker<'a> {
         let wrong = |checker: &Self, at: &IdedExpr, wanted: &str, is: &Type| {
             Some(Err(checker.error(
                 at,
-                format!("this has to be {wanted}, and is {} {is}", article(is)),
+                format!("expected {wanted}, found {} {is}", article(is)),
             )))
         };
         match (call.func_name.as_str(), right) {
             (op::LOGICAL_NOT | op::NOT_STRICTLY_FALSE, None) => {
                 if !is(left, &Type::Bool) {
-                    return wrong(self, arguments[0], "true or false", left);
+                    return wrong(self, arguments[0], "a bool", left);
                 }
                 Some(Ok(Type::Bool))
             }
             (op::LOGICAL_AND | op::LOGICAL_OR, Some(right)) => {
                 for (at, of) in arguments.iter().zip([left, right]) {
                     if !is(of, &Type::Bool) {
-                        return wrong(self, at, "true or false", of);
+                        return wrong(self, at, "a bool", of);
                     }
                 }
                 Some(Ok(Type::Bool))
@@ -282,13 +282,13 @@ impl<'a> Checker<'a> {
             (op::CONDITIONAL, Some(right)) => {
                 let other = found.get(2)?;
                 if !is(left, &Type::Bool) {
-                    return wrong(self, arguments[0], "true or false", left);
+                    return wrong(self, arguments[0], "a bool", left);
                 }
                 Some(match right.join(other) {
                     Some(joined) => Ok(joined),
                     None => Err(self.error(
                         arguments[2],
-                        format!("both sides of a condition have to agree: {right} is not {other}"),
+                        format!("both branches of a conditional must have the same type, found {right} and {other}"),
                     )),
                 })
             }
@@ -309,7 +309,7 @@ impl<'a> Checker<'a> {
                 Some(if is_record {
                     Err(self.error(
                         arguments[0],
-                        "whole records cannot be compared; compare fields of them, such as .name",
+                        "whole records cannot be compared; compare a field, such as .name",
                     ))
                 } else if is_comparable {
                     Ok(Type::Bool)
@@ -324,7 +324,7 @@ impl<'a> Checker<'a> {
                 Some(if agrees && is_ordered(left) && is_ordered(right) {
                     Ok(Type::Bool)
                 } else {
-                    Err(self.error(arguments[1], format!("{left} and {right} have no order")))
+                    Err(self.error(arguments[1], format!("cannot compare {left} with {right}")))
                 })
             }
             (op::IN, Some(right)) => {
@@ -370,14 +370,14 @@ impl<'a> Checker<'a> {
             }
             _ => {
                 let hint = if left.is_number() && right.is_number() {
-                    "; numbers of two types do not mix: double(…) and int(…) convert"
+                    "; convert one operand with double(…) or int(…)"
                 } else {
                     ""
                 };
                 let sign = operator.trim_matches('_');
                 Err(self.error(
                     arguments[1],
-                    format!("{left} {sign} {right} means nothing{hint}"),
+                    format!("unsupported operation {left} {sign} {right}{hint}"),
                 ))
             }
         }
@@ -401,7 +401,7 @@ impl<'a> Checker<'a> {
                 let Some(name) = name else {
                     return Err(self.error(
                         arguments[1],
-                        "the name of a field has to be written out, such as [\"scur\"]",
+                        "the field name must be a string literal, such as [\"scur\"]",
                     ));
                 };
                 self.needs.field(record, name);
@@ -413,7 +413,7 @@ impl<'a> Checker<'a> {
                         let words = suggestion(name, &record.field_names());
                         Err(self.error(
                             arguments[1],
-                            format!("{} {record} has no {name}; {words}", article(record)),
+                            format!("{record} has no field {name}; {words}", article(record)),
                         ))
                     }
                 }
@@ -471,7 +471,7 @@ impl<'a> Checker<'a> {
             "map",
         ];
         if standard.contains(&name.as_str()) {
-            return Err(self.error(at, format!("{name} does not take ({})", given.join(", "))));
+            return Err(self.error(at, format!("{name} does not accept the arguments ({})", given.join(", "))));
         }
         let known: Vec<_> = Function::ALL
             .iter()
@@ -480,7 +480,7 @@ impl<'a> Checker<'a> {
             .collect();
         Err(self.error(
             at,
-            format!("there is no function {name}; {}", suggestion(name, &known)),
+            format!("unknown function {name}; {}", suggestion(name, &known)),
         ))
     }
 }
@@ -500,5 +500,5 @@ fn article(of: &Type) -> &'static str {
 
 /// What to say of a name that is not known here.
 fn suggestion(wrong: &str, known: &[&str]) -> String {
-    crate::suggestion::suggestion(wrong, known, "all are listed (docs: Columns)")
+    crate::suggestion::suggestion(wrong, known, "see the full list (docs: Columns)")
 }

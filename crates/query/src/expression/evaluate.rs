@@ -94,7 +94,7 @@ impl<'a> Evaluation<'a> {
             }
             Expr::Map(map) => self.map(map),
             Expr::Comprehension(comprehension) => self.comprehension(comprehension),
-            Expr::Struct(_) | Expr::Unspecified => Err(Stop::failed("it cannot be evaluated")),
+            Expr::Struct(_) | Expr::Unspecified => Err(Stop::failed("unsupported expression")),
         }
     }
 
@@ -116,7 +116,7 @@ impl<'a> Evaluation<'a> {
     fn variable(&mut self, name: &str) -> Found {
         let mut scope = self.scope.iter_mut().rev();
         let known = scope.find(|(known, _)| *known == name);
-        let (_, value) = known.ok_or_else(|| Stop::failed(format!("there is no {name} here")))?;
+        let (_, value) = known.ok_or_else(|| Stop::failed(format!("unknown variable {name}")))?;
         // What a loop gathers is used once in each of its steps, and goes on from there: a copy would be made at each step.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
@@ -143,13 +143,13 @@ impl<'a> Evaluation<'a> {
         };
         for entry in &map.entries {
             let EntryExpr::MapEntry(entry) = &entry.expr else {
-                return Err(Stop::failed("it cannot be evaluated"));
+                return Err(Stop::failed("unsupported expression"));
             };
             let (key, value) = (self.value(&entry.key)?, self.value(&entry.value)?);
             self.budget.read_text(&key)?;
             let key: Key = key.try_into().map_err(|_| Stop::failed(TYPES))?;
             if made.get(&key).is_some() {
-                return Err(Stop::failed(format!("a map has {key} twice")));
+                return Err(Stop::failed(format!("duplicate map key {key}")));
             }
             Arc::make_mut(&mut made.map).insert(key, value);
         }
@@ -263,7 +263,7 @@ impl<'a> Evaluation<'a> {
     fn json(&mut self, value: &Value, depth: usize) -> Result<Json, Stop> {
         self.budget.make(size_of::<Json>())?;
         let within = depth.checked_sub(1);
-        let within = within.ok_or_else(|| Stop::failed("lists in its value lie too deep"))?;
+        let within = within.ok_or_else(|| Stop::failed("the result is nested too deeply"))?;
         Ok(match value {
             Value::Null => Json::Null,
             Value::Bool(value) => Json::Bool(*value),
@@ -271,7 +271,7 @@ impl<'a> Evaluation<'a> {
             Value::UInt(value) => (*value).into(),
             Value::Float(value) => {
                 let number = Number::from_f64(*value).map(Json::Number);
-                number.ok_or_else(|| Stop::failed("its value is not a number"))?
+                number.ok_or_else(|| Stop::failed("the result is not a finite number"))?
             }
             Value::String(value) => {
                 self.budget.make(value.len())?;
@@ -291,7 +291,7 @@ impl<'a> Evaluation<'a> {
                 fields.sort_by(|(one, _), (other, _)| one.cmp(other));
                 Json::Object(fields.into_iter().collect::<JsonMap<_, _>>())
             }
-            _ => return Err(Stop::failed("its value cannot be shown")),
+            _ => return Err(Stop::failed("the result cannot be represented as JSON")),
         })
     }
 }

@@ -97,13 +97,13 @@ impl Expression {
     pub fn compile(source: &str) -> Result<Self, ExpressionError> {
         if source.len() > MAX_BYTES {
             let words = format!(
-                "it has {} bytes, and {MAX_BYTES} are the most",
+                "the expression is {} bytes long; the limit is {MAX_BYTES}",
                 source.len()
             );
             return Err(ExpressionError::at(source, 0, words));
         }
         if source.trim().is_empty() {
-            return Err(ExpressionError::at(source, 0, "there is no expression"));
+            return Err(ExpressionError::at(source, 0, "the expression is empty"));
         }
         on_a_deep_stack(|| compile(source))
             .unwrap_or_else(|words| Err(ExpressionError::at(source, 0, words)))
@@ -175,7 +175,7 @@ fn compile(source: &str) -> Result<Expression, ExpressionError> {
 /// The first error of the parser, without the list of everything that could stand there.
 fn of_parser(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
     let Some(error) = errors.errors.first() else {
-        return ExpressionError::at(source, 0, "it cannot be read");
+        return ExpressionError::at(source, 0, "cannot parse the expression");
     };
     let (line, column) = error.pos;
     let words = error.msg.trim_start_matches("Syntax error: ");
@@ -183,7 +183,7 @@ fn of_parser(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
         .split_once(" expecting {")
         .map_or(words, |(words, _)| words);
     let words = match words {
-        "mismatched input '<EOF>'" => "it ends too early".to_owned(),
+        "mismatched input '<EOF>'" => "unexpected end of expression".to_owned(),
         words => words
             .replace("mismatched input", "unexpected")
             .replace("'<EOF>'", "the end"),
@@ -209,10 +209,10 @@ fn on_a_deep_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String
             .name("expression".to_owned())
             .stack_size(STACK_BYTES)
             .spawn_scoped(scope, work)
-            .map_err(|error| format!("no thread to evaluate it: {error}"))?;
+            .map_err(|error| format!("cannot start the evaluation thread: {error}"))?;
         thread
             .join()
-            .map_err(|_| "its evaluation failed".to_owned())
+            .map_err(|_| "the evaluation thread panicked".to_owned())
     })
 }
 

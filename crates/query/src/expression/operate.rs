@@ -10,7 +10,7 @@ use cel::{Env, ExecutionError, ResolveResult, Value};
 use super::budget::{Budget, Stop};
 
 /// What is said where an operator has values that it cannot take.
-pub(super) const TYPES: &str = "values of two types that do not go together were found";
+pub(super) const TYPES: &str = "the values have incompatible types";
 
 /// More than a number takes as a text, in bytes.
 const SHORT: usize = 64;
@@ -44,7 +44,7 @@ fn of_one(name: &str, value: Value, budget: &mut Budget) -> Result<Value, Stop> 
         }
         _ => return Err(Stop::failed(TYPES)),
     };
-    found.ok_or_else(|| Stop::failed(format!("{} cannot be had of a value", spoken(name))))
+    found.ok_or_else(|| Stop::failed(format!("cannot apply {} to this value", spoken(name))))
 }
 
 /// What people call an operator or function.
@@ -141,10 +141,10 @@ fn grown(left: &Value, right: &Value) -> usize {
 fn worked_out(result: ResolveResult) -> Result<Value, Stop> {
     result.map_err(|error| match error {
         ExecutionError::DivisionByZero(_) | ExecutionError::RemainderByZero(_) => {
-            Stop::failed("it divides by zero")
+            Stop::failed("division by zero")
         }
         ExecutionError::Overflow(sign, ..) => {
-            Stop::failed(format!("a number grew too large at {sign}"))
+            Stop::failed(format!("integer overflow in {sign}"))
         }
         _ => Stop::failed(TYPES),
     })
@@ -210,13 +210,13 @@ fn index(of: &Value, place: &Value, budget: &mut Budget) -> Result<Value, Stop> 
                 _ => return Err(Stop::failed(TYPES)),
             };
             let found = place.and_then(|place| values.get(place)).cloned();
-            found.ok_or_else(|| Stop::failed("a list is shorter than the index"))
+            found.ok_or_else(|| Stop::failed("list index out of range"))
         }
         Value::Map(map) => {
             let found = entry(map, place, budget)?.cloned();
             found.ok_or_else(|| match place {
                 Value::String(name) => missing(name),
-                _ => Stop::failed("a map does not have the key"),
+                _ => Stop::failed("map key not found"),
             })
         }
         _ => Err(Stop::failed(TYPES)),
@@ -236,6 +236,6 @@ fn entry<'a>(map: &'a Map, key: &Value, budget: &mut Budget) -> Result<Option<&'
 /// What is said of something that lacks `name`.
 pub(super) fn missing(name: &str) -> Stop {
     Stop::failed(format!(
-        "something that was looked at has no {name}: HAProxy leaves a column empty where it means nothing; has(x.{name}) asks whether it is there"
+        "a value has no {name}: HAProxy leaves a column empty where it does not apply; test for it with has(x.{name})"
     ))
 }

@@ -42,7 +42,7 @@ pub(super) fn call(
             let min_up = Share::new(share).map_err(|error| Stop::failed(error.to_string()))?;
             let at_a_time = u32::try_from(*at_a_time).ok().filter(|count| *count > 0);
             let at_a_time =
-                at_a_time.ok_or_else(|| Stop::failed("at least 1 server restarts at a time"))?;
+                at_a_time.ok_or_else(|| Stop::failed("AT_A_TIME must be at least 1"))?;
             let check = Check::RollingRestart(RollingRestartCheck {
                 backend: backend.to_string(),
                 at_a_time,
@@ -78,7 +78,7 @@ pub(super) fn call(
             let sum = current.fold(0, u64::saturating_add);
             Ok(Value::Int(i64::try_from(sum).unwrap_or(i64::MAX)))
         }
-        _ => Err(Stop::failed(format!("write {}", function.usage()))),
+        _ => Err(Stop::failed(format!("expected {}", function.usage()))),
     }
 }
 
@@ -120,7 +120,7 @@ fn flatten(lists: &[Value], budget: &mut Budget) -> Result<Value, Stop> {
     let mut all = Vec::new();
     for list in lists {
         let Value::List(values) = list else {
-            return Err(Stop::failed("flatten takes a list of lists"));
+            return Err(Stop::failed("flatten requires a list of lists"));
         };
         budget.make((1 + values.len()) * size_of::<Value>())?;
         all.extend(values.iter().cloned());
@@ -137,7 +137,7 @@ fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, Stop> {
             (Value::Int(one), Value::Int(other)) => Value::Int(one.saturating_add(*other)),
             (Value::UInt(one), Value::UInt(other)) => Value::UInt(one.saturating_add(*other)),
             (Value::Float(one), Value::Float(other)) => Value::Float(one + other),
-            _ => return Err(Stop::failed("sum takes a list of numbers of one type")),
+            _ => return Err(Stop::failed("sum requires a list of numbers of the same type")),
         };
     }
     Ok(total)
@@ -146,7 +146,7 @@ fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, Stop> {
 fn extreme(function: Function, values: &[Value], budget: &mut Budget) -> Result<Value, Stop> {
     let Some((first, rest)) = values.split_first() else {
         return Err(Stop::failed(
-            "an empty list has no least or greatest number",
+            "an empty list has no minimum or maximum",
         ));
     };
     let mut best = first;

@@ -120,7 +120,7 @@ fn what_is_wrong_is_told_with_its_column_before_anybody_is_asked() {
         (
             "lbs.all(lb, lb.server.all(s, true))",
             16,
-            "a lb has no server; did you mean servers?",
+            "lb has no field server; did you mean servers?",
         ),
         (
             "lbs.all(lb, lb.servers.all(s, s.scr > 1))",
@@ -130,35 +130,35 @@ fn what_is_wrong_is_told_with_its_column_before_anybody_is_asked() {
         (
             "lbs.all(lb, lb.servers.all(s, s.scur > 'a'))",
             40,
-            "int and string have no order",
+            "cannot compare int with string",
         ),
         (
             "lbs.all(lb, lb.id)",
             16,
-            "this has to be true or false, and is a string",
+            "expected a bool, found a string",
         ),
-        ("lb.id == 'x'", 1, "there is no lb here; did you mean lbs?"),
+        ("lb.id == 'x'", 1, "unknown variable lb; did you mean lbs?"),
         ("lbs.id", 5, "a list has no fields"),
-        ("sum(lbs.map(lb, lb.id))", 4, "write sum(LIST of numbers)"),
+        ("sum(lbs.map(lb, lb.id))", 4, "expected sum(LIST of numbers)"),
         (
             "rolling_restartable('app')",
             20,
-            "write rolling_restartable(",
+            "expected rolling_restartable(",
         ),
-        ("lbs.frobnicate(x, 1)", 16, "there is no x here"),
-        ("connections() + 1.5", 17, "numbers of two types do not mix"),
+        ("lbs.frobnicate(x, 1)", 16, "unknown variable x"),
+        ("connections() + 1.5", 17, "convert one operand"),
         ("size(lbs) == 'a'", 14, "int and string are never equal"),
         ("lbs[0] == lbs[1]", 4, "whole records cannot be compared"),
-        ("1 + ", 5, "it ends too early"),
-        ("lbs.all(lb, ", 13, "it ends too early"),
+        ("1 + ", 5, "unexpected end of expression"),
+        ("lbs.all(lb, ", 13, "unexpected end of expression"),
         ("(1", 3, "missing ')' at the end"),
-        ("'é' + b", 7, "there is no b here"),
-        ("1 +\n  b", 3, "there is no b here"),
+        ("'é' + b", 7, "unknown variable b"),
+        ("1 +\n  b", 3, "unknown variable b"),
         ("lbs.all(1, true)", 9, "argument must be a simple name"),
-        ("b'x'", 1, "there are no bytes"),
-        ("", 1, "there is no expression"),
+        ("b'x'", 1, "bytes literals are not supported"),
+        ("", 1, "the expression is empty"),
         ("lbs[0].info.Currconns", 13, "did you mean CurrConns?"),
-        ("lbs[0].matches('a')", 15, "there is no function matches"),
+        ("lbs[0].matches('a')", 15, "unknown function matches"),
     ] {
         let error = Expression::compile(source).expect_err(source);
         assert_eq!(error.column, column, "{source}: {error}");
@@ -167,7 +167,7 @@ fn what_is_wrong_is_told_with_its_column_before_anybody_is_asked() {
     let error = Expression::compile("1 +\n  b").unwrap_err();
     assert_eq!(
         error.to_string(),
-        "line 2, column 3: there is no b here; there are lbs, newest_revision\n    b\n    ^"
+        "line 2, column 3: unknown variable b; expected one of lbs, newest_revision\n    b\n    ^"
     );
 }
 
@@ -213,11 +213,11 @@ fn only_what_is_touched_is_asked_for() {
 #[test]
 fn what_one_does_not_know_nobody_knows() {
     let unknown = |source: &str| value(source).unwrap_err();
-    assert!(unknown("up('solo')").contains("cannot say"));
-    assert!(unknown("up('missing')").contains("there is no backend \"missing\""));
+    assert!(unknown("up('solo')").contains("cannot determine"));
+    assert!(unknown("up('missing')").contains("unknown backend \"missing\""));
     assert!(unknown("lbs.all(lb, lb.servers.all(s, s.slim > 0))").contains("no slim"));
-    assert!(unknown("1 / 0").contains("divides by zero"));
-    assert!(unknown("lbs[7].id").contains("shorter"));
+    assert!(unknown("1 / 0").contains("division by zero"));
+    assert!(unknown("lbs[7].id").contains("out of range"));
     assert!(unknown("max([])").contains("empty list"));
     let expression = Expression::compile("size(lbs) > 0").unwrap();
     let mut asked = asked(&expression, &["lb1"]);
@@ -226,7 +226,7 @@ fn what_one_does_not_know_nobody_knows() {
         reason: "it is dead".into(),
     });
     let strict = expression.answer(&asked, 0).outcome.unwrap_err();
-    assert_eq!(strict, "1 of 2 load balancers did not answer: lb2");
+    assert_eq!(strict, "1 of 2 load balancers did not respond: lb2");
     assert_eq!(expression.answer(&asked, 1).outcome, Ok(json!(true)));
 }
 
@@ -308,7 +308,7 @@ fn whatever_an_expression_makes_it_ends_when_that_costs_too_much() {
         ),
     ] {
         let words = value_for_little(&source).expect_err(&source);
-        assert!(words.contains("was ended"), "{source}: {words}");
+        assert!(words.contains("evaluation aborted"), "{source}: {words}");
     }
     // What an ordinary question costs is far from that.
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
@@ -352,7 +352,7 @@ fn whoever_looks_at_each_row_once_reaches_no_limit() {
     let found = on_a_deep_stack(|| {
         evaluate::evaluate(&expression.root, &expression.needs, &asked, &mut budget)
     });
-    println!("left of {rows}: {budget:?}");
+    println!("budget remaining after {rows} rows: {budget:?}");
     let servers = found.unwrap().unwrap();
     assert_eq!(servers[0].as_array().map(Vec::len), Some(500));
 }
@@ -361,9 +361,9 @@ fn whoever_looks_at_each_row_once_reaches_no_limit() {
 fn types_do_not_grow_without_end_either() {
     let source = format!("[1]{}", ".map(a,{a:a})".repeat(200));
     let error = Expression::compile(&source).unwrap_err();
-    assert!(error.message.contains("a key is a string"), "{error}");
+    assert!(error.message.contains("a map key must be a string"), "{error}");
     let deep = format!("[1]{}", ".map(a,[a])".repeat(300));
-    assert!(value(&deep).unwrap_err().contains("too deep"));
+    assert!(value(&deep).unwrap_err().contains("nested too deeply"));
 }
 
 #[test]
@@ -387,6 +387,6 @@ fn the_longest_and_the_deepest_expressions_end() {
     assert!(
         value(&"1".repeat(MAX_BYTES + 1))
             .unwrap_err()
-            .contains("4096 are the most")
+            .contains("the limit is 4096")
     );
 }
