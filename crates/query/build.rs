@@ -1,4 +1,4 @@
-//! Compiles the messages of questions and answers with protox, so that no protoc is needed on the machine.
+//! Generates the protobuf types for queries with protox, so that the build does not need protoc.
 
 #![allow(
     clippy::disallowed_methods,
@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .extern_path(".google.protobuf", "::pbjson_types")
         .compile_well_known_types(true)
-        // Names of released JSON.
+        // Keep the released JSON field names and values.
         .message_attribute("CheckAnswer", "#[derive(serde::Serialize)]")
         .field_attribute("CheckAnswer.standing", STANDING)
         .field_attribute("CheckAnswer.problems", PROBLEMS)
@@ -35,7 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_client(false)
         .build_server(false)
         .compile_fds(files)?;
-    // As part of a fleet's status.
+    // `Problem` also appears in the JSON of the fleet status.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?
         .preserve_proto_field_names()

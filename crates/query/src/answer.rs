@@ -1,4 +1,7 @@
-//! What comes of a question, by the conventions of monitoring systems: a status, one line with performance data, details.
+//! Check results in the format of monitoring plugins: a status, a summary line with performance data, and details.
+//!
+//! An [`Answer`] is the result of a check. It has an overall status ([`Standing`]), per-node results ([`Verdict`]), the
+//! nodes that did not respond ([`Missing`]) and performance data ([`Datum`]).
 
 use std::fmt;
 
@@ -10,11 +13,11 @@ pub use crate::v1::{
     PerformanceDatum as Datum, Standing,
 };
 
-/// The most verdicts that are told in detail; the worst come first.
+/// The maximum number of verdicts in an answer. The most severe are kept.
 pub const MOST_VERDICTS: usize = 100;
 
 impl Standing {
-    /// The exit status of monitoring plugins.
+    /// Returns the exit status of a monitoring plugin.
     pub fn exit_status(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -24,7 +27,6 @@ impl Standing {
         }
     }
 
-    /// The word for it.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "OK",
@@ -34,13 +36,13 @@ impl Standing {
         }
     }
 
-    /// Whether the load balancer could say.
+    /// Returns whether the status is anything other than UNKNOWN.
     pub fn is_known(self) -> bool {
         !matches!(self, Self::Unknown | Self::Unspecified)
     }
 
-    /// What two load balancers say together: a *no* of one is a no of all, whatever others do not know; what one does not
-    /// know, nobody knows.
+    /// Returns the more severe of two statuses. CRITICAL outranks UNKNOWN, because one failure fails the check, and
+    /// UNKNOWN outranks WARNING and OK.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         if other.weight() > self.weight() {
@@ -50,7 +52,7 @@ impl Standing {
         }
     }
 
-    /// The worst weigh most.
+    /// Returns a rank that is higher for a more severe status.
     pub(crate) fn weight(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -67,14 +69,14 @@ impl fmt::Display for Standing {
     }
 }
 
-/// Writes a standing as released JSON has it, such as `ok`.
-pub(crate) fn in_json<S: Serializer>(standing: &i32, json: S) -> Result<S::Ok, S::Error> {
+/// Serialises a status in the released JSON format, such as `ok`.
+pub(crate) fn in_json<S: Serializer>(standing: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     let standing = Standing::try_from(*standing).unwrap_or_default();
-    json.serialize_str(&standing.as_str().to_lowercase())
+    serializer.serialize_str(&standing.as_str().to_lowercase())
 }
 
 impl Datum {
-    /// A count, which is never below 0.
+    /// Creates a performance value with a minimum of 0.
     pub fn count(label: &str, value: impl TryInto<i64>) -> Self {
         Self {
             label: label.to_owned(),
@@ -88,7 +90,7 @@ impl Datum {
 impl fmt::Display for Datum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [Some(self.value), self.warn, self.crit, self.min, self.max];
-        let words: Vec<_> = parts
+        let fields: Vec<_> = parts
             .iter()
             .map(|part| part.map(|value| value.to_string()).unwrap_or_default())
             .collect();
@@ -96,13 +98,13 @@ impl fmt::Display for Datum {
             f,
             "{}={}",
             self.label,
-            words.join(";").trim_end_matches(';')
+            fields.join(";").trim_end_matches(';')
         )
     }
 }
 
 impl Answer {
-    /// An answer of which all that is known is why there is none.
+    /// Creates an UNKNOWN result whose summary gives the reason.
     pub fn unknown(check: &str, summary: impl Into<String>) -> Self {
         Self {
             check: check.to_owned(),
@@ -112,26 +114,26 @@ impl Answer {
         }
     }
 
-    /// Whether a line is needed for `verdict`: not where the problems say it already.
+    /// Returns whether `verdict` needs its own line. It does not if the listed problems already cover it.
     fn tells(&self, verdict: &Verdict) -> bool {
         self.problems.is_empty() || !verdict.standing().is_known()
     }
 
-    /// The lines that a monitoring plugin prints: the first with the figures, then the load balancers.
+    /// Formats the plugin output: the summary line with the performance data, then the problems and per-node details.
     pub fn lines(&self) -> String {
         let name = self.check.to_uppercase();
         let summary = plain(&self.summary);
         let mut text = format!("{name} {} - {summary}", self.standing());
         if !self.performance.is_empty() {
-            let figures: Vec<_> = self.performance.iter().map(ToString::to_string).collect();
-            text = format!("{text} | {}", figures.join(" "));
+            let performance: Vec<_> = self.performance.iter().map(ToString::to_string).collect();
+            text = format!("{text} | {}", performance.join(" "));
         }
         for problem in self.problems.iter().cloned() {
             text.push_str(&told(&problem.into()));
         }
         for verdict in self.verdicts.iter().filter(|verdict| self.tells(verdict)) {
-            let (standing, words) = (verdict.standing(), plain(&verdict.words));
-            text = format!("{text}\n{}: {standing}: {words}", verdict.node_id);
+            let (standing, message) = (verdict.standing(), plain(&verdict.words));
+            text = format!("{text}\n{}: {standing}: {message}", verdict.node_id);
         }
         if self.omitted > 0 {
             text = format!("{text}\nand {} more", self.omitted);
@@ -147,7 +149,7 @@ impl Answer {
     }
 }
 
-/// A problem in up to three lines.
+/// Formats a problem as up to three lines, each preceded by a newline.
 fn told(problem: &Problem) -> String {
     let (level, sentence) = (problem.level, plain(&problem.sentence));
     let nodes = plain(&problem.named_nodes());
@@ -160,12 +162,12 @@ fn told(problem: &Problem) -> String {
     text
 }
 
-/// Words that end no line and begin no figures.
-fn plain(words: &str) -> String {
-    let is_plain = |c: char| c != '|' && !c.is_control();
-    words
+/// Replaces control characters and `|`, which would end the line or start the performance data.
+fn plain(text: &str) -> String {
+    let is_safe = |c: char| c != '|' && !c.is_control();
+    text
         .chars()
-        .map(|c| if is_plain(c) { c } else { ' ' })
+        .map(|c| if is_safe(c) { c } else { ' ' })
         .collect()
 }
 
@@ -177,9 +179,9 @@ mod tests {
     use crate::v1;
 
     #[test]
-    fn a_no_outweighs_what_is_not_known_and_that_outweighs_a_warning() {
+    fn critical_outranks_unknown_which_outranks_warning() {
         use Standing::{Critical, Ok, Unknown, Warning};
-        for (one, other, both) in [
+        for (left, right, expected) in [
             (Ok, Ok, Ok),
             (Ok, Warning, Warning),
             (Warning, Unknown, Unknown),
@@ -187,13 +189,13 @@ mod tests {
             (Unknown, Critical, Critical),
             (Critical, Warning, Critical),
         ] {
-            assert_eq!(one.and(other), both, "{one} {other}");
-            assert_eq!(other.and(one), both, "{other} {one}");
+            assert_eq!(left.and(right), expected, "{left} {right}");
+            assert_eq!(right.and(left), expected, "{right} {left}");
         }
     }
 
     #[test]
-    fn the_first_line_carries_the_figures() {
+    fn first_line_has_the_performance_data() {
         let datum = Datum {
             warn: Some(500),
             crit: Some(800),
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_released_names() {
+    fn json_keeps_the_released_field_names() {
         let verdict = Verdict {
             node_id: "lb1".into(),
             standing: Standing::Warning.into(),

@@ -1,23 +1,21 @@
-//! The columns of HAProxy's statistics and what they hold: those of 2.6, and those that later versions added, up to 3.4
-//! (Management Guide, section 9.1; types by `show stat typed`).
+//! The names, types and descriptions of the statistics columns of HAProxy 2.6 to 3.4 (Management Guide, section 9.1).
+//! The types are those of `show stat typed`.
 
-/// One column.
+/// A column of HAProxy's statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Column {
-    /// HAProxy's name for it.
     pub name: &'static str,
-    /// Whether it is a number.
     pub is_number: bool,
-    /// What it says.
+    /// The description in the manual.
     pub meaning: &'static str,
 }
 
-/// The column of that name; none where no version is known to have it.
+/// Returns the column called `name`, or `None` if no known HAProxy version has it.
 pub fn find(name: &str) -> Option<&'static Column> {
     COLUMNS.iter().find(|column| column.name == name)
 }
 
-/// Columns that have two names: the older, and the one since HAProxy 2.8.
+/// Columns that HAProxy 2.8 renamed, as (old name, new name).
 const RENAMED: &[(&str, &str)] = &[
     (
         "quic_streams_data_blocked_bidi",
@@ -26,12 +24,12 @@ const RENAMED: &[(&str, &str)] = &[
     ("quic_streams_data_blocked_uni", "quic_streams_blocked_uni"),
 ];
 
-/// The other name of a column that has two.
+/// Returns the new name for a renamed column's old name, and vice versa.
 pub fn other_name(name: &str) -> Option<&'static str> {
     other(RENAMED, name)
 }
 
-/// The other one of a pair that has `name`.
+/// Returns the other name of the pair that contains `name`.
 pub(crate) fn other(pairs: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
     pairs.iter().find_map(|(older, newer)| match name {
         name if name == *older => Some(*newer),
@@ -40,19 +38,19 @@ pub(crate) fn other(pairs: &[(&'static str, &'static str)], name: &str) -> Optio
     })
 }
 
-const fn number(name: &'static str, meaning: &'static str) -> Column {
+const fn number(name: &'static str, description: &'static str) -> Column {
     Column {
         name,
         is_number: true,
-        meaning,
+        meaning: description,
     }
 }
 
-const fn text(name: &'static str, meaning: &'static str) -> Column {
+const fn text(name: &'static str, description: &'static str) -> Column {
     Column {
         name,
         is_number: false,
-        meaning,
+        meaning: description,
     }
 }
 

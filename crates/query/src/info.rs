@@ -1,15 +1,15 @@
-//! What `show info` says of a process (Management Guide, section 9.3).
+//! The process information from HAProxy's `show info` (Management Guide, section 9.3).
 
 use std::collections::BTreeMap;
 
 use crate::columns;
 use crate::statistics::Columns;
 
-/// The fields of a process, by HAProxy's names for them. Empty where nobody told, as on a statistics page.
+/// The `show info` fields by name. Empty if the source does not provide them, as with a stats page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProcessInfo(BTreeMap<String, String>);
 
-/// The fields that HAProxy 2.4 to 3.4 have, and whether they are numbers.
+/// The fields of HAProxy 2.4 to 3.4, and whether each is numeric.
 const FIELDS: &[(&str, bool)] = &[
     ("ActivePeers", true),
     ("BlockedTrafficWarnings", true),
@@ -96,27 +96,27 @@ const FIELDS: &[(&str, bool)] = &[
     ("node", false),
 ];
 
-/// Fields that have two names: the older, and the one since HAProxy 2.8.
+/// Fields that HAProxy 2.8 renamed, as (old name, new name).
 const RENAMED: &[(&str, &str)] = &[("TotalSplicdedBytesOut", "TotalSplicedBytesOut")];
 
-/// The other name of a field that has two.
+/// Returns the new name for a renamed field's old name, and vice versa.
 pub fn other_name(name: &str) -> Option<&'static str> {
     columns::other(RENAMED, name)
 }
 
-/// Whether the field `name` is a number; none where no version is known to have it.
+/// Returns whether the field `name` is numeric, or `None` if no known HAProxy version has it.
 pub fn is_number(name: &str) -> Option<bool> {
-    let found = FIELDS.iter().find(|(known, _)| *known == name);
-    found.map(|(_, is_number)| *is_number)
+    let entry = FIELDS.iter().find(|(field, _)| *field == name);
+    entry.map(|(_, is_number)| *is_number)
 }
 
-/// The names of all known fields.
+/// Returns the names of all known fields.
 pub fn names() -> impl Iterator<Item = &'static str> {
     FIELDS.iter().map(|(name, _)| *name)
 }
 
 impl ProcessInfo {
-    /// Reads the lines `Name: value`. Others are passed over.
+    /// Parses `Name: value` lines, ignoring any others.
     pub fn parse(text: &str) -> Self {
         let fields = text.lines().filter_map(|line| line.split_once(':'));
         Self(
@@ -126,20 +126,19 @@ impl ProcessInfo {
         )
     }
 
-    /// The fields that are wanted, as lines that [`Self::parse`] reads.
-    pub fn lines(&self, wanted: &Columns) -> String {
-        let fields = self.0.iter().filter(|(name, _)| wanted.has(name));
+    /// Formats the selected fields as lines that [`Self::parse`] accepts.
+    pub fn lines(&self, selection: &Columns) -> String {
+        let fields = self.0.iter().filter(|(name, _)| selection.has(name));
         fields
             .map(|(name, value)| format!("{name}: {value}\n"))
             .collect()
     }
 
-    /// The value of a field that counts.
+    /// Returns the value of a numeric field.
     pub fn number(&self, name: &str) -> Option<u64> {
         self.0.get(name)?.parse().ok()
     }
 
-    /// All fields.
     pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
         let fields = self.0.iter();
         fields.map(|(name, value)| (name.as_str(), value.as_str()))

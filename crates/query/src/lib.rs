@@ -1,26 +1,19 @@
-//! Questions over all load balancers: whether a backend survives a rolling restart, how many connections there are, and
-//! whatever else an expression asks.
+//! Checks and queries across all load balancers, such as whether a backend can tolerate a rolling restart.
 //!
-//! Everything here is values in, values out. A question ([`Check`] or [`Expression`]) says what it needs of each load
-//! balancer ([`Wanted`]); [`Wanted::part`] is the *map*, which runs where the statistics are and makes a small [`Part`]
-//! of them; [`Check::answer`] and [`Expression::answer`] are the *reduce*, which runs where the question was asked.
+//! A query is either a built-in [`Check`] or a Common Expression Language (CEL) [`Expression`]. Both run as a
+//! map-reduce:
 //!
-//! - [`columns`]: the columns of that page and their types.
-//! - [`info`]: what `show info` says of a process.
-//! - [`server`]: the states of a server, told apart as HAProxy's manual does.
-//! - [`tally`]: how many servers of a backend are in which state.
-//! - [`part`]: what one load balancer contributes to an answer.
-//! - [`checks`]: the questions that are built in, and their rules.
-//! - [`expression`]: the Common Expression Language over the snapshot.
-//! - [`losses`]: what clients lose when servers are taken.
-//! - [`overview`]: nodes, backends and servers as each load balancer sees them.
-//! - [`problem`]: something that is wrong, and what to do about it.
-//! - [`answer`]: what comes of a question, by the conventions of monitoring.
-//! - [`wire`]: parts and values as messages.
-//! - [`v1`]: the messages of `proto/hafleet/v1/query.proto`. Questions and answers are these, on the wire and here.
+//! 1. The query describes the data that it needs from each load balancer as a [`PartRequest`].
+//! 2. *Map*: each node reduces its local [`NodeReading`] to a small [`Part`] with [`PartRequest::extract`].
+//! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Check::answer`] or
+//!    [`Expression::answer`].
 //!
-//! Who is asked, how, and for how long is left to others: the agent asks its peers, the command line asks HAProxies that
-//! no agent manages.
+//! A check produces an [`Answer`] in the format of a Nagios plugin, with a [`Standing`] of OK, WARNING, CRITICAL or
+//! UNKNOWN. An expression produces an [`Evaluation`] with a JSON value. [`Overview`] and [`losses`] are predefined
+//! expressions for the CLI and the dashboard, and [`Problem`] is an entry of `hafleet status`.
+//!
+//! This crate performs no I/O. The caller chooses the nodes, the transport and the timeouts: an agent queries its
+//! peers, and the CLI can query standalone HAProxies.
 
 pub mod answer;
 pub mod checks;
@@ -50,7 +43,7 @@ pub use server::ServerState;
 pub use tally::Tally;
 pub use wire::BadAnswer;
 
-/// The generated messages of questions and answers.
+/// Types generated from `proto/hafleet/v1/query.proto`. The crate uses them directly, as well as on the wire.
 #[allow(
     missing_docs,
     unreachable_pub,

@@ -1,4 +1,4 @@
-//! Nodes, backends and servers as each load balancer sees them, by one question: what screens over a fleet show.
+//! A single query for every node's view of its backends and servers, which `hafleet top` and the dashboard display.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -6,89 +6,76 @@ use serde_json::Value;
 use crate::statistics::{self, Figures, RowKind};
 use crate::{Evaluation, Expression, ExpressionError, Missing, ServerState};
 
-/// A fleet at one moment.
+/// A snapshot of the fleet.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Overview {
-    /// Those that answered, by their ids.
+    /// The nodes that responded, sorted by ID.
     pub nodes: Vec<NodeView>,
-    /// Nodes that did not answer.
     pub missing: Vec<Missing>,
 }
 
-/// What one node says.
+/// The state that one node reports.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct NodeView {
-    /// Its id.
     pub id: String,
-    /// Its zone; empty if it has none.
+    /// Empty if the node has no zone.
     pub zone: String,
-    /// Whether it leads.
     pub leader: bool,
-    /// Whether it is drained.
     pub drained: bool,
-    /// The revision that its HAProxy runs.
+    /// The spec revision that HAProxy runs.
     pub applied_revision: String,
-    /// The version of its HAProxy.
+    /// The HAProxy version.
     pub version: String,
-    /// Why it does not run the newest one; empty if it does.
+    /// The reason why the node cannot apply the latest spec. Empty if there is none.
     pub problem: String,
-    /// Connections, requests and errors of its clients.
+    /// Client connections, requests and errors.
     pub traffic: Traffic,
-    /// Its backends.
     pub backends: Vec<BackendView>,
-    /// Their servers.
     pub servers: Vec<ServerView>,
 }
 
-/// A backend on one node.
+/// A backend as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct BackendView {
-    /// Its name.
     pub name: String,
-    /// HAProxy's word for its state.
+    /// HAProxy's `status` column.
     pub status: String,
-    /// Its figures.
     pub traffic: Traffic,
 }
 
-/// A server on one node.
+/// A server as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct ServerView {
-    /// Its backend.
     pub backend: String,
-    /// Its name.
     pub name: String,
-    /// Whether it serves only when others do not.
     pub backup: bool,
-    /// HAProxy's words for its state; `not checked yet` while its first check is still to come.
+    /// HAProxy's `status` column, or `not checked yet` before the first health check completes.
     pub status: String,
-    /// HAProxy's word for its last check.
+    /// The result code of the last health check, such as `L7OK`.
     pub check: String,
-    /// What that said, in full: `Layer4 connection problem: Connection refused`.
+    /// The full result of that check, such as `Layer4 connection problem: Connection refused`.
     pub detail: String,
-    /// For how many seconds it has been in its state.
+    /// The time since the last state change.
     pub seconds: u64,
-    /// Its weight now.
+    /// The effective weight.
     pub weight: u64,
-    /// Its figures.
     pub traffic: Traffic,
 }
 
-/// Figures that can be summed.
+/// Traffic counters that can be summed across nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Traffic {
-    /// Sessions now; of a node, connections of clients.
+    /// Current sessions. For a node, client connections.
     pub sessions: u64,
-    /// Those that wait.
+    /// Queued requests.
     pub queue: u64,
-    /// Those that were new in the last second; of a node, requests of clients.
+    /// New sessions in the last second. For a node, client requests.
     pub rate: u64,
-    /// Requests that have failed, each once. Those of backends and servers are counted since HAProxy's last reload.
+    /// Failed requests, each counted once. For a backend or server, the count restarts when HAProxy reloads.
     pub errors: u64,
 }
 
 impl Traffic {
-    /// Adds those of another one.
     pub fn add(&mut self, other: Self) {
         self.sessions = self.sessions.saturating_add(other.sessions);
         self.queue = self.queue.saturating_add(other.queue);
@@ -96,60 +83,61 @@ impl Traffic {
         self.errors = self.errors.saturating_add(other.errors);
     }
 
-    /// Of a backend or server.
+    /// Parses the [`COLUMNS`] cells of a backend or server.
     fn of(kind: RowKind, cells: &[String]) -> Option<Self> {
         let number = numbers(cells)?;
-        let of = |column| number(column).unwrap_or_default();
+        let value = |column| number(column).unwrap_or_default();
         Some(Self {
-            sessions: of("scur"),
-            queue: of("qcur"),
-            rate: of("rate"),
+            sessions: value("scur"),
+            queue: value("qcur"),
+            rate: value("rate"),
             errors: statistics::errors(kind, &number),
         })
     }
 }
 
-/// The columns of rows that are asked for, each as a cell that is empty where HAProxy says nothing.
+/// The numeric columns that the query requests for each row. A cell is empty if HAProxy reports no value.
 const COLUMNS: [&str; 7] = [
     "scur", "qcur", "rate", "req_rate", "hrsp_5xx", "econ", "eresp",
 ];
 
-/// The number in each column of [`COLUMNS`].
+/// Returns a function that looks up a column of [`COLUMNS`] in `cells`.
 fn numbers(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
     let cells: &[String; COLUMNS.len()] = cells.try_into().ok()?;
     Some(move |column: &str| {
-        let place = COLUMNS.iter().position(|known| *known == column)?;
-        cells.get(place)?.parse().ok()
+        let index = COLUMNS.iter().position(|name| *name == column)?;
+        cells.get(index)?.parse().ok()
     })
 }
 
 impl Overview {
-    /// The question whose answer [`Overview::of`] reads. Agents of all versions know it.
+    /// Returns the query whose result [`Overview::from_evaluation`] parses. Agents of all versions support it.
     ///
     /// # Errors
-    /// Never, unless columns have got other names.
+    /// Fails only if a column has been renamed, which would be a bug.
     pub fn question() -> Result<Expression, ExpressionError> {
         Self::question_with("'', '', ''")
     }
 
-    /// The same with the requests and errors of processes that finish or have ended. Agents of earlier versions refuse it.
+    /// Like [`Self::query`], but includes the requests and errors of old processes that are draining or have exited.
+    /// Older agents reject this query.
     ///
     /// # Errors
-    /// As [`Self::question`].
+    /// See [`Self::query`].
     pub fn question_over_reloads() -> Result<Expression, ExpressionError> {
-        let figure = |name| format!("has(lb.{name}) ? string(lb.{name}) : ''");
-        let figures = ["connections", "request_rate", "errors"].map(figure);
-        Self::question_with(&figures.join(", "))
+        let counter = |name| format!("has(lb.{name}) ? string(lb.{name}) : ''");
+        let counters = ["connections", "request_rate", "errors"].map(counter);
+        Self::question_with(&counters.join(", "))
     }
 
-    fn question_with(figures: &str) -> Result<Expression, ExpressionError> {
+    fn question_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
             COLUMNS.map(cell).join(", ")
         };
         let text = format!(
             "lbs.map(lb, [['node', lb.id, lb.zone, lb.leader ? '1' : '', lb.drained ? '1' : '', lb.applied_revision, \
-             has(lb.info.Version) ? lb.info.Version : '', lb.apply_error, string(lb.old_connections), {figures}]] \
+             has(lb.info.Version) ? lb.info.Version : '', lb.apply_error, string(lb.old_connections), {counters}]] \
              + lb.frontends.map(f, ['frontend', {of_frontend}]) \
              + lb.backends.map(b, ['backend', b.name, b.status, {of_backend}]) \
              + lb.servers.map(s, ['server', s.backend, s.name, s.backup ? '1' : '', s.status, \
@@ -163,16 +151,16 @@ impl Overview {
         Expression::compile(&text)
     }
 
-    /// Reads the value of [`Overview::question`].
+    /// Parses the result of [`Overview::query`].
     ///
     /// # Errors
-    /// Why there is none, in words.
+    /// Fails with a message if the query has no value or the value has an unexpected format.
     pub fn of(evaluation: Evaluation) -> Result<Self, String> {
-        let value = evaluation.outcome.map_err(|words| {
+        let value = evaluation.outcome.map_err(|message| {
             let missing = evaluation.missing.first();
             let reason =
                 missing.map(|missing| format!(" ({}: {})", missing.node_id, missing.reason));
-            format!("{words}{}", reason.unwrap_or_default())
+            format!("{message}{}", reason.unwrap_or_default())
         })?;
         let nodes = nodes(value).ok_or("the agent's response has an unknown format")?;
         Ok(Self {
@@ -188,7 +176,7 @@ fn nodes(value: Value) -> Option<Vec<NodeView>> {
         .map(|rows| node(rows))
         .collect::<Option<Vec<_>>>()
         .map(|mut nodes| {
-            nodes.sort_by(|one, other| one.id.cmp(&other.id));
+            nodes.sort_by(|left, right| left.id.cmp(&right.id));
             nodes
         })
 }
@@ -222,34 +210,34 @@ fn node(rows: &[Vec<String>]) -> Option<NodeView> {
         problem: problem.clone(),
         ..NodeView::default()
     };
-    // Of the process that serves.
-    let mut figures = Figures::default();
+    // The rows cover only the current HAProxy process.
+    let mut counters = Figures::default();
     for row in rows {
         let (kind, cells) = row.split_first()?;
         match kind.as_str() {
-            "frontend" => figures.add_row(RowKind::Frontend, numbers(cells)?),
+            "frontend" => counters.add_row(RowKind::Frontend, numbers(cells)?),
             "backend" => {
-                let (words, cells) = cells.split_at_checked(2)?;
-                figures.add_row(RowKind::Backend, numbers(cells)?);
-                node.backends.push(backend(words, cells)?);
+                let (text_cells, cells) = cells.split_at_checked(2)?;
+                counters.add_row(RowKind::Backend, numbers(cells)?);
+                node.backends.push(backend(text_cells, cells)?);
             }
             "server" => node.servers.push(server(cells)?),
             _ => return None,
         }
     }
     let old: u64 = old_connections.parse().ok()?;
-    // Agents of earlier versions tell no more than their rows do.
+    // Older agents report no node totals, so fall back to the sums of the rows.
     node.traffic = Traffic {
-        sessions: connections.parse().unwrap_or(figures.connections + old),
+        sessions: connections.parse().unwrap_or(counters.connections + old),
         queue: 0,
-        rate: request_rate.parse().unwrap_or(figures.request_rate),
-        errors: errors.parse().unwrap_or(figures.errors),
+        rate: request_rate.parse().unwrap_or(counters.request_rate),
+        errors: errors.parse().unwrap_or(counters.errors),
     };
     (kind == "node").then_some(node)
 }
 
-fn backend(words: &[String], cells: &[String]) -> Option<BackendView> {
-    let [name, status] = words else { return None };
+fn backend(text_cells: &[String], cells: &[String]) -> Option<BackendView> {
+    let [name, status] = text_cells else { return None };
     Some(BackendView {
         name: name.clone(),
         status: status.clone(),
@@ -258,7 +246,7 @@ fn backend(words: &[String], cells: &[String]) -> Option<BackendView> {
 }
 
 fn server(cells: &[String]) -> Option<ServerView> {
-    let (words, cells) = cells.split_at_checked(9)?;
+    let (text_cells, cells) = cells.split_at_checked(9)?;
     let [
         backend,
         name,
@@ -266,27 +254,27 @@ fn server(cells: &[String]) -> Option<ServerView> {
         status,
         check,
         description,
-        last,
+        last_check,
         seconds,
         weight,
-    ] = words
+    ] = text_cells
     else {
         return None;
     };
-    let is_told = status.starts_with("UP") || status.starts_with("DOWN");
-    let status = match is_told && statistics::is_untested(check) {
+    let is_up_or_down = status.starts_with("UP") || status.starts_with("DOWN");
+    let status = match is_up_or_down && statistics::is_untested(check) {
         true => ServerState::Untested.as_str(),
         false => status,
     };
-    let said = [description, last].map(String::as_str);
-    let said = said.into_iter().filter(|words| !words.is_empty());
+    let details = [description, last_check].map(String::as_str);
+    let details = details.into_iter().filter(|text| !text.is_empty());
     Some(ServerView {
         backend: backend.clone(),
         name: name.clone(),
         backup: !backup.is_empty(),
         status: status.to_owned(),
         check: check.clone(),
-        detail: said.collect::<Vec<_>>().join(": "),
+        detail: details.collect::<Vec<_>>().join(": "),
         seconds: seconds.parse().ok()?,
         weight: weight.parse().ok()?,
         traffic: Traffic::of(RowKind::Server, cells)?,
@@ -307,9 +295,9 @@ mod tests {
         })
     }
 
-    /// A load balancer that has `figures` of its own.
-    fn lb(figures: [&str; 3]) -> Value {
-        let [connections, rate, errors] = figures;
+    /// Returns a query result for one load balancer with the given node totals.
+    fn lb(counters: [&str; 3]) -> Value {
+        let [connections, rate, errors] = counters;
         json!([[
             [
                 "node",
@@ -337,17 +325,17 @@ mod tests {
     }
 
     #[test]
-    fn the_question_is_one_and_its_answer_is_read() {
+    fn queries_compile_and_results_parse() {
         Overview::question().unwrap();
         Overview::question_over_reloads().unwrap();
-        let found = of(lb(["9", "40", "7"])).unwrap();
-        let node = &found.nodes[0];
+        let overview = of(lb(["9", "40", "7"])).unwrap();
+        let node = &overview.nodes[0];
         assert!(node.leader && !node.drained);
         let traffic = node.traffic;
         assert_eq!((traffic.sessions, traffic.rate, traffic.errors), (9, 40, 7));
-        let of_rows = |traffic: Traffic| (traffic.sessions, traffic.rate, traffic.errors);
-        assert_eq!(of_rows(node.backends[0].traffic), (3, 30, 2));
-        assert_eq!(of_rows(node.servers[0].traffic), (2, 20, 2));
+        let totals = |traffic: Traffic| (traffic.sessions, traffic.rate, traffic.errors);
+        assert_eq!(totals(node.backends[0].traffic), (3, 30, 2));
+        assert_eq!(totals(node.servers[0].traffic), (2, 20, 2));
         assert_eq!(node.servers[0].detail, "fine: 200");
         assert_eq!(node.servers[0].weight, 100);
         for value in [
@@ -358,17 +346,17 @@ mod tests {
         ] {
             assert!(of(value).is_err());
         }
-        let nobody = Evaluation {
+        let no_response = Evaluation {
             outcome: Err("1 of 1 load balancers did not respond: n1".into()),
             asked: 1,
             missing: Vec::new(),
         };
-        let words = Overview::of(nobody).unwrap_err();
-        assert!(words.contains("did not respond"));
+        let error = Overview::of(no_response).unwrap_err();
+        assert!(error.contains("did not respond"));
     }
 
     #[test]
-    fn agents_of_earlier_versions_tell_by_their_rows() {
+    fn totals_of_older_agents_are_summed_from_rows() {
         let traffic = of(lb(["", "", ""])).unwrap().nodes[0].traffic;
         assert_eq!((traffic.sessions, traffic.rate, traffic.errors), (8, 33, 3));
     }

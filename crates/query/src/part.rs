@@ -1,5 +1,4 @@
-//! What one load balancer contributes to an answer: made where its statistics are, put together where the question was
-//! asked.
+//! The map step of a query: the data that each load balancer contributes, and the collection of all contributions.
 
 use std::time::Duration;
 
@@ -13,32 +12,32 @@ use crate::tally::Tally;
 use crate::v1::{CertificateEnd, NodePart};
 use crate::wire::moment;
 
-/// The most names of backends that are told where the one that was asked about is not there.
+/// The maximum number of backend names that a node returns as suggestions for an unknown backend.
 const NAMED_BACKENDS: usize = 20;
 
-/// What a question needs of each load balancer.
+/// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// How the servers of this backend stand.
+    /// A backend whose servers to count by state.
     pub backend: Option<String>,
-    /// How the backends of these servers stand, with them and without: `SERVER` or `BACKEND/SERVER`.
+    /// Servers, as `SERVER` or `BACKEND/SERVER`, whose backends to count with and without them.
     pub servers: Vec<String>,
-    /// The connections, requests and errors of clients.
+    /// Whether to include the client connection, request and error counters.
     pub figures: bool,
-    /// Certificates that end before this.
+    /// Include the certificates that expire by this time.
     pub certificates_until: Option<Timestamp>,
-    /// What it lacks of what keeps a fleet safe.
+    /// Whether to include the node's security problems.
     pub problems: bool,
-    /// The node's traffic baseline.
+    /// Whether to include the node's traffic baseline.
     pub baseline: bool,
-    /// Rows and columns of the statistics.
+    /// The statistics rows and columns to include.
     pub table: Option<Selection>,
-    /// Fields of the process.
+    /// The `show info` fields to include.
     pub info: Columns,
 }
 
 impl Wanted {
-    /// The kinds of rows that are needed, so that HAProxy need not write the others.
+    /// Returns the kinds of statistics rows that are needed, so that HAProxy can skip the others.
     pub fn kinds(&self) -> Vec<RowKind> {
         let mut kinds: Vec<RowKind> = self
             .table
@@ -56,35 +55,35 @@ impl Wanted {
         kinds
     }
 
-    /// Whether the process's own fields are needed.
+    /// Returns whether any `show info` field is needed.
     pub fn needs_info(&self) -> bool {
         self.info != Columns::default()
     }
 
-    /// The map: what `reading` has of what is wanted.
+    /// Extracts the requested data from `reading` (the map step).
     pub fn part(&self, reading: &Reading) -> Part {
-        let page = &reading.statistics;
+        let stats = &reading.statistics;
         let mut message = reading.facts.clone();
         if let Some(backend) = &self.backend {
-            message.tallies.extend(Tally::of(page, backend, |_| false));
+            message.tallies.extend(Tally::of(stats, backend, |_| false));
             if message.tallies.is_empty() {
-                message.backends = some_backends(page);
+                message.backends = some_backends(stats);
             }
         }
         if !self.servers.is_empty() {
-            message.tallies.extend(self.impacts(page));
+            message.tallies.extend(self.impacts(stats));
         }
         if self.figures {
-            let figures = reading.figures.unwrap_or_else(|| Figures::of(page));
-            let serving = figures.connections.saturating_sub(message.old_connections);
+            let counters = reading.figures.unwrap_or_else(|| Figures::of(stats));
+            let serving = counters.connections.saturating_sub(message.old_connections);
             message.connections = Some(serving);
-            message.request_rate = Some(figures.request_rate);
-            message.errors = Some(figures.errors);
+            message.request_rate = Some(counters.request_rate);
+            message.errors = Some(counters.errors);
         }
         if let Some(until) = self.certificates_until {
             let certificates = reading.certificates.iter();
             message.certificates = certificates
-                .filter(|certificate| moment(certificate.not_after).is_none_or(|end| end <= until))
+                .filter(|certificate| moment(certificate.not_after).is_none_or(|not_after| not_after <= until))
                 .cloned()
                 .collect();
             message.certificate_count =
@@ -94,90 +93,84 @@ impl Wanted {
             message,
             age: reading.age,
             problems: reading.problems.clone().filter(|_| self.problems),
-            table: self.table.as_ref().map(|selection| page.select(selection)),
+            table: self.table.as_ref().map(|selection| stats.select(selection)),
             info: ProcessInfo::parse(&reading.info.lines(&self.info)),
         }
     }
 
-    /// The backends that have one of the servers, with them and without.
-    pub(crate) fn impacts(&self, page: &Statistics) -> Vec<Tally> {
-        let means = |backend: &str, server: &str| {
-            self.servers.iter().any(|wanted| {
-                let of_backend = wanted.strip_prefix(backend);
-                let of_backend = of_backend.and_then(|rest| rest.strip_prefix('/'));
-                wanted == server || of_backend == Some(server)
+    /// Counts the servers of each backend that contains one of `self.servers`, with and without those servers.
+    pub(crate) fn impacts(&self, stats: &Statistics) -> Vec<Tally> {
+        let is_selected = |backend: &str, server: &str| {
+            self.servers.iter().any(|selector| {
+                let unqualified = selector.strip_prefix(backend);
+                let unqualified = unqualified.and_then(|rest| rest.strip_prefix('/'));
+                selector == server || unqualified == Some(server)
             })
         };
-        let mut backends: Vec<&str> = page
+        let mut backends: Vec<&str> = stats
             .of(RowKind::Server)
-            .filter(|row| means(row.proxy(), row.service()))
+            .filter(|row| is_selected(row.proxy(), row.service()))
             .map(crate::statistics::Row::proxy)
             .collect();
         backends.dedup();
         let tallies = backends.into_iter();
         tallies
-            .filter_map(|backend| Tally::of(page, backend, |server| means(backend, server)))
+            .filter_map(|backend| Tally::of(stats, backend, |server| is_selected(backend, server)))
             .collect()
     }
 }
 
-/// The names of some backends, for who has asked about one that is not there.
-pub(crate) fn some_backends(page: &Statistics) -> Vec<String> {
-    let names = page.of(RowKind::Backend).map(|row| row.proxy().to_owned());
+/// Returns some backend names, as suggestions for an unknown backend.
+pub(crate) fn some_backends(stats: &Statistics) -> Vec<String> {
+    let names = stats.of(RowKind::Backend).map(|row| row.proxy().to_owned());
     names.take(NAMED_BACKENDS).collect()
 }
 
-/// All that was read of one load balancer.
+/// All data that was read from one load balancer.
 #[derive(Debug, Clone)]
 pub struct Reading {
-    /// Which, and how it stands. Of one that no agent manages there is no more than its name.
+    /// The node's ID and state. A standalone HAProxy has only an ID.
     pub facts: NodePart,
-    /// Its statistics.
     pub statistics: Statistics,
-    /// What clients have of all its processes; none where the statistics are all that is known.
+    /// The client counters across all HAProxy processes, or `None` if only the statistics are available.
     pub figures: Option<Figures>,
-    /// Its process.
     pub info: ProcessInfo,
-    /// The certificates that it has.
     pub certificates: Vec<CertificateEnd>,
-    /// What it lacks of what keeps a fleet safe; none where nobody judged that.
+    /// The node's security problems, or `None` if it was not audited.
     pub problems: Option<Vec<Problem>>,
-    /// Since its HAProxy wrote that.
+    /// The time since HAProxy produced the statistics.
     pub age: Duration,
 }
 
-/// What one load balancer contributes.
+/// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Part {
-    /// Its message, without what is read from it below.
+    /// The wire message, without the parts that are decoded into the other fields.
     pub message: NodePart,
-    /// Since its HAProxy wrote that.
+    /// The time since HAProxy produced the statistics.
     pub age: Duration,
-    /// What it lacks of what keeps a fleet safe; none where nobody judged that, as agents of earlier versions.
+    /// The node's problems, or `None` if it did not report any list, as with older agents.
     pub problems: Option<Vec<Problem>>,
-    /// Rows and columns of the statistics.
     pub table: Option<Statistics>,
-    /// Fields of the process.
     pub info: ProcessInfo,
 }
 
 impl Part {
-    /// Connections of clients, those to old processes among them.
+    /// Returns the number of client connections, including those on old processes.
     pub(crate) fn connections(&self) -> Option<u64> {
         let serving = self.message.connections?;
         Some(serving.saturating_add(self.message.old_connections))
     }
 
-    /// What it says to a question.
-    pub(crate) fn verdict(&self, (standing, words): (Standing, String)) -> Verdict {
+    pub(crate) fn verdict(&self, (standing, message): (Standing, String)) -> Verdict {
         Verdict {
             node_id: self.message.node_id.clone(),
             standing: standing.into(),
-            words,
+            words: message,
         }
     }
 
-    /// The table as text, for the wire; empty when there is none.
+    /// Encodes the table as CSV for the wire, or returns an empty string if there is none.
     pub fn table_text(&self) -> String {
         self.table
             .as_ref()
@@ -185,10 +178,10 @@ impl Part {
             .unwrap_or_default()
     }
 
-    /// Reads [`Self::table_text`].
+    /// Parses the output of [`Self::table_csv`].
     ///
     /// # Errors
-    /// When it is no statistics page.
+    /// Fails if `text` is not statistics in CSV format.
     pub fn read_table(text: &str) -> Result<Option<Statistics>, StatisticsError> {
         if text.is_empty() {
             return Ok(None);
@@ -197,46 +190,45 @@ impl Part {
     }
 }
 
-/// What was asked of all load balancers, and came back.
+/// The responses of all load balancers to a [`PartRequest`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Asked {
-    /// Those that answered.
     pub parts: Vec<Part>,
-    /// Those that did not.
+    /// The load balancers that did not respond with usable data.
     pub missing: Vec<Missing>,
-    /// The newest spec that anybody is known to have, TERM.SEQUENCE; empty without agents, and before the first.
+    /// The latest spec revision known to any node, as `TERM.SEQUENCE`. Empty for standalone HAProxies and before the
+    /// first spec.
     pub newest_revision: String,
-    /// The same of the endpoints.
+    /// The latest revision of the endpoints, in the same format.
     pub newest_endpoints: String,
-    /// When they were asked.
+    /// The time of the query.
     pub at: Timestamp,
 }
 
 impl Asked {
-    /// How the servers stand of the backends that were asked about.
+    /// Returns the server counts of the requested backends, from all load balancers.
     pub(crate) fn tallies(&self) -> impl Iterator<Item = &Tally> {
         let parts = self.parts.iter();
         parts.flat_map(|part| &part.message.tallies)
     }
 
-    /// Whether none of the load balancers that answered has any of those backends.
+    /// Returns whether some load balancers responded, but none has a requested backend.
     pub(crate) fn lacks_backends(&self) -> bool {
         !self.parts.is_empty() && self.tallies().next().is_none()
     }
 
-    /// How many rows of statistics there are.
     pub(crate) fn rows(&self) -> usize {
         let tables = self.parts.iter().filter_map(|part| part.table.as_ref());
         tables.map(Statistics::len).sum()
     }
 
-    /// Takes data that is older than `limit` for missing.
+    /// Treats parts older than `limit` as missing.
     #[must_use]
     pub fn no_older_than(self, limit: Duration) -> Self {
-        let (old, parts): (Vec<_>, Vec<_>) =
+        let (stale, parts): (Vec<_>, Vec<_>) =
             self.parts.into_iter().partition(|part| part.age > limit);
         let mut missing = self.missing;
-        missing.extend(old.into_iter().map(|part| Missing {
+        missing.extend(stale.into_iter().map(|part| Missing {
             reason: format!(
                 "the data is {} s old, which exceeds --max-age ({} s)",
                 part.age.as_secs(),
@@ -244,7 +236,7 @@ impl Asked {
             ),
             node_id: part.message.node_id,
         }));
-        missing.sort_by(|one, other| one.node_id.cmp(&other.node_id));
+        missing.sort_by(|left, right| left.node_id.cmp(&right.node_id));
         Self {
             parts,
             missing,
@@ -252,7 +244,7 @@ impl Asked {
         }
     }
 
-    /// Whether so many are missing, or nobody answered, that there is no answer; in words.
+    /// Returns an error message if no node responded, or more than `allow_missing` nodes are missing.
     pub fn is_too_few(&self, allow_missing: u32) -> Option<String> {
         if self.parts.is_empty() {
             return Some(match self.missing.first() {
@@ -267,22 +259,22 @@ impl Asked {
         if missing <= allow_missing {
             return None;
         }
-        let all = self.missing.len() + self.parts.len();
-        let named: Vec<_> = self
+        let total = self.missing.len() + self.parts.len();
+        let listed: Vec<_> = self
             .missing
             .iter()
             .take(5)
             .map(|missing| missing.node_id.as_str())
             .collect();
-        let more = self.missing.len() - named.len();
+        let more = self.missing.len() - listed.len();
         let more = if more > 0 {
             format!(" and {more} more")
         } else {
             String::new()
         };
         Some(format!(
-            "{missing} of {all} load balancers did not respond: {}{more}",
-            named.join(", ")
+            "{missing} of {total} load balancers did not respond: {}{more}",
+            listed.join(", ")
         ))
     }
 }

@@ -1,4 +1,4 @@
-//! Something that is wrong, told the same way wherever it is told: what, why, and what to do next.
+//! The common representation of a problem in status output, checks and alerts: its symptom, cause and remedy.
 
 use std::fmt;
 
@@ -10,23 +10,22 @@ use crate::v1;
 use crate::v1::problem::Level as Message;
 use crate::wire::timestamp;
 
-/// The most nodes that a line names.
+/// The maximum number of node IDs listed for one problem.
 const MOST_NAMED: usize = 4;
 
-/// How bad a problem is.
+/// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// Somebody may want it so.
+    /// The condition may be intentional.
     Information,
-    /// It can wait until morning.
+    /// The problem needs attention, but not urgently.
     Warning,
-    /// It cannot wait.
+    /// The problem needs immediate attention.
     Critical,
 }
 
 impl Level {
-    /// The word for it.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Information => "information",
@@ -35,7 +34,7 @@ impl Level {
         }
     }
 
-    /// How a question is answered that has found it.
+    /// Returns the status of a check that finds a problem of this severity.
     pub fn standing(self) -> Standing {
         match self {
             Self::Information => Standing::Ok,
@@ -51,45 +50,45 @@ impl fmt::Display for Level {
     }
 }
 
-/// Something that is wrong on one node or on several.
+/// A problem on one or more nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub struct Problem {
-    /// Its kind, by which alerts and runbooks know it: `haproxy-as-root`.
+    /// The stable ID that alerts and runbooks use, such as `haproxy-as-root`.
     pub id: String,
-    /// How bad it is.
     pub level: Level,
-    /// What it is about, besides nodes: a backend, `BACKEND/SERVER`, a certificate, a name in DNS; may be empty.
+    /// The affected object other than a node, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be
+    /// empty.
     pub subject: String,
-    /// The nodes that have it, by id.
+    /// The IDs of the affected nodes.
     pub nodes: Vec<String>,
-    /// Since when, where that is known.
+    /// The time at which the problem started, if known.
     pub since: Option<Timestamp>,
-    /// What is wrong, without the nodes.
+    /// A description of the symptom that does not name the nodes.
     pub sentence: String,
-    /// Why, or what follows from it.
+    /// The cause or the consequence.
     pub cause: String,
-    /// What to do: a command where there is one.
+    /// The remedy, as a command if possible.
     pub next: String,
 }
 
 impl Problem {
-    /// The id of the one problem that whoever asks has alone: their certificate ends soon.
+    /// The ID of the only problem that is specific to the caller: their own certificate expires soon.
     pub const OF_CALLER: &str = "your-certificate-ends";
 
-    /// Puts together what several nodes say: one problem with one cause is one line. The worst come first, then those that
-    /// most nodes have.
+    /// Merges problems that differ only in their nodes and start time. Sorts the result by severity, then by the number
+    /// of affected nodes.
     pub fn merge(problems: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut merged: Vec<Self> = Vec::new();
         for problem in problems {
-            let same = |other: &&mut Self| {
-                let told = |problem: &Self| (problem.level, problem.id.clone());
-                told(other) == told(&problem)
+            let is_same = |other: &&mut Self| {
+                let key = |problem: &Self| (problem.level, problem.id.clone());
+                key(other) == key(&problem)
                     && other.subject == problem.subject
                     && other.sentence == problem.sentence
                     && other.cause == problem.cause
                     && other.next == problem.next
             };
-            match merged.iter_mut().find(same) {
+            match merged.iter_mut().find(is_same) {
                 Some(other) => {
                     other.nodes.extend(problem.nodes);
                     other.since = [other.since, problem.since].into_iter().flatten().min();
@@ -101,27 +100,27 @@ impl Problem {
             problem.nodes.sort_unstable();
             problem.nodes.dedup();
         }
-        merged.sort_by(|one, other| {
+        merged.sort_by(|left, right| {
             let order = |problem: &Self| (problem.level, problem.nodes.len());
-            order(other).cmp(&order(one)).then(one.id.cmp(&other.id))
+            order(right).cmp(&order(left)).then(left.id.cmp(&right.id))
         });
         merged
     }
 
-    /// "lb1, lb2, lb3, lb4 and 6 more".
+    /// Formats the affected nodes, such as "lb1, lb2, lb3, lb4 and 6 more".
     pub fn named_nodes(&self) -> String {
-        let named = self.nodes.len().min(MOST_NAMED);
-        let names = self.nodes[..named].join(", ");
-        match self.nodes.len() - named {
+        let listed = self.nodes.len().min(MOST_NAMED);
+        let names = self.nodes[..listed].join(", ");
+        match self.nodes.len() - listed {
             0 => names,
             more => format!("{names} and {more} more"),
         }
     }
 }
 
-/// Writes problems as released JSON of answers has them.
-pub(crate) fn in_json<S: Serializer>(problems: &[v1::Problem], json: S) -> Result<S::Ok, S::Error> {
-    json.collect_seq(problems.iter().cloned().map(Problem::from))
+/// Serialises the problems of a check result in the released JSON format.
+pub(crate) fn in_json<S: Serializer>(problems: &[v1::Problem], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(problems.iter().cloned().map(Problem::from))
 }
 
 impl From<Problem> for v1::Problem {
@@ -145,7 +144,7 @@ impl From<Problem> for v1::Problem {
 }
 
 impl From<v1::Problem> for Problem {
-    /// A level that this version does not know is worth a look.
+    /// Treats a level that this version does not know as a warning.
     fn from(message: v1::Problem) -> Self {
         let level = match message.level() {
             Message::Information => Level::Information,
@@ -185,27 +184,27 @@ mod tests {
     }
 
     #[test]
-    fn what_several_nodes_have_is_one_line_and_the_worst_come_first() {
-        let told = ["lb6", "lb1", "lb2", "lb3", "lb4", "lb5"]
+    fn identical_problems_merge_and_sort_by_severity() {
+        let common = ["lb6", "lb1", "lb2", "lb3", "lb4", "lb5"]
             .map(|node| problem("common", Level::Warning, node));
         let others = [
             problem("rare", Level::Warning, "lb1"),
             problem("wanted", Level::Information, "lb1"),
             problem("bad", Level::Critical, "lb2"),
         ];
-        let merged = Problem::merge(told.into_iter().chain(others));
+        let merged = Problem::merge(common.into_iter().chain(others));
         let ids: Vec<_> = merged.iter().map(|problem| problem.id.as_str()).collect();
         assert_eq!(ids, ["bad", "common", "rare", "wanted"]);
         assert_eq!(merged[1].named_nodes(), "lb1, lb2, lb3, lb4 and 2 more");
     }
 
     #[test]
-    fn another_cause_is_another_line() {
-        let one = problem("root", Level::Warning, "lb1");
-        let other = Problem {
+    fn different_causes_are_not_merged() {
+        let first = problem("root", Level::Warning, "lb1");
+        let second = Problem {
             cause: "the spec says so".into(),
             ..problem("root", Level::Warning, "lb2")
         };
-        assert_eq!(Problem::merge([one, other]).len(), 2);
+        assert_eq!(Problem::merge([first, second]).len(), 2);
     }
 }

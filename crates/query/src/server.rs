@@ -1,41 +1,40 @@
-//! The states of a server as HAProxy tells them (Management Guide, section 9.1, `status`), and what each means for
-//! traffic.
+//! Server states, derived from HAProxy's `status` column (Management Guide, section 9.1).
 
 use std::fmt;
 
 use crate::statistics::Row;
 
-/// A server's state.
+/// The state of a server on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerState {
-    /// `UP`: its checks pass, and it takes traffic.
+    /// `UP`: passes its health checks and receives traffic.
     Up,
-    /// `UP 1/3`: it takes traffic, and its last checks failed.
+    /// `UP 1/3`: still receives traffic, but its latest checks failed.
     GoingDown,
     /// `DOWN` or `DOWN (agent)`.
     Down,
-    /// `DOWN 1/2`: it takes no traffic yet, and its last checks passed.
+    /// `DOWN 1/2`: receives no traffic yet, but its latest checks passed.
     GoingUp,
-    /// `DRAIN`, in any of its forms, or a weight of 0: it finishes what it has and takes nothing that is balanced.
+    /// Any form of `DRAIN`, or a weight of 0: finishes its connections, but receives no load-balanced traffic.
     Draining,
-    /// `NOLB`: it asked by its check to be left out of balancing (`http-check disable-on-404`).
+    /// `NOLB`: its health check response asked to be excluded from load balancing (`http-check disable-on-404`).
     Stopping,
-    /// `MAINT`, in any of its forms: it takes nothing and is not checked.
+    /// Any form of `MAINT`: receives no traffic and no health checks.
     Maintenance,
-    /// `no check`: it takes traffic, and nobody knows whether it is up.
+    /// `no check`: receives traffic, but its health is unknown.
     Unchecked,
-    /// `UP` or `DOWN` before its first check has ended: nobody knows yet whether it works. It takes traffic only where no other
-    /// server did when it came.
+    /// `UP` or `DOWN` before the first health check completes, so its health is still unknown. It receives traffic only
+    /// if no other server was serving when it was added.
     Untested,
-    /// A word that HAProxy 2.4 to 3.2 do not use.
+    /// A status that HAProxy 2.4 to 3.2 do not use.
     Unknown,
 }
 
 impl ServerState {
-    /// What [`Self::of`] reads.
+    /// The statistics columns that [`Self::from_row`] reads.
     pub const COLUMNS: [&str; 3] = ["status", "weight", "check_status"];
 
-    /// All states, from the best to the worst that is known.
+    /// All states, from best to worst, followed by `Unknown`.
     pub const ALL: [Self; 10] = [
         Self::Up,
         Self::GoingDown,
@@ -49,7 +48,7 @@ impl ServerState {
         Self::Unknown,
     ];
 
-    /// The state of a server by its row, which needs the columns [`Self::COLUMNS`].
+    /// Returns the state of the server in `row`, which must include [`Self::COLUMNS`].
     pub fn of(row: Row<'_>) -> Self {
         match Self::read(row.status(), row.field("weight")) {
             Self::Up | Self::GoingDown | Self::Down | Self::GoingUp if row.is_untested() => {
@@ -59,14 +58,14 @@ impl ServerState {
         }
     }
 
-    /// Reads the columns `status` and `weight`. A server without weight takes no traffic whatever its checks say
-    /// (Management Guide, section 9.3, `set server weight`); an absent weight is not 0.
+    /// Interprets the `status` and `weight` columns. A server with weight 0 receives no traffic regardless of its
+    /// checks (Management Guide, section 9.3, `set server weight`). An absent weight does not count as 0.
     pub fn read(status: &str, weight: Option<&str>) -> Self {
-        let is_weightless = weight == Some("0");
+        let has_zero_weight = weight == Some("0");
         let (word, rest) = status.split_once(' ').unwrap_or((status, ""));
         let state = match (word, rest) {
             ("UP", "") => Self::Up,
-            // HAProxy 3.4 counts the checks of a server from its start, though none has failed: `UP -8/3`.
+            // HAProxy 3.4 reports a counter such as `UP -8/3` for a new server, although no check has failed.
             ("UP", rest) if rest.starts_with(['-', '0']) => Self::Up,
             ("UP", _) => Self::GoingDown,
             ("DOWN", rest) if rest.is_empty() || rest.starts_with('(') => Self::Down,
@@ -78,12 +77,12 @@ impl ServerState {
             _ => Self::Unknown,
         };
         match state {
-            Self::Up | Self::GoingDown | Self::Unchecked if is_weightless => Self::Draining,
+            Self::Up | Self::GoingDown | Self::Unchecked if has_zero_weight => Self::Draining,
             state => state,
         }
     }
 
-    /// The word for it in expressions and messages.
+    /// Returns the description used in messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -99,7 +98,7 @@ impl ServerState {
         }
     }
 
-    /// The word for it on the wire and in JSON.
+    /// Returns the identifier used on the wire, in JSON and in expressions.
     pub fn key(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -115,7 +114,7 @@ impl ServerState {
         }
     }
 
-    /// Whether somebody asked for it, rather than a check found it.
+    /// Returns whether the state was requested, rather than caused by a failed check.
     pub fn is_deliberate(self) -> bool {
         matches!(self, Self::Draining | Self::Stopping | Self::Maintenance)
     }
@@ -134,14 +133,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_up_or_down_once_it_was_checked() {
+    fn server_is_untested_until_its_first_check() {
         use ServerState::{Down, Draining, Maintenance, Untested, Up};
         let state = |status: &str, check: &str| {
-            let page = format!(
+            let stats = format!(
                 "# pxname,svname,status,weight,check_status,type,\napp,s1,{status},1,{check},2,\n"
             );
-            let page = Statistics::parse(&page).unwrap();
-            page.rows().map(ServerState::of).next().unwrap()
+            let stats = Statistics::parse(&stats).unwrap();
+            stats.rows().map(ServerState::of).next().unwrap()
         };
         assert_eq!(state("UP", "L7OK"), Up);
         assert_eq!(state("UP", "* L7OK"), Up);
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_of_the_manual_are_told_apart() {
+    fn all_documented_statuses_are_parsed() {
         use ServerState::{
             Down, Draining, GoingDown, GoingUp, Maintenance, Stopping, Unchecked, Unknown, Up,
         };

@@ -1,19 +1,20 @@
-//! What to say of a name that is not known.
+//! "Did you mean" hints for unknown names.
 
-/// The name that was probably meant, or else all if they are few, or else where they `are`.
-pub(crate) fn suggestion(wrong: &str, known: &[&str], are: &str) -> String {
+/// Suggests the candidate closest to `input`. If none is close, lists the candidates, or returns `fallback` if there
+/// are too many.
+pub(crate) fn suggestion(input: &str, candidates: &[&str], fallback: &str) -> String {
     let distance =
-        |name: &&&str| strsim::damerau_levenshtein(&wrong.to_lowercase(), &name.to_lowercase());
-    // What is much longer or shorter is not meant, and would take long to compare.
-    let alike = known
+        |name: &&&str| strsim::damerau_levenshtein(&input.to_lowercase(), &name.to_lowercase());
+    // Skip candidates of a very different length, which cannot match and are slow to compare.
+    let similar_length = candidates
         .iter()
-        .filter(|name| name.len().abs_diff(wrong.len()) <= 8);
-    let nearest = alike.min_by_key(distance);
+        .filter(|name| name.len().abs_diff(input.len()) <= 8);
+    let nearest = similar_length.min_by_key(distance);
     match nearest {
-        Some(name) if distance(&name) <= (wrong.len() / 2).min(2) => {
+        Some(name) if distance(&name) <= (input.len() / 2).min(2) => {
             format!("did you mean {name}?")
         }
-        _ if known.len() <= 20 => format!("expected one of {}", known.join(", ")),
-        _ => are.to_owned(),
+        _ if candidates.len() <= 20 => format!("expected one of {}", candidates.join(", ")),
+        _ => fallback.to_owned(),
     }
 }

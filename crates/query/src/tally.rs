@@ -1,5 +1,4 @@
-//! How many servers of a backend are in which state, on one load balancer: the small part of its statistics from which
-//! most questions are answered.
+//! A backend's server counts by state on one load balancer. Most checks need only this summary of the statistics.
 
 use std::collections::HashMap;
 
@@ -8,43 +7,43 @@ use crate::statistics::{RowKind, Statistics};
 pub use crate::v1::BackendTally as Tally;
 use crate::v1::ServerStatus;
 
-/// The most servers that a tally names.
+/// The maximum number of servers that a tally lists as not up.
 const NAMED: usize = 5;
 
-/// How many of `servers` are in `state`.
+/// Returns the number of `servers` in `state`.
 pub fn count(servers: &HashMap<String, u32>, state: ServerState) -> u32 {
     servers.get(state.key()).copied().unwrap_or_default()
 }
 
-/// All servers whatever their state.
+/// Returns the number of `servers` in all states.
 pub fn total(servers: &HashMap<String, u32>) -> u32 {
     servers.values().sum()
 }
 
 impl Tally {
-    /// Counts the servers of `backend`; none when the load balancer has no such backend. `without` says which servers are
-    /// left out of what remains.
-    pub fn of(page: &Statistics, backend: &str, without: impl Fn(&str) -> bool) -> Option<Self> {
-        page.backend(backend)?;
+    /// Counts the servers of `backend`, or returns `None` if the backend does not exist. The `remaining_*` counts omit
+    /// the servers for which `is_excluded` returns true.
+    pub fn of(stats: &Statistics, backend: &str, is_excluded: impl Fn(&str) -> bool) -> Option<Self> {
+        stats.backend(backend)?;
         let mut tally = Self {
             backend: backend.to_owned(),
             ..Self::default()
         };
-        for row in page
+        for row in stats
             .of(RowKind::Server)
             .filter(|row| row.proxy() == backend)
         {
             let status = row.field("status").unwrap_or_default();
             let state = ServerState::of(row);
             let is_backup = row.number("bck").is_some_and(|count| count > 0);
-            let stays = !without(row.service());
+            let remains = !is_excluded(row.service());
             let (servers, remaining) = if is_backup {
                 (&mut tally.backup, &mut tally.remaining_backup)
             } else {
                 (&mut tally.active, &mut tally.remaining_active)
             };
             *servers.entry(state.key().to_owned()).or_default() += 1;
-            if stays {
+            if remains {
                 *remaining.entry(state.key().to_owned()).or_default() += 1;
             }
             if state != ServerState::Up && tally.not_up.len() < NAMED {
@@ -62,32 +61,33 @@ impl Tally {
         Some(tally)
     }
 
-    /// Active servers that are up for sure.
+    /// Returns the number of active servers that are confirmed up.
     pub fn up(&self) -> u32 {
         count(&self.active, ServerState::Up)
     }
 
-    /// Active servers, whatever their state.
+    /// Returns the number of active servers in all states.
     pub fn total(&self) -> u32 {
         total(&self.active)
     }
 
-    /// The servers that are not up, in words behind others; empty when all are.
+    /// Lists the servers that are not up, as a message suffix that starts with "; ". Returns an empty string if all are
+    /// up.
     pub fn exceptions(&self) -> String {
         let not_up =
             self.total() + total(&self.backup) - self.up() - count(&self.backup, ServerState::Up);
-        let named: Vec<_> = self
+        let listed: Vec<_> = self
             .not_up
             .iter()
-            .map(|one| format!("{} {}", one.server, one.status))
+            .map(|entry| format!("{} {}", entry.server, entry.status))
             .collect();
-        let unnamed = usize::try_from(not_up)
+        let unlisted = usize::try_from(not_up)
             .unwrap_or_default()
-            .saturating_sub(named.len());
-        match (named.is_empty(), unnamed) {
+            .saturating_sub(listed.len());
+        match (listed.is_empty(), unlisted) {
             (true, _) => String::new(),
-            (false, 0) => format!("; {}", named.join(", ")),
-            (false, more) => format!("; {} and {more} more", named.join(", ")),
+            (false, 0) => format!("; {}", listed.join(", ")),
+            (false, more) => format!("; {} and {more} more", listed.join(", ")),
         }
     }
 }
@@ -101,9 +101,9 @@ mod tests {
         app,BACKEND,UP,1,1,1,1,\nother,s1,DOWN,1,1,0,2,\nother,BACKEND,DOWN,0,0,0,1,\n";
 
     #[test]
-    fn backups_and_states_are_counted_apart() {
-        let page = Statistics::parse(PAGE).unwrap();
-        let tally = Tally::of(&page, "app", |server| server == "s1").unwrap();
+    fn servers_are_counted_by_state_and_backup_flag() {
+        let stats = Statistics::parse(PAGE).unwrap();
+        let tally = Tally::of(&stats, "app", |server| server == "s1").unwrap();
         assert_eq!((tally.up(), tally.total()), (1, 3));
         assert_eq!(count(&tally.active, ServerState::Draining), 1);
         assert_eq!(count(&tally.active, ServerState::GoingDown), 1);
@@ -115,8 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_that_is_not_there_has_no_tally() {
-        let page = Statistics::parse(PAGE).unwrap();
-        assert_eq!(Tally::of(&page, "missing", |_| false), None);
+    fn unknown_backend_has_no_tally() {
+        let stats = Statistics::parse(PAGE).unwrap();
+        assert_eq!(Tally::of(&stats, "missing", |_| false), None);
     }
 }

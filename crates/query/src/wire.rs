@@ -1,4 +1,4 @@
-//! Parts and values as messages, and back where an agent reads what another one answered.
+//! Conversions between query types and their protobuf messages.
 
 use jiff::Timestamp;
 
@@ -6,7 +6,7 @@ use crate::part::{Part, Wanted};
 use crate::statistics::{Columns, RowKind, Selection};
 use crate::{Evaluation, ProcessInfo, v1};
 
-/// A message of another agent that is not what it should be.
+/// A response from another agent with a malformed field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the other agent's response has an invalid {field} field")]
 pub struct BadAnswer {
@@ -17,7 +17,7 @@ fn bad<E>(field: &'static str) -> impl FnOnce(E) -> BadAnswer {
     move |_| BadAnswer { field }
 }
 
-/// Milliseconds since 1970 as protobuf has them.
+/// Converts milliseconds since the Unix epoch to a protobuf timestamp.
 pub fn timestamp(ms: i64) -> pbjson_types::Timestamp {
     let nanos = i32::try_from(ms.rem_euclid(1_000)).unwrap_or_default() * 1_000_000;
     pbjson_types::Timestamp {
@@ -26,7 +26,7 @@ pub fn timestamp(ms: i64) -> pbjson_types::Timestamp {
     }
 }
 
-/// The same the other way; none where there is no such time.
+/// Converts a protobuf timestamp, or returns `None` if it is absent or out of range.
 pub(crate) fn moment(message: Option<pbjson_types::Timestamp>) -> Option<Timestamp> {
     let pbjson_types::Timestamp { seconds, nanos } = message?;
     Timestamp::new(seconds, nanos).ok()
@@ -46,7 +46,7 @@ fn names(columns: Columns) -> v1::NameSelection {
 }
 
 impl From<Wanted> for v1::GetPartRequest {
-    fn from(wanted: Wanted) -> Self {
+    fn from(request: Wanted) -> Self {
         let table = |table: Selection| v1::StatisticsSelection {
             frontends: table.kinds.contains(&RowKind::Frontend),
             backends: table.kinds.contains(&RowKind::Backend),
@@ -55,16 +55,16 @@ impl From<Wanted> for v1::GetPartRequest {
             columns: Some(names(table.columns)),
             proxies: table.proxies.into_iter().flatten().collect(),
         };
-        let until = wanted.certificates_until;
+        let until = request.certificates_until;
         Self {
-            backend: wanted.backend.unwrap_or_default(),
-            servers: wanted.servers,
-            connections: wanted.figures,
+            backend: request.backend.unwrap_or_default(),
+            servers: request.servers,
+            connections: request.figures,
             certificates_until: until.map(|until| timestamp(until.as_millisecond())),
-            table: wanted.table.map(table),
-            info: Some(names(wanted.info)),
-            problems: wanted.problems,
-            baseline: wanted.baseline,
+            table: request.table.map(table),
+            info: Some(names(request.info)),
+            problems: request.problems,
+            baseline: request.baseline,
         }
     }
 }
@@ -107,7 +107,7 @@ impl From<Evaluation> for v1::EvaluateAnswer {
     fn from(evaluation: Evaluation) -> Self {
         let (value_json, unknown) = match evaluation.outcome {
             Ok(value) => (value.to_string(), String::new()),
-            Err(words) => (String::new(), words),
+            Err(reason) => (String::new(), reason),
         };
         Self {
             value_json,
@@ -144,10 +144,10 @@ mod tests {
     use crate::{Statistics, Tally};
 
     #[test]
-    fn parts_survive_the_wire() {
-        let page = "# pxname,svname,status,weight,bck,type,\napp,s1,UP 1/3,1,0,2,\napp,BACKEND,UP,1,0,1,\n";
-        let page = Statistics::parse(page).unwrap();
-        let tally = Tally::of(&page, "app", |server| server == "s1").unwrap();
+    fn part_round_trips_through_protobuf() {
+        let stats = "# pxname,svname,status,weight,bck,type,\napp,s1,UP 1/3,1,0,2,\napp,BACKEND,UP,1,0,1,\n";
+        let stats = Statistics::parse(stats).unwrap();
+        let tally = Tally::of(&stats, "app", |server| server == "s1").unwrap();
         let part = Part {
             message: v1::NodePart {
                 node_id: "lb1".into(),
@@ -158,7 +158,7 @@ mod tests {
                 ..v1::NodePart::default()
             },
             age: Duration::from_millis(1_250),
-            table: Some(page.select(&Selection {
+            table: Some(stats.select(&Selection {
                 kinds: RowKind::ALL.into_iter().collect(),
                 columns: Columns::All,
                 proxies: None,

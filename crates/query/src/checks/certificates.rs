@@ -1,4 +1,4 @@
-//! Whether certificates end soon: those of the traffic, and those by which agents know each other.
+//! The `certificates` check: whether a site or node certificate expires soon.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::wire::moment;
 const DAY_SECONDS: i64 = 86_400;
 
 impl CertificatesCheck {
-    /// Within how long an end is a warning, and critical.
+    /// Returns the warning and critical thresholds for the remaining lifetime.
     pub(super) fn limits(&self) -> [Duration; 2] {
         [self.warn, self.crit].map(|limit| {
             let limit = limit.unwrap_or_default();
@@ -23,34 +23,34 @@ impl CertificatesCheck {
     }
 }
 
-pub(super) fn answer(asked: &Asked, check: &CertificatesCheck) -> Answer {
-    let (limits, by_life, now) = (check.limits(), check.by_life, asked.at);
-    let verdicts: Vec<_> = asked
+pub(super) fn answer(gathered: &Asked, check: &CertificatesCheck) -> Answer {
+    let (thresholds, scale_by_lifetime, now) = (check.limits(), check.by_life, gathered.at);
+    let verdicts: Vec<_> = gathered
         .parts
         .iter()
         .flat_map(|part| {
             let certificates = part.message.certificates.iter();
-            certificates.map(|one| part.verdict(judge(one, limits, by_life, now)))
+            certificates.map(|certificate| part.verdict(judge(certificate, thresholds, scale_by_lifetime, now)))
         })
         .collect();
-    let known: u64 = asked
+    let total: u64 = gathered
         .parts
         .iter()
         .map(|part| u64::from(part.message.certificate_count))
         .sum();
-    let [warn, _] = limits;
+    let [warn, _] = thresholds;
     let limit_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
-    if known == 0 && !asked.parts.is_empty() {
+    if total == 0 && !gathered.parts.is_empty() {
         return Answer::unknown("", "no node reported a certificate");
     }
     let summary = match verdicts.len() {
-        0 if by_life => format!("none of {} expires soon", counted(known, "certificate")),
+        0 if scale_by_lifetime => format!("none of {} expires soon", counted(total, "certificate")),
         0 => format!(
             "{} valid for more than {limit_days} days",
-            counted(known, "certificate")
+            counted(total, "certificate")
         ),
-        ending => {
-            let soonest = verdicts
+        expiring => {
+            let worst = verdicts
                 .iter()
                 .min_by_key(|verdict| match verdict.standing() {
                     Standing::Critical => 0,
@@ -58,21 +58,21 @@ pub(super) fn answer(asked: &Asked, check: &CertificatesCheck) -> Answer {
                 })
                 .map(|verdict| format!("; {}: {}", verdict.node_id, verdict.words));
             format!(
-                "{ending} of {} need attention{}",
-                counted(known, "certificate"),
-                soonest.unwrap_or_default()
+                "{expiring} of {} need attention{}",
+                counted(total, "certificate"),
+                worst.unwrap_or_default()
             )
         }
     };
-    let ends = asked
+    let certificates = gathered
         .parts
         .iter()
         .flat_map(|part| &part.message.certificates);
-    let days = ends
+    let days = certificates
         .filter_map(|certificate| moment(certificate.not_after))
         .map(|end| days_until(end, now))
         .min();
-    let mut performance = vec![Datum::count("certificates", known)];
+    let mut performance = vec![Datum::count("certificates", total)];
     performance.extend(days.map(|days| Datum {
         min: None,
         ..Datum::count("least_days", days)
@@ -84,48 +84,49 @@ fn days_until(end: Timestamp, now: Timestamp) -> i64 {
     (end.as_second() - now.as_second()).div_euclid(DAY_SECONDS)
 }
 
+/// Evaluates one certificate. With `scale_by_lifetime`, the thresholds shrink for short-lived certificates.
 fn judge(
     certificate: &CertificateEnd,
     [warn, crit]: [Duration; 2],
-    by_life: bool,
+    scale_by_lifetime: bool,
     now: Timestamp,
 ) -> (Standing, String) {
     let name = &certificate.name;
-    let Some(end) = moment(certificate.not_after) else {
+    let Some(not_after) = moment(certificate.not_after) else {
         return (
             Standing::Unknown,
             format!("certificate {name} cannot be read"),
         );
     };
-    let life = moment(certificate.not_before).filter(|_| by_life);
-    let life = life.and_then(|begin| Duration::try_from(end.duration_since(begin)).ok());
-    let (warn, crit) = life.map_or((warn, crit), |life| {
-        (near_end(life, warn), near_end(life, crit * 3) / 3)
+    let lifetime = moment(certificate.not_before).filter(|_| scale_by_lifetime);
+    let lifetime = lifetime.and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
+    let (warn, crit) = lifetime.map_or((warn, crit), |lifetime| {
+        (near_end(lifetime, warn), near_end(lifetime, crit * 3) / 3)
     });
-    let ends_within = |limit: Duration| end <= now + limit;
+    let expires_within = |limit: Duration| not_after <= now + limit;
     let days = counted(
-        u64::try_from(days_until(end, now)).unwrap_or_default(),
+        u64::try_from(days_until(not_after, now)).unwrap_or_default(),
         "day",
     );
-    if end <= now {
+    if not_after <= now {
         (
             Standing::Critical,
-            format!("certificate {name} expired at {end}"),
+            format!("certificate {name} expired at {not_after}"),
         )
-    } else if ends_within(crit) {
+    } else if expires_within(crit) {
         (
             Standing::Critical,
-            format!("certificate {name} expires in {days}, at {end}"),
+            format!("certificate {name} expires in {days}, at {not_after}"),
         )
-    } else if ends_within(warn) {
+    } else if expires_within(warn) {
         (
             Standing::Warning,
-            format!("certificate {name} expires in {days}, at {end}"),
+            format!("certificate {name} expires in {days}, at {not_after}"),
         )
     } else {
         (
             Standing::Ok,
-            format!("certificate {name} expires in {days}, at {end}"),
+            format!("certificate {name} expires in {days}, at {not_after}"),
         )
     }
 }

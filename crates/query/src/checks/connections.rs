@@ -1,34 +1,34 @@
-//! How many connections clients have, over all load balancers.
+//! The `connections` check: the total number of client connections across all load balancers.
 
 use super::{counted, of_verdicts};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::{Asked, Part};
 use crate::v1::ConnectionsCheck;
 
-pub(super) fn answer(asked: &Asked, check: &ConnectionsCheck) -> Answer {
+pub(super) fn answer(gathered: &Asked, check: &ConnectionsCheck) -> Answer {
     let (warn, crit) = (check.warn, check.crit);
     let current = |part: &Part| part.connections().unwrap_or_default();
-    let sum = asked.parts.iter().map(current).fold(0, u64::saturating_add);
-    // A threshold of 10 is the range 0 to 10, outside of which it alerts (Monitoring Plugins Development Guidelines,
-    // "Threshold and Ranges").
-    let is_outside = |limit: Option<u64>| limit.is_some_and(|limit| sum > limit);
-    let standing = if is_outside(crit) {
+    let sum = gathered.parts.iter().map(current).fold(0, u64::saturating_add);
+    // A threshold of 10 alerts outside the range 0 to 10, so 10 itself is OK (Monitoring Plugins Development
+    // Guidelines, "Threshold and Ranges").
+    let exceeds = |limit: Option<u64>| limit.is_some_and(|limit| sum > limit);
+    let standing = if exceeds(crit) {
         Standing::Critical
-    } else if is_outside(warn) {
+    } else if exceeds(warn) {
         Standing::Warning
     } else {
         Standing::Ok
     };
-    let verdicts = asked.parts.iter().map(|part| {
-        let all = counted(current(part), "connection");
-        let words = match part.message.old_connections {
-            0 => all,
-            old => format!("{all}, including {old} on old processes"),
+    let verdicts = gathered.parts.iter().map(|part| {
+        let total = counted(current(part), "connection");
+        let message = match part.message.old_connections {
+            0 => total,
+            old => format!("{total}, including {old} on old processes"),
         };
-        part.verdict((Standing::Ok, words))
+        part.verdict((Standing::Ok, message))
     });
     let limit = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-    let figure = Datum {
+    let datum = Datum {
         warn: limit(warn),
         crit: limit(crit),
         ..Datum::count("current", sum)
@@ -36,9 +36,9 @@ pub(super) fn answer(asked: &Asked, check: &ConnectionsCheck) -> Answer {
     let summary = format!(
         "{} on {}",
         counted(sum, "connection"),
-        counted(asked.parts.len() as u64, "load balancer")
+        counted(gathered.parts.len() as u64, "load balancer")
     );
-    let answer = of_verdicts(verdicts.collect(), summary, vec![figure]);
+    let answer = of_verdicts(verdicts.collect(), summary, vec![datum]);
     Answer {
         standing: standing.into(),
         ..answer

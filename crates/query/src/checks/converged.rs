@@ -1,32 +1,32 @@
-//! Whether every node runs the newest spec with the newest endpoints.
+//! The `converged` check: whether every node runs the latest spec and endpoints.
 
 use super::{counted, of_standing, of_verdicts};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::Asked;
 use crate::v1::NodePart;
 
-pub(super) fn answer(asked: &Asked) -> Answer {
-    let newest = &asked.newest_revision;
+pub(super) fn answer(gathered: &Asked) -> Answer {
+    let newest = &gathered.newest_revision;
     if newest.is_empty() {
         return Answer::unknown("", "no node has a spec yet");
     }
-    let verdicts: Vec<_> = asked
+    let verdicts: Vec<_> = gathered
         .parts
         .iter()
-        .map(|part| part.verdict(judge(&part.message, newest, &asked.newest_endpoints)))
+        .map(|part| part.verdict(judge(&part.message, newest, &gathered.newest_endpoints)))
         .collect();
-    let done = of_standing(&verdicts, Standing::Ok);
-    let all = verdicts.len();
-    let summary = if done == all {
-        format!("revision {newest} is running on {}", counted(all as u64, "load balancer"))
+    let converged = of_standing(&verdicts, Standing::Ok);
+    let total = verdicts.len();
+    let summary = if converged == total {
+        format!("revision {newest} is running on {}", counted(total as u64, "load balancer"))
     } else {
-        format!("revision {newest} is running on {done} of {all} load balancers")
+        format!("revision {newest} is running on {converged} of {total} load balancers")
     };
-    let figure = Datum {
-        max: Some(i64::try_from(all).unwrap_or(i64::MAX)),
-        ..Datum::count("converged", done)
+    let datum = Datum {
+        max: Some(i64::try_from(total).unwrap_or(i64::MAX)),
+        ..Datum::count("converged", converged)
     };
-    of_verdicts(verdicts, summary, vec![figure])
+    of_verdicts(verdicts, summary, vec![datum])
 }
 
 fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, String) {
@@ -34,8 +34,8 @@ fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, St
         return (Standing::Critical, node.apply_error.clone());
     }
     if node.tries {
-        let words = "running a canary spec; see `hafleet rollout`";
-        return (Standing::Warning, words.to_owned());
+        let message = "running a canary spec; see `hafleet rollout`";
+        return (Standing::Warning, message.to_owned());
     }
     let or_none = |revision: &str| {
         if revision.is_empty() {
@@ -45,19 +45,19 @@ fn judge(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, St
         }
     };
     if node.applied_revision != newest {
-        let runs = or_none(&node.applied_revision);
+        let running = or_none(&node.applied_revision);
         return (
             Standing::Warning,
-            format!("running {runs}; the latest is {newest}"),
+            format!("running {running}; the latest is {newest}"),
         );
     }
-    let has_others =
+    let has_stale_endpoints =
         !node.applied_endpoints.is_empty() && node.applied_endpoints != newest_endpoints;
-    if has_others {
-        let has = &node.applied_endpoints;
+    if has_stale_endpoints {
+        let applied = &node.applied_endpoints;
         return (
             Standing::Warning,
-            format!("running endpoints {has}; the latest are {newest_endpoints}"),
+            format!("running endpoints {applied}; the latest are {newest_endpoints}"),
         );
     }
     (Standing::Ok, format!("running {newest}"))

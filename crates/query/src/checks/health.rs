@@ -1,4 +1,4 @@
-//! Whether anything is wrong with a fleet.
+//! The `health` check: the problems that `hafleet status` reports.
 
 use super::{counted, of_verdicts};
 use crate::answer::{Answer, Datum, Standing};
@@ -6,14 +6,15 @@ use crate::part::Asked;
 use crate::problem::{Level, Problem};
 
 impl Answer {
-    /// Of an answer about the health of a fleet, what is about `check` alone: the problems whose ids begin so.
+    /// Turns a `health` result into a result named `check`, which covers only the problems whose IDs start with
+    /// `prefix`.
     pub fn about(self, check: &str, prefix: &str) -> Self {
         let is_known = self.standing().is_known();
         let problems = self.problems.into_iter().map(Problem::from);
         let problems: Vec<_> = problems
             .filter(|problem| problem.id.starts_with(prefix))
             .collect();
-        // Whether there are problems, who does not answer cannot say.
+        // An UNKNOWN result stays UNKNOWN, because missing nodes may have matching problems.
         if !is_known && problems.is_empty() {
             return Self {
                 check: check.to_owned(),
@@ -29,25 +30,25 @@ impl Answer {
     }
 }
 
-/// The problems are those that the agent that answers has judged, and stand in the parts.
-pub(super) fn answer(asked: &Asked) -> Answer {
-    let told = asked.parts.iter().filter_map(|part| part.problems.clone());
-    of_problems(told.flatten().collect())
+/// Summarises the problems that the responding agent has already detected and put into the parts.
+pub(super) fn answer(gathered: &Asked) -> Answer {
+    let reported = gathered.parts.iter().filter_map(|part| part.problems.clone());
+    of_problems(reported.flatten().collect())
 }
 
 fn of_problems(problems: Vec<Problem>) -> Answer {
-    let of = |level| {
-        let found = problems.iter().filter(|problem| problem.level == level);
-        found.count() as u64
+    let count_level = |level| {
+        let matching = problems.iter().filter(|problem| problem.level == level);
+        matching.count() as u64
     };
-    let (critical, warnings) = (of(Level::Critical), of(Level::Warning));
+    let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
     let summary = match (critical, warnings) {
         (0, 0) => "no problems".to_owned(),
         (0, warnings) => format!("{}, no client impact", counted(warnings, "warning")),
         (critical, _) => format!("{} affecting clients", counted(critical, "critical problem")),
     };
-    let worst = problems.iter().map(|problem| problem.level.standing());
-    let standing = worst.fold(Standing::Ok, Standing::and);
+    let standings = problems.iter().map(|problem| problem.level.standing());
+    let standing = standings.fold(Standing::Ok, Standing::and);
     let performance = vec![
         Datum::count("critical", critical),
         Datum::count("warnings", warnings),

@@ -1,4 +1,4 @@
-//! What it does to their backends when servers are restarted at once.
+//! The `restart-impact` check: the effect on their backends of restarting several servers at the same time.
 
 use super::{counted, of_verdicts};
 use crate::answer::{Answer, Datum, Standing, Verdict};
@@ -6,14 +6,14 @@ use crate::part::{Asked, Part};
 use crate::server::ServerState;
 use crate::tally::{Tally, count, total};
 
-pub(super) fn answer(asked: &Asked, servers: &[String]) -> Answer {
-    let named = servers.join(", ");
-    if asked.lacks_backends() {
-        return Answer::unknown("", format!("no load balancer has a server named {named}"));
+pub(super) fn answer(gathered: &Asked, servers: &[String]) -> Answer {
+    let names = servers.join(", ");
+    if gathered.lacks_backends() {
+        return Answer::unknown("", format!("no load balancer has a server named {names}"));
     }
-    let verdicts: Vec<_> = asked.parts.iter().flat_map(verdicts).collect();
-    let of = |standing| {
-        let mut backends: Vec<_> = asked
+    let verdicts: Vec<_> = gathered.parts.iter().flat_map(verdicts).collect();
+    let backends_with = |standing| {
+        let mut backends: Vec<_> = gathered
             .tallies()
             .filter(|tally| judge(tally).0 == standing)
             .map(|tally| tally.backend.as_str())
@@ -22,35 +22,35 @@ pub(super) fn answer(asked: &Asked, servers: &[String]) -> Answer {
         backends.dedup();
         backends
     };
-    let summary = if !of(Standing::Critical).is_empty() {
+    let summary = if !backends_with(Standing::Critical).is_empty() {
         format!(
-            "restarting {named} takes down {}",
-            of(Standing::Critical).join(", ")
+            "restarting {names} takes down {}",
+            backends_with(Standing::Critical).join(", ")
         )
-    } else if !of(Standing::Unknown).is_empty() {
+    } else if !backends_with(Standing::Unknown).is_empty() {
         format!(
-            "cannot determine whether {} survives a restart of {named}",
-            of(Standing::Unknown).join(", ")
+            "cannot determine whether {} survives a restart of {names}",
+            backends_with(Standing::Unknown).join(", ")
         )
-    } else if !of(Standing::Warning).is_empty() {
+    } else if !backends_with(Standing::Warning).is_empty() {
         format!(
-            "restarting {named} leaves only backup servers in {}",
-            of(Standing::Warning).join(", ")
+            "restarting {names} leaves only backup servers in {}",
+            backends_with(Standing::Warning).join(", ")
         )
     } else {
-        let backends = of(Standing::Ok);
+        let backends = backends_with(Standing::Ok);
         format!(
-            "no backend goes down without {named}: {}",
+            "no backend goes down without {names}: {}",
             backends.join(", ")
         )
     };
-    let left = asked
+    let remaining = gathered
         .parts
         .iter()
         .flat_map(|part| &part.message.tallies)
         .map(|tally| count(&tally.remaining_active, ServerState::Up));
-    let left = Datum::count("least_left", left.min().unwrap_or_default());
-    of_verdicts(verdicts, summary, vec![left])
+    let remaining = Datum::count("least_left", remaining.min().unwrap_or_default());
+    of_verdicts(verdicts, summary, vec![remaining])
 }
 
 fn verdicts(part: &Part) -> Vec<Verdict> {
@@ -61,8 +61,8 @@ fn verdicts(part: &Part) -> Vec<Verdict> {
     tallies.map(|tally| part.verdict(judge(tally))).collect()
 }
 
-/// Before and after. A backend of which nothing was up before is no better or worse for it, and is a no all the same:
-/// it is down.
+/// Compares a backend before and after the restart. A backend that is already down is CRITICAL too, even though the
+/// restart does not make it worse.
 pub(super) fn judge(tally: &Tally) -> (Standing, String) {
     use ServerState::{GoingDown, Unchecked, Up};
     let Tally {
@@ -79,7 +79,7 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
         total(remaining_active)
     );
     let backups = count(remaining_backup, Up);
-    let shaky = count(remaining_active, GoingDown) + count(remaining_backup, GoingDown);
+    let failing = count(remaining_active, GoingDown) + count(remaining_backup, GoingDown);
     let unchecked = count(remaining_active, Unchecked) + count(remaining_backup, Unchecked);
     if up_after > 0 {
         return (Standing::Ok, change);
@@ -99,12 +99,12 @@ pub(super) fn judge(tally: &Tally) -> (Standing, String) {
             ),
         );
     }
-    let shaky = match shaky {
+    let failing = match failing {
         0 => String::new(),
-        shaky => format!(
+        failing => format!(
             ", and {} with failing health checks",
-            counted(shaky, "other server")
+            counted(failing, "other server")
         ),
     };
-    (Standing::Critical, format!("{change}{shaky}"))
+    (Standing::Critical, format!("{change}{failing}"))
 }

@@ -1,5 +1,5 @@
-//! The questions that are built in. Each asks every load balancer for a small part, judges each for itself, and puts the
-//! verdicts together: a *no* of one is a no of all, and what one does not know, nobody knows.
+//! The built-in checks. Each check evaluates every load balancer's part separately, then reports the worst result: one
+//! CRITICAL node fails the check, and otherwise one UNKNOWN node makes it UNKNOWN.
 
 mod certificates;
 mod connections;
@@ -25,7 +25,7 @@ use crate::v1::least_servers::Least;
 use crate::v1::{LeastServers, RollingRestartCheck, UpCheck};
 
 impl Check {
-    /// Its name, as on the command line.
+    /// Returns the check's name on the command line.
     pub fn name(&self) -> &'static str {
         match self {
             Self::RollingRestart(_) => "rolling-restart",
@@ -39,45 +39,45 @@ impl Check {
         }
     }
 
-    /// What it needs of each load balancer at `now`.
+    /// Returns the data that the check needs from each load balancer at time `now`.
     pub fn wanted(&self, now: Timestamp) -> Wanted {
-        let mut wanted = Wanted::default();
+        let mut request = Wanted::default();
         match self {
             Self::RollingRestart(RollingRestartCheck { backend, .. })
-            | Self::Up(UpCheck { backend, .. }) => wanted.backend = Some(backend.clone()),
-            Self::RestartImpact(check) => wanted.servers.clone_from(&check.servers),
+            | Self::Up(UpCheck { backend, .. }) => request.backend = Some(backend.clone()),
+            Self::RestartImpact(check) => request.servers.clone_from(&check.servers),
             Self::Converged(_) | Self::Health(_) => {}
-            Self::Connections(_) => wanted.figures = true,
+            Self::Connections(_) => request.figures = true,
             Self::Certificates(check) => {
                 let [warn, crit] = check.limits();
-                wanted.certificates_until = Some(now + warn.max(crit));
+                request.certificates_until = Some(now + warn.max(crit));
             }
-            Self::Security(_) => wanted.problems = true,
+            Self::Security(_) => request.problems = true,
         }
-        wanted
+        request
     }
 
-    /// The reduce: the answer out of what the load balancers said. More than `allow_missing` of them missing is no answer,
-    /// unless it is no already.
-    pub fn answer(&self, asked: &Asked, allow_missing: u32) -> Answer {
+    /// Combines the nodes' parts into a result (the reduce step). If more than `allow_missing` nodes are missing, the
+    /// result is UNKNOWN unless it is already CRITICAL.
+    pub fn answer(&self, gathered: &Asked, allow_missing: u32) -> Answer {
         let mut answer = match self {
-            Self::RollingRestart(check) => restart::answer(asked, check),
-            Self::RestartImpact(check) => impact::answer(asked, &check.servers),
-            Self::Up(check) => up::answer(asked, check),
-            Self::Converged(_) => converged::answer(asked),
-            Self::Connections(check) => connections::answer(asked, check),
-            Self::Certificates(check) => certificates::answer(asked, check),
-            Self::Security(_) => security::answer(asked),
-            Self::Health(_) => health::answer(asked),
+            Self::RollingRestart(check) => restart::answer(gathered, check),
+            Self::RestartImpact(check) => impact::answer(gathered, &check.servers),
+            Self::Up(check) => up::answer(gathered, check),
+            Self::Converged(_) => converged::answer(gathered),
+            Self::Connections(check) => connections::answer(gathered, check),
+            Self::Certificates(check) => certificates::answer(gathered, check),
+            Self::Security(_) => security::answer(gathered),
+            Self::Health(_) => health::answer(gathered),
         };
         answer.check = self.name().to_owned();
-        answer.missing.clone_from(&asked.missing);
-        if let Some(words) = asked.is_too_few(allow_missing) {
+        answer.missing.clone_from(&gathered.missing);
+        if let Some(reason) = gathered.is_too_few(allow_missing) {
             let standing = answer.standing().and(Standing::Unknown);
             if standing == Standing::Unknown {
-                answer.summary = words;
+                answer.summary = reason;
             } else {
-                answer.summary = format!("{}; {words}", answer.summary);
+                answer.summary = format!("{}; {reason}", answer.summary);
             }
             answer.standing = standing.into();
         }
@@ -85,7 +85,7 @@ impl Check {
     }
 }
 
-/// An answer of verdicts: the worst of them, with the worst first in detail.
+/// Builds a result with the worst status of `verdicts`, which it lists from most to least severe.
 fn of_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<Datum>) -> Answer {
     let standing = verdicts
         .iter()
@@ -104,40 +104,39 @@ fn of_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<Dat
     }
 }
 
-/// The verdicts on one backend, or why there are none: nobody has it.
+/// Evaluates `backend` on each load balancer. If none has the backend, returns an UNKNOWN result as the error.
 fn on_backend(
-    asked: &Asked,
+    gathered: &Asked,
     backend: &str,
-    judge: impl Fn(&Tally) -> (Standing, String),
+    evaluate: impl Fn(&Tally) -> (Standing, String),
 ) -> Result<Vec<Verdict>, Box<Answer>> {
-    if asked.lacks_backends() {
-        let mut known: Vec<_> = asked
+    if gathered.lacks_backends() {
+        let mut names: Vec<_> = gathered
             .parts
             .iter()
             .flat_map(|part| &part.message.backends)
             .collect();
-        known.sort_unstable();
-        known.dedup();
-        let known: Vec<_> = known.into_iter().map(String::as_str).collect();
-        let has = match known.is_empty() {
+        names.sort_unstable();
+        names.dedup();
+        let names: Vec<_> = names.into_iter().map(String::as_str).collect();
+        let hint = match names.is_empty() {
             true => "there are no backends".to_owned(),
-            false => suggestion(backend, &known, "run `hafleet servers` to list the backends"),
+            false => suggestion(backend, &names, "run `hafleet servers` to list the backends"),
         };
         return Err(Box::new(Answer::unknown(
             "",
-            format!("unknown backend {backend:?}; {has}"),
+            format!("unknown backend {backend:?}; {hint}"),
         )));
     }
     let verdict = |part: &Part| {
         part.verdict(match part.message.tallies.first() {
-            Some(tally) => judge(tally),
+            Some(tally) => evaluate(tally),
             None => (Standing::Critical, format!("backend {backend} does not exist")),
         })
     };
-    Ok(asked.parts.iter().map(verdict).collect())
+    Ok(gathered.parts.iter().map(verdict).collect())
 }
 
-/// How many of the load balancers say what.
 fn of_standing(verdicts: &[Verdict], standing: Standing) -> usize {
     verdicts
         .iter()
@@ -145,7 +144,7 @@ fn of_standing(verdicts: &[Verdict], standing: Standing) -> usize {
         .count()
 }
 
-/// "1 server", "2 servers".
+/// Formats a count with its noun: "1 server", "2 servers".
 fn counted(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();
     if count == 1 {
@@ -155,13 +154,12 @@ fn counted(count: impl Into<u64>, noun: &str) -> String {
     }
 }
 
-/// A share of something, from nothing to all: `80%` or `0.8`. Kept in millionths, so that it can be compared.
+/// A proportion from 0% to 100%, written as `80%` or `0.8`. It is stored in millionths, so that comparisons are exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Share(u32);
 
 const WHOLE: u32 = 1_000_000;
 
-/// Not a share.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not a percentage; expected 0% to 100%, or 0 to 1")]
 pub struct ShareError {
@@ -169,39 +167,38 @@ pub struct ShareError {
 }
 
 impl Share {
-    /// A share of 0 to 1.
+    /// Creates a percentage from a fraction.
     ///
     /// # Errors
-    /// When it is less or more, or not a number.
-    pub fn new(share: f64) -> Result<Self, ShareError> {
-        if (0.0..=1.0).contains(&share) {
+    /// Fails if `fraction` is NaN or outside 0 to 1.
+    pub fn new(fraction: f64) -> Result<Self, ShareError> {
+        if (0.0..=1.0).contains(&fraction) {
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
                 reason = "the value is between 0 and 1,000,000"
             )]
-            return Ok(Self((share * f64::from(WHOLE)).round() as u32));
+            return Ok(Self((fraction * f64::from(WHOLE)).round() as u32));
         }
         Err(ShareError {
-            found: share.to_string(),
+            found: fraction.to_string(),
         })
     }
 
-    /// How many of `total` that is, rounded up.
+    /// Returns this percentage of `total`, rounded up.
     pub fn of(self, total: u32) -> u32 {
         let product = u64::from(self.0) * u64::from(total);
         u32::try_from(product.div_ceil(u64::from(WHOLE))).unwrap_or(u32::MAX)
     }
 
-    /// In millionths.
     pub fn millionths(self) -> u32 {
         self.0
     }
 
-    /// From millionths.
+    /// Creates a percentage from millionths.
     ///
     /// # Errors
-    /// When it is more than all.
+    /// Fails if the value exceeds 1,000,000.
     pub fn from_millionths(millionths: u32) -> Result<Self, ShareError> {
         if millionths <= WHOLE {
             return Ok(Self(millionths));
@@ -216,15 +213,15 @@ impl FromStr for Share {
     type Err = ShareError;
 
     fn from_str(text: &str) -> Result<Self, ShareError> {
-        let wrong = || ShareError {
+        let invalid = || ShareError {
             found: text.to_owned(),
         };
-        let (number, whole) = match text.strip_suffix('%') {
+        let (number, scale) = match text.strip_suffix('%') {
             Some(percent) => (percent, 100.0),
             None => (text, 1.0),
         };
-        let number: f64 = number.trim().parse().map_err(|_| wrong())?;
-        Self::new(number / whole).map_err(|_| wrong())
+        let number: f64 = number.trim().parse().map_err(|_| invalid())?;
+        Self::new(number / scale).map_err(|_| invalid())
     }
 }
 
@@ -235,11 +232,11 @@ impl fmt::Display for Share {
 }
 
 impl LeastServers {
-    /// How many of `total` that is. Shares are rounded up.
+    /// Returns the minimum number of servers out of `total`. Percentages are rounded up.
     pub fn of(&self, total: u32) -> u32 {
         match self.least {
             Some(Least::Count(count)) => count,
-            Some(Least::Millionths(share)) => Share(share).of(total),
+            Some(Least::Millionths(millionths)) => Share(millionths).of(total),
             None => 0,
         }
     }

@@ -1,26 +1,27 @@
-//! What a fleet lacks of what keeps it safe. Each node judges itself; a node that cannot is not taken for safe.
+//! The `security` check: missing protections. Each node audits itself, and a node that cannot is UNKNOWN rather than
+//! OK.
 
 use super::{counted, of_verdicts};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::{Asked, Part};
 use crate::problem::{Level, Problem};
 
-pub(super) fn answer(asked: &Asked) -> Answer {
-    let verdicts = asked.parts.iter().map(|part| part.verdict(judge(part)));
-    let told = asked.parts.iter().filter_map(|part| part.problems.clone());
-    let problems = Problem::merge(told.flatten());
-    let of = |level| {
+pub(super) fn answer(gathered: &Asked) -> Answer {
+    let verdicts = gathered.parts.iter().map(|part| part.verdict(judge(part)));
+    let reported = gathered.parts.iter().filter_map(|part| part.problems.clone());
+    let problems = Problem::merge(reported.flatten());
+    let count_level = |level| {
         problems
             .iter()
             .filter(|problem| problem.level == level)
             .count()
     };
-    let (critical, warnings) = (of(Level::Critical), of(Level::Warning));
-    let nodes = counted(asked.parts.len() as u64, "node");
+    let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
+    let nodes = counted(gathered.parts.len() as u64, "node");
     let summary = match critical + warnings {
         0 => format!("no known security problems on {nodes}"),
         1 => format!("1 security problem on {nodes}"),
-        found => format!("{found} security problems on {nodes}"),
+        count => format!("{count} security problems on {nodes}"),
     };
     let performance = vec![
         Datum::count("critical", critical),
@@ -42,13 +43,13 @@ fn judge(part: &Part) -> (Standing, String) {
             ),
         ),
         Some(problems) => {
-            let worst = problems.iter().map(|problem| problem.level.standing());
+            let standings = problems.iter().map(|problem| problem.level.standing());
             let ids: Vec<_> = problems.iter().map(|problem| problem.id.as_str()).collect();
-            let words = match ids.is_empty() {
+            let message = match ids.is_empty() {
                 true => "no known security problems".to_owned(),
                 false => ids.join(", "),
             };
-            (worst.fold(Standing::Ok, Standing::and), words)
+            (standings.fold(Standing::Ok, Standing::and), message)
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::v1::{
     SecurityCheck,
 };
 
-fn servers(of: &[(S, u32)]) -> HashMap<String, u32> {
-    let of = of.iter();
-    of.map(|(state, count)| (state.key().to_owned(), *count))
+fn servers(counts: &[(S, u32)]) -> HashMap<String, u32> {
+    let counts = counts.iter();
+    counts.map(|(state, count)| (state.key().to_owned(), *count))
         .collect()
 }
 
@@ -64,7 +64,7 @@ fn share(text: &str) -> Share {
 }
 
 #[test]
-fn a_rolling_restart_needs_enough_that_are_up_for_sure() {
+fn rolling_restart_counts_only_servers_confirmed_up() {
     use Standing::{Critical, Ok, Unknown};
     for (active, backup, at_a_time, min_up, expected) in [
         (&[(S::Up, 10)][..], &[][..], 2, "80%", Ok),
@@ -85,30 +85,30 @@ fn a_rolling_restart_needs_enough_that_are_up_for_sure() {
             Critical,
         ),
         (&[(S::Unchecked, 10)], &[], 2, "80%", Unknown),
-        // What is not checked decides nothing where enough others are up.
+        // Unchecked servers do not matter if enough others are up.
         (&[(S::Up, 10), (S::Unchecked, 1)], &[], 1, "80%", Ok),
-        // Backups take traffic only when no active server does.
+        // Backups receive traffic only when no active server does.
         (&[(S::Up, 2)], &[(S::Up, 10)], 2, "50%", Critical),
         (&[], &[(S::Up, 10)], 1, "0%", Critical),
         (&[], &[], 1, "0%", Critical),
-        // One server has to stay whatever is asked for.
+        // At least one server must stay up, even with a minimum of 0%.
         (&[(S::Up, 2)], &[], 2, "0%", Critical),
         (&[(S::Up, 2)], &[], 1, "0%", Ok),
         (&[(S::Up, 3)], &[], 5, "0%", Critical),
-        // Shares are rounded up: 80% of 4 is 4.
+        // Percentages are rounded up: 80% of 4 is 4.
         (&[(S::Up, 4)], &[], 1, "80%", Critical),
         (&[(S::Up, 5)], &[], 1, "80%", Ok),
     ] {
-        let (standing, words) = restart::judge(&tally(active, backup), at_a_time, share(min_up));
+        let (standing, message) = restart::judge(&tally(active, backup), at_a_time, share(min_up));
         assert_eq!(
             standing, expected,
-            "{active:?} {backup:?} {at_a_time} {min_up}: {words}"
+            "{active:?} {backup:?} {at_a_time} {min_up}: {message}"
         );
     }
 }
 
 #[test]
-fn a_backend_is_up_when_a_checked_active_server_is() {
+fn backend_is_up_if_a_checked_active_server_is_up() {
     use Standing::{Critical, Ok, Unknown, Warning};
     for (active, backup, expected) in [
         (&[(S::Up, 2)][..], &[][..], Ok),
@@ -128,13 +128,13 @@ fn a_backend_is_up_when_a_checked_active_server_is() {
         (&[(S::Draining, 2)], &[], Critical),
         (&[], &[], Critical),
     ] {
-        let (standing, words) = up::judge(&tally(active, backup));
-        assert_eq!(standing, expected, "{active:?} {backup:?}: {words}");
+        let (standing, message) = up::judge(&tally(active, backup));
+        assert_eq!(standing, expected, "{active:?} {backup:?}: {message}");
     }
 }
 
 #[test]
-fn a_restart_takes_a_backend_down_when_nobody_is_left() {
+fn restart_impact_depends_on_the_remaining_servers() {
     use Standing::{Critical, Ok, Unknown, Warning};
     for (active, backup, expected) in [
         (&[(S::Up, 1)][..], &[][..], Ok),
@@ -151,28 +151,28 @@ fn a_restart_takes_a_backend_down_when_nobody_is_left() {
             remaining_backup: servers(backup),
             ..tally(&[(S::Up, 5)], &[])
         };
-        let (standing, words) = impact::judge(&tally);
-        assert_eq!(standing, expected, "{active:?} {backup:?}: {words}");
+        let (standing, message) = impact::judge(&tally);
+        assert_eq!(standing, expected, "{active:?} {backup:?}: {message}");
     }
 }
 
-fn restartable(parts: Vec<Part>, lost: Vec<Missing>, allow: u32) -> Answer {
+fn restartable(parts: Vec<Part>, missing_nodes: Vec<Missing>, allow_missing: u32) -> Answer {
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".into(),
         at_a_time: 1,
         min_up_millionths: share("80%").millionths(),
     });
-    check.answer(&asked(parts, lost), allow)
+    check.answer(&asked(parts, missing_nodes), allow_missing)
 }
 
 #[test]
-fn who_does_not_answer_makes_an_answer_unknown_but_not_a_no_a_yes() {
+fn missing_node_makes_result_unknown_unless_critical() {
     let good = || vec![tally(&[(S::Up, 10)], &[])];
     let bad = || vec![tally(&[(S::Up, 1), (S::Down, 9)], &[])];
-    let all = restartable(vec![part("lb1", good()), part("lb2", good())], vec![], 0);
-    assert_eq!(all.standing(), Standing::Ok);
+    let complete = restartable(vec![part("lb1", good()), part("lb2", good())], vec![], 0);
+    assert_eq!(complete.standing(), Standing::Ok);
     assert_eq!(
-        all.lines().lines().next().unwrap(),
+        complete.lines().lines().next().unwrap(),
         "ROLLING-RESTART OK - 2 load balancers can tolerate a rolling restart of app (1 at a time, \
          80% up) | least_up=10;;;0;10"
     );
@@ -185,47 +185,47 @@ fn who_does_not_answer_makes_an_answer_unknown_but_not_a_no_a_yes() {
     );
     let allowed = restartable(vec![part("lb1", good())], vec![missing("lb2")], 1);
     assert_eq!(allowed.standing(), Standing::Ok);
-    let a_no = restartable(vec![part("lb1", bad())], vec![missing("lb2")], 0);
-    assert_eq!(a_no.standing(), Standing::Critical);
-    let nobody = restartable(vec![], vec![missing("lb1")], 5);
-    assert_eq!(nobody.standing(), Standing::Unknown);
-    let nobody_known = restartable(vec![], vec![], 0);
-    assert_eq!(nobody_known.standing(), Standing::Unknown);
+    let failing = restartable(vec![part("lb1", bad())], vec![missing("lb2")], 0);
+    assert_eq!(failing.standing(), Standing::Critical);
+    let all_missing = restartable(vec![], vec![missing("lb1")], 5);
+    assert_eq!(all_missing.standing(), Standing::Unknown);
+    let no_nodes = restartable(vec![], vec![], 0);
+    assert_eq!(no_nodes.standing(), Standing::Unknown);
 }
 
 #[test]
-fn a_backend_that_one_does_not_have_is_a_no_and_one_that_nobody_has_is_not_known() {
+fn absent_backend_is_critical_on_one_node_and_unknown_on_all() {
     let good = || vec![tally(&[(S::Up, 10)], &[])];
-    let one = restartable(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
-    assert_eq!(one.standing(), Standing::Critical);
+    let absent_on_one = restartable(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
+    assert_eq!(absent_on_one.standing(), Standing::Critical);
     let mut other = part("lb1", vec![]);
     other.message.backends = vec!["site".into(), "api".into()];
-    let nobody = restartable(vec![other], vec![], 0);
-    assert_eq!(nobody.standing(), Standing::Unknown);
+    let absent_on_all = restartable(vec![other], vec![], 0);
+    assert_eq!(absent_on_all.standing(), Standing::Unknown);
     assert_eq!(
-        nobody.summary,
+        absent_on_all.summary,
         "unknown backend \"app\"; did you mean api?"
     );
 }
 
 #[test]
-fn data_that_is_too_old_is_missing() {
+fn stale_data_counts_as_missing() {
     let old = Part {
         age: Duration::from_secs(12),
         ..part("lb1", vec![])
     };
-    let asked =
+    let gathered =
         asked(vec![old, part("lb2", vec![])], vec![]).no_older_than(Duration::from_secs(10));
-    assert_eq!(asked.parts.len(), 1);
+    assert_eq!(gathered.parts.len(), 1);
     assert_eq!(
-        asked.missing[0].reason,
+        gathered.missing[0].reason,
         "the data is 12 s old, which exceeds --max-age (10 s)"
     );
 }
 
 #[test]
-fn connections_are_summed_and_compared() {
-    let with = |id: &str, current: u64, old: u64| Part {
+fn connections_are_summed_and_compared_with_thresholds() {
+    let part_with = |id: &str, current: u64, old: u64| Part {
         message: NodePart {
             connections: Some(current),
             old_connections: old,
@@ -233,40 +233,40 @@ fn connections_are_summed_and_compared() {
         },
         ..Part::default()
     };
-    let ask = |warn, crit, lost: Vec<Missing>| {
-        let parts = vec![with("lb1", 100, 3), with("lb2", 20, 0)];
-        Check::Connections(ConnectionsCheck { warn, crit }).answer(&asked(parts, lost), 0)
+    let run_check = |warn, crit, missing_nodes: Vec<Missing>| {
+        let parts = vec![part_with("lb1", 100, 3), part_with("lb2", 20, 0)];
+        Check::Connections(ConnectionsCheck { warn, crit }).answer(&asked(parts, missing_nodes), 0)
     };
-    let answer = ask(Some(500), Some(800), vec![]);
+    let answer = run_check(Some(500), Some(800), vec![]);
     assert_eq!(answer.standing(), Standing::Ok);
     assert_eq!(
         answer.lines(),
         "CONNECTIONS OK - 123 connections on 2 load balancers | current=123;500;800;0\nlb1: OK: 103 \
          connections, including 3 on old processes\nlb2: OK: 20 connections"
     );
-    // As other plugins have it, a threshold is the most that is well.
-    assert_eq!(ask(Some(123), Some(123), vec![]).standing(), Standing::Ok);
+    // As in other plugins, a value equal to the threshold is still OK.
+    assert_eq!(run_check(Some(123), Some(123), vec![]).standing(), Standing::Ok);
     assert_eq!(
-        ask(Some(122), Some(123), vec![]).standing(),
+        run_check(Some(122), Some(123), vec![]).standing(),
         Standing::Warning
     );
     assert_eq!(
-        ask(Some(10), Some(100), vec![]).standing(),
+        run_check(Some(10), Some(100), vec![]).standing(),
         Standing::Critical
     );
-    // What is there already is enough for a no; what is missing could make one of a yes.
+    // A partial sum can already be CRITICAL. Below that threshold, a missing node makes the result UNKNOWN.
     assert_eq!(
-        ask(Some(10), Some(100), vec![missing("lb3")]).standing(),
+        run_check(Some(10), Some(100), vec![missing("lb3")]).standing(),
         Standing::Critical
     );
     assert_eq!(
-        ask(Some(100), Some(500), vec![missing("lb3")]).standing(),
+        run_check(Some(100), Some(500), vec![missing("lb3")]).standing(),
         Standing::Unknown
     );
 }
 
 #[test]
-fn certificates_warn_before_they_end() {
+fn certificates_warn_before_they_expire() {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
     let day = |days: i64| Duration::from_secs(u64::try_from(days * 86_400).unwrap());
     let check = |by_life| {
@@ -276,15 +276,15 @@ fn certificates_warn_before_they_end() {
             by_life,
         })
     };
-    let moment = |text: &str| {
+    let timestamp = |text: &str| {
         let at: Timestamp = text.parse().unwrap();
         crate::wire::timestamp(at.as_millisecond())
     };
-    let ended = |by_life, begin: Option<&str>, ends: &[Option<&str>]| {
-        let certificates = ends.iter().enumerate().map(|(i, end)| CertificateEnd {
+    let run_with = |by_life, not_before: Option<&str>, expiries: &[Option<&str>]| {
+        let certificates = expiries.iter().enumerate().map(|(i, not_after)| CertificateEnd {
             name: format!("c{i}"),
-            not_after: end.map(moment),
-            not_before: begin.map(moment),
+            not_after: not_after.map(timestamp),
+            not_before: not_before.map(timestamp),
         });
         let reading = Reading {
             facts: node("lb1"),
@@ -296,21 +296,21 @@ fn certificates_warn_before_they_end() {
             age: Duration::ZERO,
         };
         let part = check(by_life).wanted(now).part(&reading);
-        let asked = Asked {
+        let gathered = Asked {
             at: now,
             ..asked(vec![part], vec![])
         };
-        check(by_life).answer(&asked, 0)
+        check(by_life).answer(&gathered, 0)
     };
-    let ends = |ends: &[Option<&str>]| ended(false, None, ends);
+    let expiries = |expiries: &[Option<&str>]| run_with(false, None, expiries);
     let later = Some("2026-06-01T00:00:00Z");
-    let answer = ends(&[later, later]);
+    let answer = expiries(&[later, later]);
     assert_eq!(
         (answer.standing(), answer.verdicts.len()),
         (Standing::Ok, 0)
     );
     assert_eq!(answer.summary, "2 certificates valid for more than 21 days");
-    let answer = ends(&[later, Some("2026-01-15T00:00:00Z")]);
+    let answer = expiries(&[later, Some("2026-01-15T00:00:00Z")]);
     assert_eq!(answer.standing(), Standing::Warning);
     assert!(
         answer.summary.contains("c1 expires in 14 days"),
@@ -318,31 +318,31 @@ fn certificates_warn_before_they_end() {
         answer.summary
     );
     assert_eq!(
-        ends(&[Some("2026-01-05T00:00:00Z")]).standing(),
+        expiries(&[Some("2026-01-05T00:00:00Z")]).standing(),
         Standing::Critical
     );
     assert_eq!(
-        ends(&[Some("2025-12-31T00:00:00Z")]).standing(),
+        expiries(&[Some("2025-12-31T00:00:00Z")]).standing(),
         Standing::Critical
     );
-    // One of ten days has long to go with three days left, and with less than a twelfth it is late.
-    for (end, standing) in [
+    // A ten-day certificate is OK with three days left, and CRITICAL in the last twelfth of its lifetime.
+    for (not_after, standing) in [
         ("2026-01-04T00:00:00Z", Standing::Ok),
         ("2026-01-03T00:00:00Z", Standing::Warning),
         ("2026-01-01T12:00:00Z", Standing::Critical),
     ] {
-        let end: Timestamp = end.parse().unwrap();
-        let (begin, end) = ((end - day(10)).to_string(), end.to_string());
-        let short = ended(true, Some(&begin), &[Some(&end)]);
-        assert_eq!(short.standing(), standing, "{short:?}");
+        let not_after: Timestamp = not_after.parse().unwrap();
+        let (not_before, not_after) = ((not_after - day(10)).to_string(), not_after.to_string());
+        let short_lived = run_with(true, Some(&not_before), &[Some(&not_after)]);
+        assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
-    assert_eq!(ends(&[None]).standing(), Standing::Unknown);
-    assert_eq!(ends(&[]).standing(), Standing::Unknown);
+    assert_eq!(expiries(&[None]).standing(), Standing::Unknown);
+    assert_eq!(expiries(&[]).standing(), Standing::Unknown);
 }
 
 #[test]
-fn a_fleet_has_converged_when_everybody_runs_the_newest() {
-    let runs = |id: &str, applied: &str, error: &str| Part {
+fn converged_requires_the_latest_revision_on_every_node() {
+    let running = |id: &str, applied: &str, error: &str| Part {
         message: NodePart {
             applied_revision: applied.into(),
             apply_error: error.into(),
@@ -350,49 +350,49 @@ fn a_fleet_has_converged_when_everybody_runs_the_newest() {
         },
         ..Part::default()
     };
-    let ask = |parts, lost| {
-        let asked = Asked {
+    let run_check = |parts, missing_nodes| {
+        let gathered = Asked {
             newest_revision: "3.17".into(),
-            ..asked(parts, lost)
+            ..asked(parts, missing_nodes)
         };
         Check::Converged(ConvergedCheck {})
-            .answer(&asked, 0)
+            .answer(&gathered, 0)
             .standing()
     };
-    let done = || runs("lb1", "3.17", "");
+    let converged = || running("lb1", "3.17", "");
     assert_eq!(
-        ask(vec![done(), runs("lb2", "3.17", "")], vec![]),
+        run_check(vec![converged(), running("lb2", "3.17", "")], vec![]),
         Standing::Ok
     );
     assert_eq!(
-        ask(vec![done(), runs("lb2", "3.16", "")], vec![]),
+        run_check(vec![converged(), running("lb2", "3.16", "")], vec![]),
         Standing::Warning
     );
     assert_eq!(
-        ask(vec![done(), runs("lb2", "", "")], vec![]),
+        run_check(vec![converged(), running("lb2", "", "")], vec![]),
         Standing::Warning
     );
-    let mut canary = runs("lb2", "", "");
+    let mut canary = running("lb2", "", "");
     canary.message.tries = true;
-    assert_eq!(ask(vec![done(), canary], vec![]), Standing::Warning);
+    assert_eq!(run_check(vec![converged(), canary], vec![]), Standing::Warning);
     assert_eq!(
-        ask(
-            vec![done(), runs("lb2", "3.16", "it does not bind")],
+        run_check(
+            vec![converged(), running("lb2", "3.16", "it does not bind")],
             vec![]
         ),
         Standing::Critical
     );
-    assert_eq!(ask(vec![done()], vec![missing("lb2")]), Standing::Unknown);
+    assert_eq!(run_check(vec![converged()], vec![missing("lb2")]), Standing::Unknown);
     assert_eq!(
         Check::Converged(ConvergedCheck {})
-            .answer(&asked(vec![done()], vec![]), 0)
+            .answer(&asked(vec![converged()], vec![]), 0)
             .standing(),
         Standing::Unknown
     );
 }
 
 #[test]
-fn shares_are_read_in_percent_and_as_numbers() {
+fn percentages_parse_as_percent_or_fraction() {
     for (text, of_ten) in [
         ("80%", 8),
         ("0.8", 8),
@@ -425,8 +425,8 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
 }
 
 #[test]
-fn who_cannot_judge_itself_is_not_taken_for_safe() {
-    let judged = |id: &str, problems: Option<Vec<Problem>>| Part {
+fn security_is_unknown_for_agents_without_the_check() {
+    let audited = |id: &str, problems: Option<Vec<Problem>>| Part {
         message: NodePart {
             agent_version: "0.1.0".into(),
             ..node(id)
@@ -437,8 +437,8 @@ fn who_cannot_judge_itself_is_not_taken_for_safe() {
     let open = |node| problem("secrets-open", Level::Warning, node);
     let both = || {
         vec![
-            judged("lb1", Some(vec![open("lb1")])),
-            judged("lb2", Some(vec![open("lb2")])),
+            audited("lb1", Some(vec![open("lb1")])),
+            audited("lb2", Some(vec![open("lb2")])),
         ]
     };
     let answer = Check::Security(SecurityCheck {}).answer(&asked(both(), vec![]), 0);
@@ -448,18 +448,18 @@ fn who_cannot_judge_itself_is_not_taken_for_safe() {
         "SECURITY WARNING - 1 security problem on 2 nodes | critical=0;;;0 warnings=1;;;0\nwarning: \
          secrets-open is wrong (lb1, lb2) [secrets-open]\n  because\n  fix it"
     );
-    let with_old = both().into_iter().chain([judged("lb3", None)]).collect();
-    let answer = Check::Security(SecurityCheck {}).answer(&asked(with_old, vec![]), 0);
+    let with_old_agent = both().into_iter().chain([audited("lb3", None)]).collect();
+    let answer = Check::Security(SecurityCheck {}).answer(&asked(with_old_agent, vec![]), 0);
     assert_eq!(answer.standing(), Standing::Unknown);
     assert!(
         answer
             .lines()
             .contains("lb3: UNKNOWN: agent version 0.1.0 does not support")
     );
-    let well = vec![judged("lb1", Some(vec![]))];
-    let answer = Check::Security(SecurityCheck {}).answer(&asked(well, vec![]), 0);
+    let healthy = vec![audited("lb1", Some(vec![]))];
+    let answer = Check::Security(SecurityCheck {}).answer(&asked(healthy, vec![]), 0);
     assert_eq!(answer.standing(), Standing::Ok);
-    let critical = vec![judged(
+    let critical = vec![audited(
         "lb1",
         Some(vec![problem("key", Level::Critical, "lb1")]),
     )];
@@ -468,7 +468,7 @@ fn who_cannot_judge_itself_is_not_taken_for_safe() {
 }
 
 #[test]
-fn a_backend_is_up_as_far_as_its_limits_say() {
+fn up_check_applies_explicit_thresholds() {
     use Standing::{Critical, Ok, Warning};
     let (two, most) = ("2".parse().ok(), "80%".parse().ok());
     for (up, warn_below, crit_below, expected) in [
@@ -495,7 +495,7 @@ fn a_backend_is_up_as_far_as_its_limits_say() {
 }
 
 #[test]
-fn of_what_is_wrong_a_part_can_be_asked_for() {
+fn health_result_can_be_filtered_by_problem_prefix() {
     let problem = |id: &str, level| Problem {
         id: id.into(),
         level,
@@ -506,12 +506,12 @@ fn of_what_is_wrong_a_part_can_be_asked_for() {
         cause: String::new(),
         next: String::new(),
     };
-    let told = vec![
+    let problems = vec![
         problem("haproxy-down", Level::Critical),
         problem("source-fails", Level::Warning),
     ];
     let part = Part {
-        problems: Some(told),
+        problems: Some(problems),
         ..part("lb1", Vec::new())
     };
     let health = || Check::Health(HealthCheck {}).answer(&asked(vec![part.clone()], Vec::new()), 0);
@@ -521,9 +521,9 @@ fn of_what_is_wrong_a_part_can_be_asked_for() {
         health().about("sources", "source-").standing(),
         Standing::Warning
     );
-    let nobody = asked(Vec::new(), vec![missing("lb1")]);
+    let all_missing = asked(Vec::new(), vec![missing("lb1")]);
     let unknown = Check::Health(HealthCheck {})
-        .answer(&nobody, 0)
+        .answer(&all_missing, 0)
         .about("dns", "dns-");
     assert_eq!(unknown.standing(), Standing::Unknown);
 }

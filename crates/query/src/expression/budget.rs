@@ -1,52 +1,50 @@
-//! What an evaluation may cost. All that it looks at, makes or compares is counted as it is done, so an expression that would
-//! take for ever, or all memory, ends when it has used up what it had, however it was written.
+//! Resource limits for evaluating an expression. Every read, allocation and comparison is charged before it happens, so
+//! no expression can run forever or exhaust memory.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use cel::Value;
 
-/// Steps for whatever is asked: a second or two. A step is a part of the expression that is evaluated once, an element that is
-/// looked at, or [`BYTES_A_STEP`].
+/// The base step limit, which takes a second or two to reach. A step is evaluating one syntax node, visiting one
+/// element, or processing [`BYTES_PER_STEP`] bytes.
 const STEPS: u64 = 50_000_000;
-/// More for each row, so that a question that looks at each of them once is never too much.
+/// Additional steps per statistics row, so that a query that visits each row once always fits.
 const STEPS_A_ROW: u64 = 4_000;
-/// Bytes for whatever is asked.
+/// The base memory limit.
 const BYTES: u64 = 64 << 20;
-/// More for each row: some more than one with all its columns takes, as a value and in the answer.
+/// Additional memory per row: slightly more than a row with all columns needs as a CEL value and in the result.
 const BYTES_A_ROW: u64 = 128 << 10;
-/// In no case more than that.
+/// The memory limit for any number of rows.
 const MAX_BYTES: u64 = 1 << 30;
-/// How long it may take on the slowest machine.
+/// The wall-clock limit, for slow or overloaded machines.
 const TIME: Duration = Duration::from_secs(10);
 
-/// So many bytes are made, copied or compared in the time of a step.
+/// The number of bytes that can be allocated, copied or compared in the time of one step.
 const BYTES_A_STEP: u64 = 32;
-/// The clock is looked at after so many steps.
 const STEPS_A_LOOK: u64 = 1 << 16;
 
-/// Why there is no value.
+/// The reason why an expression has no value.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// Something in the expression has none. What decides without it still does, such as the other side of `||`.
+    /// A subexpression failed. An operator can absorb this error, as `||` does when its other operand is true.
     Failed(Cow<'static, str>),
-    /// It has used up what it had, and ends whatever is around it.
+    /// The budget is exhausted, which aborts the whole evaluation.
     Over(Cow<'static, str>),
 }
 
 impl Stop {
-    pub(super) fn failed(words: impl Into<Cow<'static, str>>) -> Self {
-        Self::Failed(words.into())
+    pub(super) fn failed(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::Failed(message.into())
     }
 
-    /// For people.
     pub(super) fn words(self) -> String {
-        let (Self::Failed(words) | Self::Over(words)) = self;
-        words.into_owned()
+        let (Self::Failed(message) | Self::Over(message)) = self;
+        message.into_owned()
     }
 }
 
-/// What is left.
+/// The remaining steps, memory and time of an evaluation.
 #[derive(Debug)]
 pub(super) struct Budget {
     steps: u64,
@@ -55,7 +53,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// For an expression over so many rows, from now on.
+    /// Creates the budget for an expression over `rows` statistics rows, and starts its timer.
     pub(super) fn of(rows: usize) -> Self {
         let rows = rows as u64;
         let bytes = BYTES.saturating_add(rows.saturating_mul(BYTES_A_ROW));
@@ -66,7 +64,7 @@ impl Budget {
         }
     }
 
-    /// For a question that looks at so many rows once, and no more.
+    /// Creates a budget with only the per-row allowance.
     #[cfg(test)]
     pub(super) fn of_rows_alone(rows: u64) -> Self {
         Self::for_test(rows * STEPS_A_ROW, rows * BYTES_A_ROW)
@@ -74,36 +72,36 @@ impl Budget {
 
     #[cfg(test)]
     pub(super) fn for_test(steps: u64, bytes: u64) -> Self {
-        let ends = Instant::now() + Duration::from_secs(3_600);
-        Self { steps, bytes, ends }
+        let deadline = Instant::now() + Duration::from_secs(3_600);
+        Self { steps, bytes, ends: deadline }
     }
 
-    /// So many steps are about to be done.
+    /// Charges `count` steps, and periodically checks the deadline.
     pub(super) fn step(&mut self, count: usize) -> Result<(), Stop> {
-        let left = self.steps.checked_sub(count as u64);
-        let left = left.ok_or_else(|| {
+        let remaining = self.steps.checked_sub(count as u64);
+        let remaining = remaining.ok_or_else(|| {
             Stop::Over(
                 "evaluation aborted: too many steps; query less data, and avoid comparing all pairs of rows"
                     .into(),
             )
         })?;
-        let has_to_look = left / STEPS_A_LOOK != self.steps / STEPS_A_LOOK;
-        self.steps = left;
-        if has_to_look && Instant::now() > self.ends {
-            let words = format!(
+        let should_check_clock = remaining / STEPS_A_LOOK != self.steps / STEPS_A_LOOK;
+        self.steps = remaining;
+        if should_check_clock && Instant::now() > self.ends {
+            let message = format!(
                 "evaluation aborted: it took longer than {} s; query less data, or retry when the machine is less busy",
                 TIME.as_secs()
             );
-            return Err(Stop::Over(words.into()));
+            return Err(Stop::Over(message.into()));
         }
         Ok(())
     }
 
-    /// So many bytes are about to be made. They count until [`Budget::free`].
+    /// Charges for an allocation of `bytes`, which counts until [`Budget::restore`] is called.
     pub(super) fn make(&mut self, bytes: usize) -> Result<(), Stop> {
         self.read(bytes)?;
-        let left = self.bytes.checked_sub(bytes as u64);
-        self.bytes = left.ok_or_else(|| {
+        let remaining = self.bytes.checked_sub(bytes as u64);
+        self.bytes = remaining.ok_or_else(|| {
             Stop::Over(
                 "evaluation aborted: memory limit exceeded; query fewer columns or less data"
                     .into(),
@@ -112,22 +110,22 @@ impl Budget {
         Ok(())
     }
 
-    /// How many bytes may still be made.
+    /// Returns the remaining memory.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Nothing is left of what was made since there were so many.
+    /// Resets the remaining memory to an earlier value, after everything allocated since then has been dropped.
     pub(super) fn free(&mut self, bytes: u64) {
         self.bytes = bytes;
     }
 
-    /// So many bytes are about to be looked at.
+    /// Charges the steps for reading `bytes`.
     pub(super) fn read(&mut self, bytes: usize) -> Result<(), Stop> {
         self.step(usize::try_from(bytes as u64 / BYTES_A_STEP).unwrap_or(usize::MAX))
     }
 
-    /// All of `value` is about to be looked at, if it is a text. Others that are no lists or maps take no time.
+    /// Charges for reading `value` if it is a string. Other scalars are free.
     pub(super) fn read_text(&mut self, value: &Value) -> Result<(), Stop> {
         match value {
             Value::String(text) => self.read(text.len()),

@@ -1,4 +1,4 @@
-//! The types of an expression, worked out before anybody is asked.
+//! The type checker, which also collects the data that an expression uses.
 
 use cel::IdedExpr;
 use cel::common::ast::operators as op;
@@ -11,13 +11,13 @@ use super::needs::Needs;
 use super::types::{self, Type};
 use super::{ExpressionError, offset};
 
-/// What is known of an expression beforehand.
+/// The type and data dependencies of an expression.
 pub(super) struct Checked {
     pub(super) of: Type,
     pub(super) needs: Needs,
 }
 
-/// Checks a whole expression.
+/// Type-checks a complete expression.
 pub(super) fn check(
     source: &str,
     root: &IdedExpr,
@@ -29,10 +29,10 @@ pub(super) fn check(
         scope: Vec::new(),
         needs: Needs::default(),
     };
-    let of = checker.type_of(root)?;
-    checker.needs.whole(&of);
+    let ty = checker.type_of(root)?;
+    checker.needs.whole(&ty);
     Ok(Checked {
-        of,
+        of: ty,
         needs: checker.needs,
     })
 }
@@ -47,13 +47,13 @@ struct Checker<'a> {
 type Found = Result<Type, ExpressionError>;
 
 impl<'a> Checker<'a> {
-    fn error(&self, at: &IdedExpr, message: impl Into<String>) -> ExpressionError {
-        let mut place = offset(self.positions, at.id);
-        // A selection stands at its dot; its field begins behind it.
-        if matches!(at.expr, Expr::Select(_)) && self.source.as_bytes().get(place) == Some(&b'.') {
-            place += 1;
+    fn error(&self, node: &IdedExpr, message: impl Into<String>) -> ExpressionError {
+        let mut position = offset(self.positions, node.id);
+        // The parser locates a selection at its dot. Point at the field name instead.
+        if matches!(node.expr, Expr::Select(_)) && self.source.as_bytes().get(position) == Some(&b'.') {
+            position += 1;
         }
-        ExpressionError::at(self.source, place, message)
+        ExpressionError::at(self.source, position, message)
     }
 
     fn type_of(&mut self, expression: &'a IdedExpr) -> Found {
@@ -78,10 +78,10 @@ impl<'a> Checker<'a> {
             Expr::List(list) => {
                 let mut element = Type::Never;
                 for item in &list.elements {
-                    let of = self.type_of(item)?;
-                    element = element.join(&of).unwrap_or(Type::Dyn);
+                    let ty = self.type_of(item)?;
+                    element = element.join(&ty).unwrap_or(Type::Dyn);
                     if element == Type::Dyn {
-                        self.needs.whole(&of);
+                        self.needs.whole(&ty);
                     }
                 }
                 Ok(Type::list(element))
@@ -93,13 +93,13 @@ impl<'a> Checker<'a> {
                         continue;
                     };
                     let (key, value) = (self.type_of(&entry.key)?, self.type_of(&entry.value)?);
-                    // Types of keys that were maps themselves could double with each word.
+                    // Restrict keys to scalars: with maps as keys, a type could double in size with each operation.
                     if !key.is_key() {
-                        let words = format!(
+                        let message = format!(
                             "a map key must be a string, int, uint or bool, found {} {key}",
                             article(&key)
                         );
-                        return Err(self.error(&entry.key, words));
+                        return Err(self.error(&entry.key, message));
                     }
                     self.needs.whole(&value);
                     keys = keys.join(&key).unwrap_or(Type::Dyn);
@@ -114,53 +114,53 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn variable(&self, at: &IdedExpr, name: &str) -> Found {
-        let bound = self.scope.iter().rev().find(|(known, _)| *known == name);
-        if let Some(found) = bound
-            .map(|(_, of)| of.clone())
+    fn variable(&self, node: &IdedExpr, name: &str) -> Found {
+        let bound = self.scope.iter().rev().find(|(bound_name, _)| *bound_name == name);
+        if let Some(variable_type) = bound
+            .map(|(_, ty)| ty.clone())
             .or_else(|| types::variable(name))
         {
-            return Ok(found);
+            return Ok(variable_type);
         }
-        let named = self.scope.iter().map(|(known, _)| *known);
-        let named = named.filter(|known| !known.starts_with('@'));
-        let known: Vec<_> = types::VARIABLES.into_iter().chain(named).collect();
+        let locals = self.scope.iter().map(|(bound_name, _)| *bound_name);
+        let locals = locals.filter(|bound_name| !bound_name.starts_with('@'));
+        let candidates: Vec<_> = types::VARIABLES.into_iter().chain(locals).collect();
         Err(self.error(
-            at,
-            format!("unknown variable {name}; {}", suggestion(name, &known)),
+            node,
+            format!("unknown variable {name}; {}", suggestion(name, &candidates)),
         ))
     }
 
-    fn select(&mut self, at: &'a IdedExpr, select: &'a SelectExpr) -> Found {
-        let of = self.type_of(&select.operand)?;
+    fn select(&mut self, node: &'a IdedExpr, select: &'a SelectExpr) -> Found {
+        let ty = self.type_of(&select.operand)?;
         let field = select.field.as_str();
-        let found = match &of {
-            open if open.is_open() => Type::Dyn,
+        let field_type = match &ty {
+            unknown if unknown.is_open() => Type::Dyn,
             Type::Map(_, value) => (**value).clone(),
             record if record.is_record() => match record.field(field) {
-                Some(found) => {
+                Some(field_type) => {
                     self.needs.field(record, field);
-                    found
+                    field_type
                 }
                 None => {
-                    let words = suggestion(field, &record.field_names());
+                    let hint = suggestion(field, &record.field_names());
                     return Err(self.error(
-                        at,
-                        format!("{record} has no field {field}; {words}", article(record)),
+                        node,
+                        format!("{record} has no field {field}; {hint}", article(record)),
                     ));
                 }
             },
             Type::List(element) => {
-                let words = format!(
+                let message = format!(
                     "a list has no fields; use .map(x, x.{field}) or .all(x, …) to access each {element}"
                 );
-                return Err(self.error(at, words));
+                return Err(self.error(node, message));
             }
             other => {
-                return Err(self.error(at, format!("{} {other} has no fields", article(other))));
+                return Err(self.error(node, format!("{} {other} has no fields", article(other))));
             }
         };
-        Ok(if select.test { Type::Bool } else { found })
+        Ok(if select.test { Type::Bool } else { field_type })
     }
 
     fn comprehension(&mut self, comprehension: &'a ComprehensionExpr) -> Found {
@@ -168,66 +168,66 @@ impl<'a> Checker<'a> {
         let element = match range {
             Type::List(element) => *element,
             Type::Map(key, _) => *key,
-            open if open.is_open() => Type::Dyn,
+            unknown if unknown.is_open() => Type::Dyn,
             other => {
-                let words = format!(
+                let message = format!(
                     "can only iterate over a list or map, found {} {other}",
                     article(&other)
                 );
-                return Err(self.error(&comprehension.iter_range, words));
+                return Err(self.error(&comprehension.iter_range, message));
             }
         };
-        let begin = self.type_of(&comprehension.accu_init)?;
+        let initial = self.type_of(&comprehension.accu_init)?;
         self.scope.push((&comprehension.iter_var, element));
-        self.scope.push((&comprehension.accu_var, begin.clone()));
+        self.scope.push((&comprehension.accu_var, initial.clone()));
         let step = self.type_of(&comprehension.loop_step);
         self.scope.pop();
         self.scope.pop();
         let step = step?;
         self.scope.push((
             &comprehension.accu_var,
-            begin.join(&step).unwrap_or(Type::Dyn),
+            initial.join(&step).unwrap_or(Type::Dyn),
         ));
         let result = self.type_of(&comprehension.result);
         self.scope.pop();
         result
     }
 
-    fn call(&mut self, at: &'a IdedExpr, call: &'a CallExpr) -> Found {
+    fn call(&mut self, node: &'a IdedExpr, call: &'a CallExpr) -> Found {
         let arguments: Vec<&'a IdedExpr> = call
             .target
             .as_deref()
             .into_iter()
             .chain(&call.args)
             .collect();
-        let mut found = Vec::with_capacity(arguments.len());
+        let mut argument_types = Vec::with_capacity(arguments.len());
         for argument in &arguments {
-            found.push(self.type_of(argument)?);
+            argument_types.push(self.type_of(argument)?);
         }
         if let Some(function) = Function::find(&call.func_name) {
-            return self.ours(at, call, function, &found);
+            return self.ours(node, call, function, &argument_types);
         }
-        self.operator(call, &arguments, &found)
-            .unwrap_or_else(|| self.standard(at, call, &found))
+        self.operator(call, &arguments, &argument_types)
+            .unwrap_or_else(|| self.standard(node, call, &argument_types))
     }
 
     fn ours(
         &mut self,
-        at: &IdedExpr,
+        node: &IdedExpr,
         call: &CallExpr,
         function: Function,
-        found: &[Type],
+        argument_types: &[Type],
     ) -> Found {
-        let fits = if call.target.is_some() {
+        let result_type = if call.target.is_some() {
             None
         } else {
-            function.result(found)
+            function.result(argument_types)
         };
-        let Some(result) = fits else {
-            let given: Vec<_> = found.iter().map(ToString::to_string).collect();
+        let Some(result) = result_type else {
+            let given: Vec<_> = argument_types.iter().map(ToString::to_string).collect();
             let given = given.join(", ");
             return Err(self.error(
-                at,
+                node,
                 format!("expected {}; found arguments ({given})", function.usage()),
             ));
         };
@@ -250,39 +250,39 @@ impl<'a> Checker<'a> {
         Ok(result)
     }
 
-    /// The type of an operator's value; none when it is no operator.
+    /// Returns the result type of an operator, or `None` if `call` is not an operator.
     fn operator(
         &mut self,
         call: &CallExpr,
         arguments: &[&'a IdedExpr],
-        found: &[Type],
+        argument_types: &[Type],
     ) -> Option<Found> {
-        let (left, right) = (found.first()?, found.get(1));
-        let wrong = |checker: &Self, at: &IdedExpr, wanted: &str, is: &Type| {
+        let (left, right) = (argument_types.first()?, argument_types.get(1));
+        let mismatch = |checker: &Self, node: &IdedExpr, expected: &str, actual: &Type| {
             Some(Err(checker.error(
-                at,
-                format!("expected {wanted}, found {} {is}", article(is)),
+                node,
+                format!("expected {expected}, found {} {actual}", article(actual)),
             )))
         };
         match (call.func_name.as_str(), right) {
             (op::LOGICAL_NOT | op::NOT_STRICTLY_FALSE, None) => {
                 if !is(left, &Type::Bool) {
-                    return wrong(self, arguments[0], "a bool", left);
+                    return mismatch(self, arguments[0], "a bool", left);
                 }
                 Some(Ok(Type::Bool))
             }
             (op::LOGICAL_AND | op::LOGICAL_OR, Some(right)) => {
-                for (at, of) in arguments.iter().zip([left, right]) {
-                    if !is(of, &Type::Bool) {
-                        return wrong(self, at, "a bool", of);
+                for (node, ty) in arguments.iter().zip([left, right]) {
+                    if !is(ty, &Type::Bool) {
+                        return mismatch(self, node, "a bool", ty);
                     }
                 }
                 Some(Ok(Type::Bool))
             }
             (op::CONDITIONAL, Some(right)) => {
-                let other = found.get(2)?;
+                let other = argument_types.get(2)?;
                 if !is(left, &Type::Bool) {
-                    return wrong(self, arguments[0], "a bool", left);
+                    return mismatch(self, arguments[0], "a bool", left);
                 }
                 Some(match right.join(other) {
                     Some(joined) => Ok(joined),
@@ -294,7 +294,7 @@ impl<'a> Checker<'a> {
             }
             (op::NEGATE, None) => {
                 if !left.is_number() {
-                    return wrong(self, arguments[0], "a number", left);
+                    return mismatch(self, arguments[0], "a number", left);
                 }
                 Some(Ok(left.clone()))
             }
@@ -319,23 +319,23 @@ impl<'a> Checker<'a> {
             }
             (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, Some(right)) => {
                 let is_ordered =
-                    |of: &Type| of.is_number() || matches!(of, Type::String | Type::Bool);
-                let agrees = (left.is_number() && right.is_number()) || left.join(right).is_some();
-                Some(if agrees && is_ordered(left) && is_ordered(right) {
+                    |ty: &Type| ty.is_number() || matches!(ty, Type::String | Type::Bool);
+                let is_compatible = (left.is_number() && right.is_number()) || left.join(right).is_some();
+                Some(if is_compatible && is_ordered(left) && is_ordered(right) {
                     Ok(Type::Bool)
                 } else {
                     Err(self.error(arguments[1], format!("cannot compare {left} with {right}")))
                 })
             }
             (op::IN, Some(right)) => {
-                let holds = match right {
+                let can_contain = match right {
                     Type::List(element) => {
                         element.join(left).is_some() && left.records().is_empty()
                     }
                     Type::Map(key, _) => key.join(left).is_some(),
-                    open => open.is_open(),
+                    unknown => unknown.is_open(),
                 };
-                Some(if holds {
+                Some(if can_contain {
                     Ok(Type::Bool)
                 } else {
                     Err(self.error(
@@ -360,9 +360,9 @@ impl<'a> Checker<'a> {
         left: &Type,
         right: &Type,
     ) -> Found {
-        let joins = matches!(left, Type::List(_) | Type::String) && operator == op::ADD;
+        let is_concatenation = matches!(left, Type::List(_) | Type::String) && operator == op::ADD;
         match left.join(right) {
-            Some(joined) if joins || left.is_open() || right.is_open() => Ok(joined),
+            Some(joined) if is_concatenation || left.is_open() || right.is_open() => Ok(joined),
             Some(joined)
                 if joined.is_number() && !(operator == op::MODULO && joined == Type::Double) =>
             {
@@ -374,10 +374,10 @@ impl<'a> Checker<'a> {
                 } else {
                     ""
                 };
-                let sign = operator.trim_matches('_');
+                let symbol = operator.trim_matches('_');
                 Err(self.error(
                     arguments[1],
-                    format!("unsupported operation {left} {sign} {right}{hint}"),
+                    format!("unsupported operation {left} {symbol} {right}{hint}"),
                 ))
             }
         }
@@ -406,19 +406,19 @@ impl<'a> Checker<'a> {
                 };
                 self.needs.field(record, name);
                 match record.field(name) {
-                    Some(found) => Ok(found),
-                    // A column of a version that is newer than this program.
+                    Some(field_type) => Ok(field_type),
+                    // Allow columns of HAProxy versions that are newer than this binary.
                     None if !matches!(record, Type::Lb) => Ok(Type::Dyn),
                     None => {
-                        let words = suggestion(name, &record.field_names());
+                        let hint = suggestion(name, &record.field_names());
                         Err(self.error(
                             arguments[1],
-                            format!("{record} has no field {name}; {words}", article(record)),
+                            format!("{record} has no field {name}; {hint}", article(record)),
                         ))
                     }
                 }
             }
-            open if open.is_open() => Ok(Type::Dyn),
+            unknown if unknown.is_open() => Ok(Type::Dyn),
             other => Err(self.error(
                 arguments[1],
                 format!(
@@ -430,29 +430,29 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn standard(&self, at: &IdedExpr, call: &CallExpr, found: &[Type]) -> Found {
-        let is_text = |of: &Type| is(of, &Type::String);
-        let result = match (call.func_name.as_str(), found) {
+    fn standard(&self, node: &IdedExpr, call: &CallExpr, argument_types: &[Type]) -> Found {
+        let is_string = |ty: &Type| is(ty, &Type::String);
+        let result = match (call.func_name.as_str(), argument_types) {
             ("size", [Type::List(_) | Type::Map(..) | Type::String | Type::Dyn | Type::Never]) => {
                 Some(Type::Int)
             }
             ("contains" | "startsWith" | "endsWith", [text, part]) if call.target.is_some() => {
-                (is_text(text) && is_text(part)).then_some(Type::Bool)
+                (is_string(text) && is_string(part)).then_some(Type::Bool)
             }
-            ("int", [of]) => (of.is_number() || is_text(of)).then_some(Type::Int),
-            ("uint", [of]) => (of.is_number() || is_text(of)).then_some(Type::Uint),
-            ("double", [of]) => (of.is_number() || is_text(of)).then_some(Type::Double),
-            ("string", [of]) => {
-                (of.is_number() || is_text(of) || *of == Type::Bool).then_some(Type::String)
+            ("int", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Int),
+            ("uint", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Uint),
+            ("double", [ty]) => (ty.is_number() || is_string(ty)).then_some(Type::Double),
+            ("string", [ty]) => {
+                (ty.is_number() || is_string(ty) || *ty == Type::Bool).then_some(Type::String)
             }
-            ("dyn", [of]) if of.records().is_empty() => Some(Type::Dyn),
+            ("dyn", [ty]) if ty.records().is_empty() => Some(Type::Dyn),
             _ => None,
         };
         if let Some(result) = result {
             return Ok(result);
         }
         let name = &call.func_name;
-        let given: Vec<_> = found.iter().map(ToString::to_string).collect();
+        let given: Vec<_> = argument_types.iter().map(ToString::to_string).collect();
         let standard = [
             "size",
             "contains",
@@ -471,34 +471,34 @@ impl<'a> Checker<'a> {
             "map",
         ];
         if standard.contains(&name.as_str()) {
-            return Err(self.error(at, format!("{name} does not accept the arguments ({})", given.join(", "))));
+            return Err(self.error(node, format!("{name} does not accept the arguments ({})", given.join(", "))));
         }
-        let known: Vec<_> = Function::ALL
+        let candidates: Vec<_> = Function::ALL
             .iter()
-            .map(|(known, _)| *known)
+            .map(|(function_name, _)| *function_name)
             .chain(standard)
             .collect();
         Err(self.error(
-            at,
-            format!("unknown function {name}; {}", suggestion(name, &known)),
+            node,
+            format!("unknown function {name}; {}", suggestion(name, &candidates)),
         ))
     }
 }
 
-/// Whether a value of type `found` may be one of `wanted`.
-fn is(found: &Type, wanted: &Type) -> bool {
-    found.is_open() || found == wanted
+/// Returns whether a value of type `actual` can have type `expected` at run time.
+fn is(actual: &Type, expected: &Type) -> bool {
+    actual.is_open() || actual == expected
 }
 
-fn article(of: &Type) -> &'static str {
-    if matches!(of, Type::Int | Type::Info) {
+fn article(ty: &Type) -> &'static str {
+    if matches!(ty, Type::Int | Type::Info) {
         "an"
     } else {
         "a"
     }
 }
 
-/// What to say of a name that is not known here.
-fn suggestion(wrong: &str, known: &[&str]) -> String {
-    crate::suggestion::suggestion(wrong, known, "see the full list (docs: Columns)")
+/// Returns a hint for an unknown name.
+fn suggestion(name: &str, candidates: &[&str]) -> String {
+    crate::suggestion::suggestion(name, candidates, "see the full list (docs: Columns)")
 }

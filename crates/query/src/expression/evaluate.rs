@@ -1,7 +1,7 @@
-//! The value of an expression over what came back.
+//! The expression evaluator.
 //!
-//! The parser is the language's; what an expression may cost is ours to say, so the evaluation is ours too: each step of it is
-//! paid for before it is done ([`Budget`]). Values that are used twice are shared, not copied.
+//! hafleet uses the `cel` crate's parser but its own evaluator, so that it can charge each step to a [`Budget`] before
+//! performing it. Values that are used twice are shared rather than copied.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,49 +22,49 @@ use super::needs::Needs;
 use super::operate::{self, TYPES};
 use super::{ours, snapshot};
 
-/// What an element of a list takes, and a list besides; an entry of a map, and a map besides; a text besides its letters; in bytes.
+/// Estimated memory use in bytes: per element or entry, and the fixed overhead of a list, map or string.
 const ELEMENT: usize = size_of::<Value>();
 const LIST: usize = 64;
 const ENTRY: usize = 2 * (size_of::<Key>() + ELEMENT);
 const MAP: usize = 128;
 const TEXT: usize = 64;
 
-/// How deep lists and maps may lie in each other in an answer: those who read JSON refuse more.
+/// The maximum nesting depth of a result. JSON parsers reject deeper values.
 const MAX_DEPTH: usize = 120;
 
 type Found = Result<Value, Stop>;
 
-/// Evaluates `root` over `asked`; the reason, when nobody knows its value.
+/// Evaluates `root` over the gathered parts, and returns its value or the reason why it is unknown.
 pub(super) fn evaluate(
     root: &IdedExpr,
-    needs: &Needs,
-    asked: &Asked,
+    dependencies: &Needs,
+    gathered: &Asked,
     budget: &mut Budget,
 ) -> Result<Json, String> {
-    let value = Evaluation::begin(needs, asked, budget).and_then(|mut evaluation| {
-        let value = evaluation.value(root)?;
-        evaluation.json(&value, MAX_DEPTH)
+    let value = Evaluation::begin(dependencies, gathered, budget).and_then(|mut evaluator| {
+        let value = evaluator.value(root)?;
+        evaluator.json(&value, MAX_DEPTH)
     });
     value.map_err(Stop::words)
 }
 
 pub(super) struct Evaluation<'a> {
     asked: &'a Asked,
-    /// The variables, the innermost last.
+    /// The variables in scope, innermost last.
     scope: Vec<(&'a str, Value)>,
     budget: &'a mut Budget,
 }
 
 impl<'a> Evaluation<'a> {
     pub(super) fn begin(
-        needs: &Needs,
-        asked: &'a Asked,
+        dependencies: &Needs,
+        gathered: &'a Asked,
         budget: &'a mut Budget,
     ) -> Result<Self, Stop> {
-        let lbs = snapshot::lbs(&asked.parts, needs, budget)?;
-        let newest = Value::from(asked.newest_revision.as_str());
+        let lbs = snapshot::lbs(&gathered.parts, dependencies, budget)?;
+        let newest = Value::from(gathered.newest_revision.as_str());
         Ok(Self {
-            asked,
+            asked: gathered,
             scope: vec![("lbs", lbs), ("newest_revision", newest)],
             budget,
         })
@@ -74,7 +74,7 @@ impl<'a> Evaluation<'a> {
         self.budget.step(1)?;
         let bytes = self.budget.bytes();
         let value = self.worked_out(expression);
-        // Of what was made on the way to a number or to true and false, nothing is left.
+        // A scalar result or an error keeps no intermediate allocation alive.
         if !matches!(value, Ok(Value::List(_) | Value::Map(_) | Value::String(_))) {
             self.budget.free(bytes);
         }
@@ -115,9 +115,10 @@ impl<'a> Evaluation<'a> {
 
     fn variable(&mut self, name: &str) -> Found {
         let mut scope = self.scope.iter_mut().rev();
-        let known = scope.find(|(known, _)| *known == name);
-        let (_, value) = known.ok_or_else(|| Stop::failed(format!("unknown variable {name}")))?;
-        // What a loop gathers is used once in each of its steps, and goes on from there: a copy would be made at each step.
+        let bound_name = scope.find(|(bound_name, _)| *bound_name == name);
+        let (_, value) = bound_name.ok_or_else(|| Stop::failed(format!("unknown variable {name}")))?;
+        // A loop's accumulator is read once per iteration. Move it out, because sharing it would force a copy in each
+        // iteration.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
             false => value.clone(),
@@ -128,9 +129,9 @@ impl<'a> Evaluation<'a> {
         let Value::Map(map) = self.value(&select.operand)? else {
             return Err(Stop::failed(TYPES));
         };
-        let found = map.get(&KeyRef::String(&select.field));
-        match (found, select.test) {
-            (found, true) => Ok(Value::Bool(found.is_some())),
+        let field = map.get(&KeyRef::String(&select.field));
+        match (field, select.test) {
+            (field, true) => Ok(Value::Bool(field.is_some())),
             (Some(value), false) => Ok(value.clone()),
             (None, false) => Err(operate::missing(&select.field)),
         }
@@ -138,7 +139,7 @@ impl<'a> Evaluation<'a> {
 
     fn map(&mut self, map: &'a MapExpr) -> Found {
         self.budget.make(MAP + map.entries.len() * ENTRY)?;
-        let mut made = Map {
+        let mut result = Map {
             map: Arc::new(HashMap::new()),
         };
         for entry in &map.entries {
@@ -148,18 +149,18 @@ impl<'a> Evaluation<'a> {
             let (key, value) = (self.value(&entry.key)?, self.value(&entry.value)?);
             self.budget.read_text(&key)?;
             let key: Key = key.try_into().map_err(|_| Stop::failed(TYPES))?;
-            if made.get(&key).is_some() {
+            if result.get(&key).is_some() {
                 return Err(Stop::failed(format!("duplicate map key {key}")));
             }
-            Arc::make_mut(&mut made.map).insert(key, value);
+            Arc::make_mut(&mut result.map).insert(key, value);
         }
-        Ok(Value::Map(made))
+        Ok(Value::Map(result))
     }
 
     fn call(&mut self, call: &'a CallExpr) -> Found {
         match (call.func_name.as_str(), call.args.as_slice()) {
-            (op::CONDITIONAL, [condition, yes, no]) => {
-                let chosen = if self.truth(condition)? { yes } else { no };
+            (op::CONDITIONAL, [condition, if_true, if_false]) => {
+                let chosen = if self.truth(condition)? { if_true } else { if_false };
                 return self.value(chosen);
             }
             (op::LOGICAL_AND, [left, right]) => return self.either(left, right, false),
@@ -167,7 +168,7 @@ impl<'a> Evaluation<'a> {
             (op::NOT_STRICTLY_FALSE, [value]) => {
                 return match self.truth(value) {
                     Err(Stop::Failed(_)) => Ok(Value::Bool(true)),
-                    known => known.map(Value::Bool),
+                    result => result.map(Value::Bool),
                 };
             }
             _ => {}
@@ -188,15 +189,16 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// `||`, where true decides whatever becomes of the other side, or `&&`, where false does.
-    fn either(&mut self, left: &'a IdedExpr, right: &'a IdedExpr, decides: bool) -> Found {
+    /// Evaluates `||` (`decisive` is true) or `&&` (`decisive` is false). An operand equal to `decisive` determines the
+    /// result even if the other operand fails.
+    fn either(&mut self, left: &'a IdedExpr, right: &'a IdedExpr, decisive: bool) -> Found {
         let left = match self.truth(left) {
-            Ok(left) if left == decides => return Ok(Value::Bool(decides)),
-            Err(over @ Stop::Over(_)) => return Err(over),
+            Ok(left) if left == decisive => return Ok(Value::Bool(decisive)),
+            Err(error @ Stop::Over(_)) => return Err(error),
             left => left,
         };
-        match self.truth(right)? == decides {
-            true => Ok(Value::Bool(decides)),
+        match self.truth(right)? == decisive {
+            true => Ok(Value::Bool(decisive)),
             false => left.map(Value::Bool),
         }
     }
@@ -210,60 +212,60 @@ impl<'a> Evaluation<'a> {
             }
             _ => return Err(Stop::failed(TYPES)),
         };
-        let gathered = self.value(&comprehension.accu_init)?;
-        let outside = self.scope.len();
-        self.scope.push((&comprehension.accu_var, gathered));
+        let accumulator = self.value(&comprehension.accu_init)?;
+        let outer_len = self.scope.len();
+        self.scope.push((&comprehension.accu_var, accumulator));
         self.scope.push((&comprehension.iter_var, Value::Null));
-        let result = self.repeat(comprehension, &elements, outside);
-        self.scope.truncate(outside);
+        let result = self.repeat(comprehension, &elements, outer_len);
+        self.scope.truncate(outer_len);
         result
     }
 
-    /// Does the loop over `elements`. What it gathers is the variable at `place`, and the element the one behind it.
+    /// Runs a comprehension over `elements`. The accumulator is at `scope[slot]`, and the loop variable follows it.
     fn repeat(
         &mut self,
         comprehension: &'a ComprehensionExpr,
         elements: &[Value],
-        place: usize,
+        slot: usize,
     ) -> Found {
-        // Of `all` and `exists`, an element without a value counts only if no other decides.
-        let mut failed = None;
+        // For `all` and `exists`, an element's error counts only if no other element determines the result.
+        let mut pending_error = None;
         for element in elements {
             self.budget.step(1)?;
-            let gathered = self.scope[place].1.clone();
-            let goes_on = self.truth(&comprehension.loop_cond)?;
-            let is_undecided = matches!(gathered, Value::Bool(_)).then(|| gathered.clone());
-            self.scope[place].1 = gathered;
-            if !goes_on {
+            let accumulator = self.scope[slot].1.clone();
+            let should_continue = self.truth(&comprehension.loop_cond)?;
+            let previous_bool = matches!(accumulator, Value::Bool(_)).then(|| accumulator.clone());
+            self.scope[slot].1 = accumulator;
+            if !should_continue {
                 break;
             }
-            self.scope[place + 1].1 = element.clone();
-            self.scope[place].1 = match (self.value(&comprehension.loop_step), is_undecided) {
-                (Err(Stop::Failed(words)), Some(before)) => {
-                    failed = Some(words);
-                    before
+            self.scope[slot + 1].1 = element.clone();
+            self.scope[slot].1 = match (self.value(&comprehension.loop_step), previous_bool) {
+                (Err(Stop::Failed(message)), Some(previous)) => {
+                    pending_error = Some(message);
+                    previous
                 }
-                (step, Some(before)) => {
-                    let now = step?;
-                    if now != before {
-                        failed = None;
+                (step, Some(previous)) => {
+                    let current = step?;
+                    if current != previous {
+                        pending_error = None;
                     }
-                    now
+                    current
                 }
                 (step, None) => step?,
             };
         }
-        match failed {
-            Some(words) => Err(Stop::Failed(words)),
+        match pending_error {
+            Some(message) => Err(Stop::Failed(message)),
             None => self.value(&comprehension.result),
         }
     }
 
-    /// A value in JSON, with the fields of a record by name. What was shared is written out as often as it is there.
+    /// Converts a value to JSON with sorted keys. A shared value is charged and written once per occurrence.
     fn json(&mut self, value: &Value, depth: usize) -> Result<Json, Stop> {
         self.budget.make(size_of::<Json>())?;
-        let within = depth.checked_sub(1);
-        let within = within.ok_or_else(|| Stop::failed("the result is nested too deeply"))?;
+        let inner_depth = depth.checked_sub(1);
+        let inner_depth = inner_depth.ok_or_else(|| Stop::failed("the result is nested too deeply"))?;
         Ok(match value {
             Value::Null => Json::Null,
             Value::Bool(value) => Json::Bool(*value),
@@ -278,7 +280,7 @@ impl<'a> Evaluation<'a> {
                 Json::String(value.to_string())
             }
             Value::List(values) => {
-                let values = values.iter().map(|value| self.json(value, within));
+                let values = values.iter().map(|value| self.json(value, inner_depth));
                 Json::Array(values.collect::<Result<_, _>>()?)
             }
             Value::Map(map) => {
@@ -286,9 +288,9 @@ impl<'a> Evaluation<'a> {
                 for (key, value) in map.map.iter() {
                     let key = key.to_string();
                     self.budget.make(TEXT + key.len())?;
-                    fields.push((key, self.json(value, within)?));
+                    fields.push((key, self.json(value, inner_depth)?));
                 }
-                fields.sort_by(|(one, _), (other, _)| one.cmp(other));
+                fields.sort_by(|(left, _), (right, _)| left.cmp(right));
                 Json::Object(fields.into_iter().collect::<JsonMap<_, _>>())
             }
             _ => return Err(Stop::failed("the result cannot be represented as JSON")),

@@ -1,8 +1,8 @@
-//! The functions of expressions beyond the language's own.
+//! The names and signatures of the functions that hafleet adds to CEL.
 
 use super::types::Type;
 
-/// A function of ours.
+/// A function that hafleet adds to CEL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Function {
     Sum,
@@ -30,11 +30,11 @@ impl Function {
     ];
 
     pub(super) fn find(name: &str) -> Option<Self> {
-        let found = Self::ALL.iter().find(|(known, _)| *known == name);
-        found.map(|(_, function)| *function)
+        let entry = Self::ALL.iter().find(|(function_name, _)| *function_name == name);
+        entry.map(|(_, function)| *function)
     }
 
-    /// How it is called, for messages.
+    /// Returns the signature, for error messages.
     pub(super) fn usage(self) -> &'static str {
         match self {
             Self::Sum => "sum(LIST of numbers)",
@@ -51,14 +51,14 @@ impl Function {
         }
     }
 
-    /// The type of its value, if it takes arguments of these types.
+    /// Returns the result type, or `None` if the function does not accept these argument types.
     pub(super) fn result(self, arguments: &[Type]) -> Option<Type> {
-        let takes = |wanted: &[Type]| {
-            let fits = wanted
+        let accepts = |expected: &[Type]| {
+            let fits = expected
                 .iter()
                 .zip(arguments)
-                .all(|(wanted, found)| wanted.join(found).is_some());
-            wanted.len() == arguments.len() && fits
+                .all(|(expected, actual)| expected.join(actual).is_some());
+            expected.len() == arguments.len() && fits
         };
         match self {
             Self::Sum | Self::Min | Self::Max => match arguments {
@@ -72,20 +72,20 @@ impl Function {
             Self::Flatten => match arguments {
                 [Type::List(element)] => match &**element {
                     Type::List(inner) => Some(Type::list((**inner).clone())),
-                    open if open.is_open() => Some(Type::list(open.clone())),
+                    unknown if unknown.is_open() => Some(Type::list(unknown.clone())),
                     _ => None,
                 },
                 [Type::Dyn] => Some(Type::Dyn),
                 _ => None,
             },
             Self::RollingRestartable => {
-                let shares = [Type::Double, Type::Int];
-                let fits = |share: Type| takes(&[Type::String, Type::Int, share]);
-                shares.into_iter().any(fits).then_some(Type::Bool)
+                let fraction_types = [Type::Double, Type::Int];
+                let fits = |fraction: Type| accepts(&[Type::String, Type::Int, fraction]);
+                fraction_types.into_iter().any(fits).then_some(Type::Bool)
             }
-            Self::Up | Self::SurvivesRestart => takes(&[Type::String]).then_some(Type::Bool),
-            Self::Converged => takes(&[]).then_some(Type::Bool),
-            Self::Connections => takes(&[]).then_some(Type::Int),
+            Self::Up | Self::SurvivesRestart => accepts(&[Type::String]).then_some(Type::Bool),
+            Self::Converged => accepts(&[]).then_some(Type::Bool),
+            Self::Connections => accepts(&[]).then_some(Type::Int),
         }
     }
 }

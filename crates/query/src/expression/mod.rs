@@ -1,9 +1,8 @@
-//! The Common Expression Language over the snapshot of all load balancers.
+//! Common Expression Language (CEL) queries over the statistics of all load balancers.
 //!
-//! An expression is read and checked before anybody is asked: every name, every column and every type. On the way the
-//! checker notes which rows, columns and fields the expression touches, and no others are asked for ([`needs`]). It is
-//! evaluated where it was asked, over the parts that came back ([`evaluate`]). What that may cost is counted as it is done
-//! ([`budget`]), so that every expression ends soon, whatever it makes.
+//! An expression is parsed and type-checked before any node is queried. The checker also records which rows, columns
+//! and fields the expression uses, so that only those are fetched ([`needs`]). The querying node then evaluates the
+//! expression over the gathered parts ([`evaluate`]), within limits on steps, memory and time ([`budget`]).
 
 mod budget;
 mod check;
@@ -28,22 +27,21 @@ use crate::part::{Asked, Wanted};
 
 use budget::Budget;
 
-/// The longest expression, in bytes.
+/// The maximum length of an expression, in bytes.
 pub const MAX_BYTES: usize = 4_096;
-/// The deepest that brackets, lists and conditions may be nested.
+/// The maximum nesting depth of parentheses, lists and conditionals.
 const MAX_DEPTH: u16 = 48;
-/// The parser and the evaluator call themselves for each level of an expression; a chain of operators is as deep as it is
-/// long. So deep a stack has room for the longest one, unoptimised too. Pages that are not touched take no memory.
+/// The stack size for the parser and evaluator, which recurse once per operator in a chain. It fits the longest
+/// expression, even in an unoptimised build. Untouched pages use no memory.
 const STACK_BYTES: usize = 256 * 1024 * 1024;
 
-/// What is wrong with an expression, and where.
+/// A syntax or type error, with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpressionError {
-    /// From 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// In characters, from 1.
+    /// The 1-based column, in characters.
     pub column: usize,
-    /// What is wrong and what to do, in words.
     pub message: String,
     text: String,
 }
@@ -51,7 +49,7 @@ pub struct ExpressionError {
 impl std::error::Error for ExpressionError {}
 
 impl ExpressionError {
-    /// `offset` in bytes, from 0.
+    /// Creates an error at the 0-based byte `offset`.
     fn at(source: &str, offset: usize, message: impl Into<String>) -> Self {
         let before = source.get(..offset).unwrap_or(source);
         let line = before.matches('\n').count() + 1;
@@ -67,12 +65,12 @@ impl ExpressionError {
 
 impl fmt::Display for ExpressionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = if self.text.contains('\n') {
+        let position = if self.text.contains('\n') {
             format!("line {}, column {}", self.line, self.column)
         } else {
             format!("column {}", self.column)
         };
-        write!(f, "{place}: {}", self.message)?;
+        write!(f, "{position}: {}", self.message)?;
         if let Some(line) = self.text.lines().nth(self.line - 1) {
             write!(f, "\n  {line}\n  {:>1$}", "^", self.column)?;
         }
@@ -80,7 +78,7 @@ impl fmt::Display for ExpressionError {
     }
 }
 
-/// An expression that has been checked.
+/// A parsed and type-checked expression.
 #[derive(Debug, Clone)]
 pub struct Expression {
     source: Arc<str>,
@@ -90,69 +88,68 @@ pub struct Expression {
 }
 
 impl Expression {
-    /// Reads and checks an expression.
+    /// Parses and type-checks an expression.
     ///
     /// # Errors
-    /// The first thing that is wrong with it, and where.
+    /// Returns the first syntax or type error.
     pub fn compile(source: &str) -> Result<Self, ExpressionError> {
         if source.len() > MAX_BYTES {
-            let words = format!(
+            let message = format!(
                 "the expression is {} bytes long; the limit is {MAX_BYTES}",
                 source.len()
             );
-            return Err(ExpressionError::at(source, 0, words));
+            return Err(ExpressionError::at(source, 0, message));
         }
         if source.trim().is_empty() {
             return Err(ExpressionError::at(source, 0, "the expression is empty"));
         }
         on_a_deep_stack(|| compile(source))
-            .unwrap_or_else(|words| Err(ExpressionError::at(source, 0, words)))
+            .unwrap_or_else(|message| Err(ExpressionError::at(source, 0, message)))
     }
 
-    /// The text that it was made of.
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Whether its value is true or false, rather than anything else.
+    /// Returns whether the expression's type is `bool`.
     pub fn is_bool(&self) -> bool {
         self.is_bool
     }
 
-    /// What it needs of each load balancer.
+    /// Returns the data that the expression needs from each load balancer.
     pub fn wanted(&self) -> Wanted {
         self.needs.wanted()
     }
 
-    /// The reduce: its value over what came back. More than `allow_missing` missing load balancers, or a part of the
-    /// answer that nobody knows, is no value.
-    pub fn answer(&self, asked: &Asked, allow_missing: u32) -> Evaluation {
-        let missing = asked.missing.clone();
-        let outcome = match asked.is_too_few(allow_missing) {
-            Some(words) => Err(words),
-            None => self.evaluate(asked),
+    /// Evaluates the expression over the nodes' parts (the reduce step). There is no value if more than `allow_missing`
+    /// nodes are missing, or if the result depends on something unknown.
+    pub fn answer(&self, gathered: &Asked, allow_missing: u32) -> Evaluation {
+        let missing = gathered.missing.clone();
+        let outcome = match gathered.is_too_few(allow_missing) {
+            Some(message) => Err(message),
+            None => self.evaluate(gathered),
         };
         Evaluation {
             outcome,
-            asked: u32::try_from(asked.parts.len() + missing.len()).unwrap_or(u32::MAX),
+            asked: u32::try_from(gathered.parts.len() + missing.len()).unwrap_or(u32::MAX),
             missing,
         }
     }
 
-    fn evaluate(&self, asked: &Asked) -> Result<Value, String> {
-        let mut budget = Budget::of(asked.rows());
-        on_a_deep_stack(|| evaluate::evaluate(&self.root, &self.needs, asked, &mut budget))?
+    fn evaluate(&self, gathered: &Asked) -> Result<Value, String> {
+        let mut budget = Budget::of(gathered.rows());
+        on_a_deep_stack(|| evaluate::evaluate(&self.root, &self.needs, gathered, &mut budget))?
     }
 }
 
-/// What comes of an expression.
+/// The result of an expression.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evaluation {
-    /// Its value, or why nobody knows it.
+    /// The value, or the reason why it is unknown.
     pub outcome: Result<Value, String>,
-    /// How many load balancers were asked.
+    /// The number of load balancers that were queried.
     pub asked: u32,
-    /// Those that are no part of it.
+    /// The load balancers whose data is not included.
     pub missing: Vec<Missing>,
 }
 
@@ -172,37 +169,37 @@ fn compile(source: &str) -> Result<Expression, ExpressionError> {
     })
 }
 
-/// The first error of the parser, without the list of everything that could stand there.
+/// Converts the parser's first error, omitting its list of expected tokens.
 fn of_parser(source: &str, errors: &cel::ParseErrors) -> ExpressionError {
     let Some(error) = errors.errors.first() else {
         return ExpressionError::at(source, 0, "cannot parse the expression");
     };
     let (line, column) = error.pos;
-    let words = error.msg.trim_start_matches("Syntax error: ");
-    let words = words
+    let message = error.msg.trim_start_matches("Syntax error: ");
+    let message = message
         .split_once(" expecting {")
-        .map_or(words, |(words, _)| words);
-    let words = match words {
+        .map_or(message, |(message, _)| message);
+    let message = match message {
         "mismatched input '<EOF>'" => "unexpected end of expression".to_owned(),
-        words => words
+        message => message
             .replace("mismatched input", "unexpected")
             .replace("'<EOF>'", "the end"),
     };
     ExpressionError {
         line: usize::try_from(line).unwrap_or(1).max(1),
         column: usize::try_from(column).unwrap_or(1).max(1),
-        message: words,
+        message: message,
         text: source.to_owned(),
     }
 }
 
-/// The place of a node, in bytes from 0.
+/// Returns the 0-based byte offset of a syntax node.
 fn offset(positions: &SourceInfo, id: u64) -> usize {
-    let found = positions.offset_for(id);
-    found.map_or(0, |(start, _)| usize::try_from(start).unwrap_or_default())
+    let span = positions.offset_for(id);
+    span.map_or(0, |(start, _)| usize::try_from(start).unwrap_or_default())
 }
 
-/// Runs `work` on a thread with a stack of its own and waits for it.
+/// Runs `work` on a thread with a stack of [`STACK_BYTES`], and waits for it.
 fn on_a_deep_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()

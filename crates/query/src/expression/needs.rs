@@ -1,4 +1,4 @@
-//! Which part of the snapshot an expression touches.
+//! Tracking of the data that an expression uses, so that nodes send nothing else.
 
 use std::collections::BTreeSet;
 
@@ -9,34 +9,34 @@ use crate::{columns, info};
 
 use super::types::Type;
 
-/// What an expression touches. It only grows.
+/// The rows, columns and fields that an expression uses. The type checker only adds to them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Needs {
     kinds: BTreeSet<RowKind>,
     columns: Columns,
     info: Columns,
-    /// Whether a backend's own list of servers is touched.
+    /// Whether the expression uses a backend's `servers` list.
     pub(super) nested_servers: bool,
-    /// Lists of a load balancer that are touched.
+    /// The row lists of a load balancer that the expression uses.
     pub(super) lists: BTreeSet<RowKind>,
-    /// Backends that only functions ask about.
+    /// The backends that function calls name with a literal.
     backends: BTreeSet<String>,
-    /// Whether a function asks about servers of backends that are not known beforehand.
+    /// Whether a function call needs the servers of backends that are not known at compile time.
     pub(super) all_servers: bool,
-    /// Whether the connections, requests or errors of clients are touched.
+    /// Whether the expression uses the client connection, request or error counters.
     pub(super) figures: bool,
 }
 
-/// The columns from which it is read whether a server is a backup, and in which state.
+/// The columns that determine a server's state and whether it is a backup.
 const OF_SERVER: [&str; 4] = {
     let [status, weight, check] = ServerState::COLUMNS;
     [status, weight, check, "bck"]
 };
 
 impl Needs {
-    /// A field of a record is touched.
-    pub(super) fn field(&mut self, of: &Type, name: &str) {
-        match of {
+    /// Records the use of field `name` of `record`.
+    pub(super) fn field(&mut self, record: &Type, name: &str) {
+        match record {
             Type::Lb => match name {
                 "frontends" => self.list(RowKind::Frontend),
                 "backends" => self.list(RowKind::Backend),
@@ -47,8 +47,8 @@ impl Needs {
             },
             Type::Info => {
                 self.info.want(name);
-                if let Some(other) = info::other_name(name) {
-                    self.info.want(other);
+                if let Some(alias) = info::other_name(name) {
+                    self.info.want(alias);
                 }
             }
             Type::Row(RowKind::Backend) if name == "servers" => {
@@ -62,8 +62,8 @@ impl Needs {
             }
             Type::Row(_) => {
                 self.columns.want(name);
-                if let Some(other) = columns::other_name(name) {
-                    self.columns.want(other);
+                if let Some(alias) = columns::other_name(name) {
+                    self.columns.want(alias);
                 }
             }
             _ => {}
@@ -75,9 +75,9 @@ impl Needs {
         self.lists.insert(kind);
     }
 
-    /// A value of this type is the answer, with all that it has.
-    pub(super) fn whole(&mut self, of: &Type) {
-        for record in of.records() {
+    /// Records that a whole value of type `ty` may appear in the result, so all of its fields are needed.
+    pub(super) fn whole(&mut self, ty: &Type) {
+        for record in ty.records() {
             match record {
                 Type::Info => self.info = Columns::All,
                 Type::Row(kind) => {
@@ -101,7 +101,7 @@ impl Needs {
         }
     }
 
-    /// A function asks about a backend; none when which one is not known beforehand.
+    /// Records that a function call uses a backend. `name` is `None` if it is not known at compile time.
     pub(super) fn backend(&mut self, name: Option<&str>) {
         match name {
             Some(name) => {
@@ -114,7 +114,7 @@ impl Needs {
         }
     }
 
-    /// Whether anything of a table is touched.
+    /// Builds the request for these dependencies.
     pub(super) fn wanted(&self) -> Wanted {
         let mut kinds = self.kinds.clone();
         if self.all_servers || !self.backends.is_empty() {

@@ -1,4 +1,4 @@
-//! Operators and functions of the language on values.
+//! CEL's standard operators and functions, with their cost charged to the budget.
 
 use std::sync::{Arc, LazyLock};
 
@@ -9,13 +9,13 @@ use cel::{Env, ExecutionError, ResolveResult, Value};
 
 use super::budget::{Budget, Stop};
 
-/// What is said where an operator has values that it cannot take.
+/// The error message for operands of unsupported types.
 pub(super) const TYPES: &str = "the values have incompatible types";
 
-/// More than a number takes as a text, in bytes.
+/// An upper bound on the size of a number converted to a string.
 const SHORT: usize = 64;
 
-/// The value of an operator or function that looks at all of its arguments.
+/// Applies an operator or function that does not short-circuit.
 pub(super) fn call(name: &str, arguments: Vec<Value>, budget: &mut Budget) -> Result<Value, Stop> {
     let arguments = match <[Value; 1]>::try_from(arguments) {
         Ok([value]) => return of_one(name, value, budget),
@@ -30,7 +30,7 @@ pub(super) fn call(name: &str, arguments: Vec<Value>, budget: &mut Budget) -> Re
 fn of_one(name: &str, value: Value, budget: &mut Budget) -> Result<Value, Stop> {
     let count = |count: usize| Value::Int(i64::try_from(count).unwrap_or(i64::MAX));
     budget.read_text(&value)?;
-    let found = match (name, &value) {
+    let result = match (name, &value) {
         (op::LOGICAL_NOT, Value::Bool(value)) => Some(Value::Bool(!value)),
         (op::NEGATE, Value::Int(number)) => number.checked_neg().map(Value::Int),
         (op::NEGATE, Value::Float(number)) => Some(Value::Float(-number)),
@@ -44,10 +44,10 @@ fn of_one(name: &str, value: Value, budget: &mut Budget) -> Result<Value, Stop> 
         }
         _ => return Err(Stop::failed(TYPES)),
     };
-    found.ok_or_else(|| Stop::failed(format!("cannot apply {} to this value", spoken(name))))
+    result.ok_or_else(|| Stop::failed(format!("cannot apply {} to this value", spoken(name))))
 }
 
-/// What people call an operator or function.
+/// Returns the name of an operator or function as users write it.
 fn spoken(name: &str) -> &str {
     match name {
         op::NEGATE => "-",
@@ -55,7 +55,7 @@ fn spoken(name: &str) -> &str {
     }
 }
 
-/// What the language's own conversion `name` makes of a plain value.
+/// Applies the standard conversion function `name` to a scalar.
 fn converted(name: &str, value: Value) -> Option<Value> {
     static LANGUAGE: LazyLock<Env> = LazyLock::new(Env::stdlib);
     let value: Box<dyn Val> = value.try_into().ok()?;
@@ -64,7 +64,8 @@ fn converted(name: &str, value: Value) -> Option<Value> {
     convert(arguments).ok()?.as_ref().try_into().ok()
 }
 
-/// The whole number that `value` is, whatever its type; any other value as it is. None of a fraction.
+/// Converts an integral float to an integer, and returns `None` for any other float. Other values are returned
+/// unchanged.
 fn whole(value: &Value) -> Option<Value> {
     match value {
         Value::Float(number) if number.fract() == 0.0 => {
@@ -89,7 +90,7 @@ fn of_two(name: &str, left: Value, right: Value, budget: &mut Budget) -> Result<
         op::INDEX => return index(&left, &right, budget),
         _ => {}
     }
-    let is_so = match (name, &left, &right) {
+    let result = match (name, &left, &right) {
         (op::EQUALS, ..) => equal(&left, &right, budget)?,
         (op::NOT_EQUALS, ..) => !equal(&left, &right, budget)?,
         (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, ..) => {
@@ -101,15 +102,15 @@ fn of_two(name: &str, left: Value, right: Value, budget: &mut Budget) -> Result<
                 _ => order.is_ge(),
             }
         }
-        (op::IN, wanted, Value::List(values)) => {
+        (op::IN, needle, Value::List(values)) => {
             for value in values.iter() {
-                if equal(value, wanted, budget)? {
+                if equal(value, needle, budget)? {
                     return Ok(Value::Bool(true));
                 }
             }
             false
         }
-        (op::IN, wanted, Value::Map(map)) => entry(map, wanted, budget)?.is_some(),
+        (op::IN, needle, Value::Map(map)) => entry(map, needle, budget)?.is_some(),
         (_, Value::String(text), Value::String(part)) => {
             budget.read(text.len() + part.len())?;
             match name {
@@ -121,10 +122,10 @@ fn of_two(name: &str, left: Value, right: Value, budget: &mut Budget) -> Result<
         }
         _ => return Err(Stop::failed(TYPES)),
     };
-    Ok(Value::Bool(is_so))
+    Ok(Value::Bool(result))
 }
 
-/// How many bytes `left + right` makes or copies. A left side that nobody else has is added to where it is.
+/// Returns the number of bytes that `left + right` allocates or copies. An unshared left operand is extended in place.
 fn grown(left: &Value, right: &Value) -> usize {
     let copied = |owners: usize, length: usize| if owners == 1 { 0 } else { length };
     match (left, right) {
@@ -143,48 +144,47 @@ fn worked_out(result: ResolveResult) -> Result<Value, Stop> {
         ExecutionError::DivisionByZero(_) | ExecutionError::RemainderByZero(_) => {
             Stop::failed("division by zero")
         }
-        ExecutionError::Overflow(sign, ..) => {
-            Stop::failed(format!("integer overflow in {sign}"))
+        ExecutionError::Overflow(operator, ..) => {
+            Stop::failed(format!("integer overflow in {operator}"))
         }
         _ => Stop::failed(TYPES),
     })
 }
 
-/// Which of two values is greater.
 pub(super) fn compared(
-    one: &Value,
-    other: &Value,
+    left: &Value,
+    right: &Value,
     budget: &mut Budget,
 ) -> Result<std::cmp::Ordering, Stop> {
-    if let (Value::String(one), Value::String(other)) = (one, other) {
-        budget.read(one.len().min(other.len()))?;
+    if let (Value::String(left), Value::String(right)) = (left, right) {
+        budget.read(left.len().min(right.len()))?;
     }
-    let order = one.partial_cmp(other);
+    let order = left.partial_cmp(right);
     order.ok_or_else(|| Stop::failed(TYPES))
 }
 
-/// Whether two values are the same. What is shared in them is looked at as often as it is there.
-fn equal(one: &Value, other: &Value, budget: &mut Budget) -> Result<bool, Stop> {
+/// Compares two values deeply. A shared value is charged once per occurrence.
+fn equal(left: &Value, right: &Value, budget: &mut Budget) -> Result<bool, Stop> {
     budget.step(1)?;
-    match (one, other) {
-        (Value::List(one), Value::List(other)) => {
-            if one.len() != other.len() {
+    match (left, right) {
+        (Value::List(left), Value::List(right)) => {
+            if left.len() != right.len() {
                 return Ok(false);
             }
-            for (one, other) in one.iter().zip(other.iter()) {
-                if !equal(one, other, budget)? {
+            for (left, right) in left.iter().zip(right.iter()) {
+                if !equal(left, right, budget)? {
                     return Ok(false);
                 }
             }
             Ok(true)
         }
-        (Value::Map(one), Value::Map(other)) => {
-            if one.map.len() != other.map.len() {
+        (Value::Map(left), Value::Map(right)) => {
+            if left.map.len() != right.map.len() {
                 return Ok(false);
             }
-            for (key, value) in one.map.iter() {
-                let is_same = match other.get(key) {
-                    Some(other) => equal(value, other, budget)?,
+            for (key, value) in left.map.iter() {
+                let is_same = match right.get(key) {
+                    Some(right) => equal(value, right, budget)?,
                     None => false,
                 };
                 if !is_same {
@@ -193,28 +193,28 @@ fn equal(one: &Value, other: &Value, budget: &mut Budget) -> Result<bool, Stop> 
             }
             Ok(true)
         }
-        (Value::String(one), Value::String(other)) => {
-            budget.read(one.len().min(other.len()))?;
-            Ok(one == other)
+        (Value::String(left), Value::String(right)) => {
+            budget.read(left.len().min(right.len()))?;
+            Ok(left == right)
         }
-        _ => Ok(one == other),
+        _ => Ok(left == right),
     }
 }
 
-fn index(of: &Value, place: &Value, budget: &mut Budget) -> Result<Value, Stop> {
-    match of {
+fn index(container: &Value, key: &Value, budget: &mut Budget) -> Result<Value, Stop> {
+    match container {
         Value::List(values) => {
-            let place = match whole(place) {
-                Some(Value::Int(place)) => usize::try_from(place).ok(),
-                Some(Value::UInt(place)) => usize::try_from(place).ok(),
+            let position = match whole(key) {
+                Some(Value::Int(position)) => usize::try_from(position).ok(),
+                Some(Value::UInt(position)) => usize::try_from(position).ok(),
                 _ => return Err(Stop::failed(TYPES)),
             };
-            let found = place.and_then(|place| values.get(place)).cloned();
-            found.ok_or_else(|| Stop::failed("list index out of range"))
+            let element = position.and_then(|position| values.get(position)).cloned();
+            element.ok_or_else(|| Stop::failed("list index out of range"))
         }
         Value::Map(map) => {
-            let found = entry(map, place, budget)?.cloned();
-            found.ok_or_else(|| match place {
+            let element = entry(map, key, budget)?.cloned();
+            element.ok_or_else(|| match key {
                 Value::String(name) => missing(name),
                 _ => Stop::failed("map key not found"),
             })
@@ -223,17 +223,17 @@ fn index(of: &Value, place: &Value, budget: &mut Budget) -> Result<Value, Stop> 
     }
 }
 
-/// The value of `key`, where a number is the same key whatever its type.
+/// Looks up `key`, treating equal numbers of different types as the same key.
 fn entry<'a>(map: &'a Map, key: &Value, budget: &mut Budget) -> Result<Option<&'a Value>, Stop> {
     budget.read_text(key)?;
-    let Some(whole) = whole(key) else {
+    let Some(normalized) = whole(key) else {
         return Ok(None);
     };
-    let key = KeyRef::try_from(&whole).map_err(|_| Stop::failed(TYPES))?;
+    let key = KeyRef::try_from(&normalized).map_err(|_| Stop::failed(TYPES))?;
     Ok(map.get(&key))
 }
 
-/// What is said of something that lacks `name`.
+/// Returns the error for a value without the field `name`.
 pub(super) fn missing(name: &str) -> Stop {
     Stop::failed(format!(
         "a value has no {name}: HAProxy leaves a column empty where it does not apply; test for it with has(x.{name})"

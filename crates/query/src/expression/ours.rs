@@ -1,4 +1,4 @@
-//! What the functions of ours do.
+//! The implementation of the functions that hafleet adds to CEL.
 
 use std::sync::Arc;
 
@@ -14,15 +14,14 @@ use super::budget::{Budget, Stop};
 use super::functions::Function;
 use super::operate;
 
-/// A check looks at each row, and makes something of each load balancer, in the time of so many steps.
+/// The cost of running a built-in check, in steps per statistics row and per load balancer.
 const STEPS_OF_A_ROW: usize = 8;
 const STEPS_OF_A_PART: usize = 64;
 
-/// The value of `function`.
 pub(super) fn call(
     function: Function,
     arguments: &[Value],
-    asked: &Asked,
+    gathered: &Asked,
     budget: &mut Budget,
 ) -> Result<Value, Stop> {
     for argument in arguments {
@@ -32,14 +31,14 @@ pub(super) fn call(
         (Function::Sum, [Value::List(values)]) => sum(values, budget),
         (Function::Min | Function::Max, [Value::List(values)]) => extreme(function, values, budget),
         (Function::Flatten, [Value::List(lists)]) => flatten(lists, budget),
-        (Function::RollingRestartable, [Value::String(backend), Value::Int(at_a_time), share]) => {
-            let share = match share {
-                Value::Float(share) => *share,
+        (Function::RollingRestartable, [Value::String(backend), Value::Int(at_a_time), fraction]) => {
+            let fraction = match fraction {
+                Value::Float(fraction) => *fraction,
                 Value::Int(0) => 0.0,
                 Value::Int(1) => 1.0,
                 _ => f64::NAN,
             };
-            let min_up = Share::new(share).map_err(|error| Stop::failed(error.to_string()))?;
+            let min_up = Share::new(fraction).map_err(|error| Stop::failed(error.to_string()))?;
             let at_a_time = u32::try_from(*at_a_time).ok().filter(|count| *count > 0);
             let at_a_time =
                 at_a_time.ok_or_else(|| Stop::failed("AT_A_TIME must be at least 1"))?;
@@ -48,8 +47,8 @@ pub(super) fn call(
                 at_a_time,
                 min_up_millionths: min_up.millionths(),
             });
-            decide(&check, asked, budget, |page| {
-                Tally::of(page, backend, |_| false).into_iter().collect()
+            decide(&check, gathered, budget, |stats| {
+                Tally::of(stats, backend, |_| false).into_iter().collect()
             })
         }
         (Function::Up, [Value::String(backend)]) => {
@@ -57,24 +56,24 @@ pub(super) fn call(
                 backend: backend.to_string(),
                 ..UpCheck::default()
             });
-            decide(&check, asked, budget, |page| {
-                Tally::of(page, backend, |_| false).into_iter().collect()
+            decide(&check, gathered, budget, |stats| {
+                Tally::of(stats, backend, |_| false).into_iter().collect()
             })
         }
         (Function::SurvivesRestart, [Value::String(server)]) => {
             let servers = vec![server.to_string()];
             let check = Check::RestartImpact(RestartImpactCheck { servers });
-            let wanted = check.wanted(asked.at);
-            decide(&check, asked, budget, |page| wanted.impacts(page))
+            let request = check.wanted(gathered.at);
+            decide(&check, gathered, budget, |stats| request.impacts(stats))
         }
         (Function::Converged, []) => {
-            decide(&Check::Converged(ConvergedCheck {}), asked, budget, |_| {
+            decide(&Check::Converged(ConvergedCheck {}), gathered, budget, |_| {
                 Vec::new()
             })
         }
         (Function::Connections, []) => {
-            budget.step(asked.parts.len())?;
-            let current = asked.parts.iter().filter_map(Part::connections);
+            budget.step(gathered.parts.len())?;
+            let current = gathered.parts.iter().filter_map(Part::connections);
             let sum = current.fold(0, u64::saturating_add);
             Ok(Value::Int(i64::try_from(sum).unwrap_or(i64::MAX)))
         }
@@ -82,14 +81,14 @@ pub(super) fn call(
     }
 }
 
-/// Asks a check that is built in. What it does not know, the expression does not know either.
+/// Runs a built-in check and converts its status to a bool. An UNKNOWN status becomes an error.
 fn decide(
     check: &Check,
-    asked: &Asked,
+    gathered: &Asked,
     budget: &mut Budget,
     tallies: impl Fn(&crate::Statistics) -> Vec<Tally>,
 ) -> Result<Value, Stop> {
-    budget.step(asked.rows() * STEPS_OF_A_ROW + asked.parts.len() * STEPS_OF_A_PART)?;
+    budget.step(gathered.rows() * STEPS_OF_A_ROW + gathered.parts.len() * STEPS_OF_A_PART)?;
     let part = |part: &Part| Part {
         message: NodePart {
             tallies: part.table.as_ref().map(&tallies).unwrap_or_default(),
@@ -99,15 +98,15 @@ fn decide(
         age: part.age,
         ..Part::default()
     };
-    let asked = Asked {
-        parts: asked.parts.iter().map(part).collect(),
-        missing: asked.missing.clone(),
-        newest_revision: asked.newest_revision.clone(),
-        newest_endpoints: asked.newest_endpoints.clone(),
-        at: asked.at,
+    let gathered = Asked {
+        parts: gathered.parts.iter().map(part).collect(),
+        missing: gathered.missing.clone(),
+        newest_revision: gathered.newest_revision.clone(),
+        newest_endpoints: gathered.newest_endpoints.clone(),
+        at: gathered.at,
     };
-    // How many may be missing was decided before.
-    let answer = check.answer(&asked, u32::MAX);
+    // `Expression::answer` has already enforced the limit on missing nodes.
+    let answer = check.answer(&gathered, u32::MAX);
     match answer.standing() {
         Standing::Ok => Ok(Value::Bool(true)),
         Standing::Warning => Ok(Value::Bool(!matches!(check, Check::Converged(_)))),
@@ -117,26 +116,26 @@ fn decide(
 }
 
 fn flatten(lists: &[Value], budget: &mut Budget) -> Result<Value, Stop> {
-    let mut all = Vec::new();
+    let mut flattened = Vec::new();
     for list in lists {
         let Value::List(values) = list else {
             return Err(Stop::failed("flatten requires a list of lists"));
         };
         budget.make((1 + values.len()) * size_of::<Value>())?;
-        all.extend(values.iter().cloned());
+        flattened.extend(values.iter().cloned());
     }
-    Ok(Value::List(Arc::new(all)))
+    Ok(Value::List(Arc::new(flattened)))
 }
 
 fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, Stop> {
     budget.step(values.len())?;
     let mut total = Value::Int(0);
-    for (place, value) in values.iter().enumerate() {
+    for (index, value) in values.iter().enumerate() {
         total = match (&total, value) {
-            (_, first @ (Value::Float(_) | Value::UInt(_))) if place == 0 => first.clone(),
-            (Value::Int(one), Value::Int(other)) => Value::Int(one.saturating_add(*other)),
-            (Value::UInt(one), Value::UInt(other)) => Value::UInt(one.saturating_add(*other)),
-            (Value::Float(one), Value::Float(other)) => Value::Float(one + other),
+            (_, first @ (Value::Float(_) | Value::UInt(_))) if index == 0 => first.clone(),
+            (Value::Int(left), Value::Int(right)) => Value::Int(left.saturating_add(*right)),
+            (Value::UInt(left), Value::UInt(right)) => Value::UInt(left.saturating_add(*right)),
+            (Value::Float(left), Value::Float(right)) => Value::Float(left + right),
             _ => return Err(Stop::failed("sum requires a list of numbers of the same type")),
         };
     }

@@ -1,4 +1,4 @@
-//! Expressions that nobody thought of.
+//! Property tests with randomly generated expressions.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::asked;
 use crate::expression::{Budget, Expression, evaluate, snapshot};
 
 fn fragments() -> impl Strategy<Value = String> {
-    let word = prop::sample::select(vec![
+    let token = prop::sample::select(vec![
         "lbs",
         "lb",
         "s",
@@ -50,14 +50,14 @@ fn fragments() -> impl Strategy<Value = String> {
         ".info.CurrConns",
         " ",
     ]);
-    prop::collection::vec(word, 1..14).prop_map(|words| words.concat())
+    prop::collection::vec(token, 1..14).prop_map(|tokens| tokens.concat())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn whatever_is_asked_there_is_a_value_or_an_error_with_a_place(source in fragments()) {
+    fn random_tokens_yield_a_value_or_a_located_error(source in fragments()) {
         match Expression::compile(&source) {
             Err(error) => {
                 prop_assert!(!error.message.is_empty());
@@ -76,21 +76,22 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_an_expression_or_an_error(source in "\\PC{0,60}") {
+    fn arbitrary_text_never_panics(source in "\\PC{0,60}") {
         let _ = Expression::compile(&source);
     }
 }
 
-/// Writes expressions of known types, one for each list of numbers. `x` is a number there.
+/// Generates a well-typed expression from a sequence of choices. The variable `x` is an int.
 struct Author<I>(I);
 
 impl<I: Iterator<Item = u8>> Author<I> {
-    /// One of `forms`, the first ones of which have no parts. In the others `$` and a letter stand for a part of a type.
+    /// Expands one of `forms`, in which `$i`, `$b`, `$s` and `$l` stand for an int, bool, string and list. Forms
+    /// without placeholders must come first.
     fn write(&mut self, depth: u32, forms: &[&str]) -> String {
         let choice = usize::from(self.0.next().unwrap_or_default());
-        let plain = forms.iter().take_while(|form| !form.contains('$')).count();
+        let leaf_count = forms.iter().take_while(|form| !form.contains('$')).count();
         let form = match depth {
-            0 => forms[choice % plain],
+            0 => forms[choice % leaf_count],
             _ => forms[choice % forms.len()],
         };
         let mut parts = form.split('$');
@@ -209,9 +210,9 @@ impl<I: Iterator<Item = u8>> Author<I> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// What the library makes of an expression, which counts nothing, is what we make of it.
+    /// The budgeted evaluator must agree with the `cel` crate's evaluator.
     #[test]
-    fn counting_changes_no_value(choices in prop::collection::vec(any::<u8>(), 1..40)) {
+    fn evaluator_matches_the_cel_crate(choices in prop::collection::vec(any::<u8>(), 1..40)) {
         let written = Author(choices.into_iter()).bool(4);
         let source = format!("[1,2].map(x,{written})");
         let expression = Expression::compile(&source).unwrap();

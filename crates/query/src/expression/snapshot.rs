@@ -1,4 +1,4 @@
-//! The snapshot as values of the language: only what the expression touches is there.
+//! Conversion of the gathered parts to CEL values. Only the data that the expression uses is present.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,53 +16,53 @@ use super::needs::Needs;
 
 type Fields = HashMap<Key, Value>;
 
-/// What a field takes, in bytes: its name, its value, and its place in a record.
+/// The estimated memory use of a record field, including its name, value and map slot.
 const FIELD: usize = 192;
 
-/// The list `lbs`.
-pub(super) fn lbs(parts: &[Part], needs: &Needs, budget: &mut Budget) -> Result<Value, Stop> {
+/// Builds the value of the `lbs` variable.
+pub(super) fn lbs(parts: &[Part], dependencies: &Needs, budget: &mut Budget) -> Result<Value, Stop> {
     let mut lbs = Vec::with_capacity(parts.len());
     for part in parts {
         let rows = part.table.iter().flat_map(Statistics::rows);
         let fields: usize = rows.map(|row| row.fields().count()).sum();
         budget.make((fields + part.info.fields().count()) * FIELD)?;
-        lbs.push(lb(part, needs));
+        lbs.push(lb(part, dependencies));
     }
     Ok(Value::List(Arc::new(lbs)))
 }
 
-fn lb(part: &Part, needs: &Needs) -> Value {
-    let facts = &part.message;
+fn lb(part: &Part, dependencies: &Needs) -> Value {
+    let node = &part.message;
     let mut fields = Fields::new();
-    let texts = [
-        ("id", &facts.node_id),
-        ("zone", &facts.zone),
-        ("address", &facts.address),
-        ("agent_version", &facts.agent_version),
-        ("held_revision", &facts.held_revision),
-        ("applied_revision", &facts.applied_revision),
-        ("applied_endpoints", &facts.applied_endpoints),
-        ("apply_error", &facts.apply_error),
+    let strings = [
+        ("id", &node.node_id),
+        ("zone", &node.zone),
+        ("address", &node.address),
+        ("agent_version", &node.agent_version),
+        ("held_revision", &node.held_revision),
+        ("applied_revision", &node.applied_revision),
+        ("applied_endpoints", &node.applied_endpoints),
+        ("apply_error", &node.apply_error),
     ];
-    for (name, value) in texts {
+    for (name, value) in strings {
         put(&mut fields, name, text(value));
     }
-    put(&mut fields, "leader", Value::Bool(facts.leader));
-    put(&mut fields, "drained", Value::Bool(facts.drained));
+    put(&mut fields, "leader", Value::Bool(node.leader));
+    put(&mut fields, "drained", Value::Bool(node.drained));
     put(
         &mut fields,
         "old_processes",
-        Value::Int(facts.old_processes.into()),
+        Value::Int(node.old_processes.into()),
     );
-    put(&mut fields, "old_connections", count(facts.old_connections));
-    let figures = [
+    put(&mut fields, "old_connections", count(node.old_connections));
+    let counters = [
         ("connections", part.connections()),
-        ("request_rate", facts.request_rate),
-        ("errors", facts.errors),
+        ("request_rate", node.request_rate),
+        ("errors", node.errors),
     ];
-    for (name, figure) in figures {
-        if let Some(figure) = figure {
-            put(&mut fields, name, count(figure));
+    for (name, counter) in counters {
+        if let Some(counter) = counter {
+            put(&mut fields, name, count(counter));
         }
     }
     put(&mut fields, "age", Value::Float(part.age.as_secs_f64()));
@@ -71,14 +71,14 @@ fn lb(part: &Part, needs: &Needs) -> Value {
         both(name, info::other_name(name), read(value, is_number))
     });
     put(&mut fields, "info", map(process.collect()));
-    if let Some(page) = &part.table {
-        rows(&mut fields, page, needs);
+    if let Some(stats) = &part.table {
+        rows(&mut fields, stats, dependencies);
     }
     map(fields)
 }
 
-fn rows(fields: &mut Fields, page: &Statistics, needs: &Needs) {
-    let servers: Vec<(&str, Value)> = page
+fn rows(fields: &mut Fields, stats: &Statistics, dependencies: &Needs) {
+    let servers: Vec<(&str, Value)> = stats
         .of(RowKind::Server)
         .map(|row| (row.proxy(), server(row)))
         .collect();
@@ -90,28 +90,28 @@ fn rows(fields: &mut Fields, page: &Statistics, needs: &Needs) {
     ];
     for (name, kind) in names
         .into_iter()
-        .filter(|(_, kind)| needs.lists.contains(kind))
+        .filter(|(_, kind)| dependencies.lists.contains(kind))
     {
         let values = match kind {
             RowKind::Server => list(servers.iter().map(|(_, server)| server.clone())),
             RowKind::Backend => {
-                let mut of: HashMap<&str, Vec<Value>> = HashMap::new();
-                if needs.nested_servers {
+                let mut by_backend: HashMap<&str, Vec<Value>> = HashMap::new();
+                if dependencies.nested_servers {
                     for (backend, server) in &servers {
-                        of.entry(backend).or_default().push(server.clone());
+                        by_backend.entry(backend).or_default().push(server.clone());
                     }
                 }
-                list(page.of(kind).map(|row| {
+                list(stats.of(kind).map(|row| {
                     let mut fields = named(row, row.proxy());
-                    if needs.nested_servers {
-                        let servers = of.remove(row.proxy()).unwrap_or_default();
+                    if dependencies.nested_servers {
+                        let servers = by_backend.remove(row.proxy()).unwrap_or_default();
                         put(&mut fields, "servers", Value::List(Arc::new(servers)));
                     }
                     map(fields)
                 }))
             }
-            RowKind::Frontend => list(page.of(kind).map(|row| map(named(row, row.proxy())))),
-            RowKind::Listener => list(page.of(kind).map(|row| {
+            RowKind::Frontend => list(stats.of(kind).map(|row| map(named(row, row.proxy())))),
+            RowKind::Listener => list(stats.of(kind).map(|row| {
                 let mut fields = named(row, row.service());
                 put(&mut fields, "frontend", text(row.proxy()));
                 map(fields)
@@ -142,13 +142,14 @@ fn named(row: Row<'_>, name: &str) -> Fields {
     fields
 }
 
-/// A value under its name, and under the other one if it has two.
-fn both(name: &str, other: Option<&str>, value: Value) -> impl Iterator<Item = (Key, Value)> {
-    let other = other.map(|other| (key(other), value.clone()));
-    [(key(name), value)].into_iter().chain(other)
+/// Yields a value under its name and, if the field was renamed, under its alias.
+fn both(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<Item = (Key, Value)> {
+    let alias = alias.map(|alias| (key(alias), value.clone()));
+    [(key(name), value)].into_iter().chain(alias)
 }
 
-/// A value of HAProxy's: a number where it has to be one, or where nobody knows what it is and it looks like one.
+/// Parses a value from HAProxy. It becomes an integer if the field is numeric, or if the field is unknown and the value
+/// looks numeric.
 fn read(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),

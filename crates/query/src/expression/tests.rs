@@ -34,9 +34,9 @@ fn reading(id: &str) -> Reading {
 }
 
 fn asked(expression: &Expression, ids: &[&str]) -> Asked {
-    let wanted = expression.wanted();
+    let request = expression.wanted();
     Asked {
-        parts: ids.iter().map(|id| wanted.part(&reading(id))).collect(),
+        parts: ids.iter().map(|id| request.part(&reading(id))).collect(),
         newest_revision: "3.17".into(),
         ..Asked::default()
     }
@@ -115,8 +115,8 @@ fn expressions_are_evaluated_over_all_load_balancers() {
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_column_before_anybody_is_asked() {
-    for (source, column, part) in [
+fn compile_errors_report_their_column() {
+    for (source, column, expected) in [
         (
             "lbs.all(lb, lb.server.all(s, true))",
             16,
@@ -162,7 +162,7 @@ fn what_is_wrong_is_told_with_its_column_before_anybody_is_asked() {
     ] {
         let error = Expression::compile(source).expect_err(source);
         assert_eq!(error.column, column, "{source}: {error}");
-        assert!(error.to_string().contains(part), "{source}: {error}");
+        assert!(error.to_string().contains(expected), "{source}: {error}");
     }
     let error = Expression::compile("1 +\n  b").unwrap_err();
     assert_eq!(
@@ -172,9 +172,9 @@ fn what_is_wrong_is_told_with_its_column_before_anybody_is_asked() {
 }
 
 #[test]
-fn only_what_is_touched_is_asked_for() {
-    let wanted = |source: &str| Expression::compile(source).unwrap().wanted();
-    let columns = |source: &str| match wanted(source).table.unwrap().columns {
+fn only_referenced_data_is_requested() {
+    let request_for = |source: &str| Expression::compile(source).unwrap().wanted();
+    let columns = |source: &str| match request_for(source).table.unwrap().columns {
         Columns::Some(columns) => columns.into_iter().collect::<Vec<_>>(),
         Columns::All => vec!["all".to_owned()],
     };
@@ -195,23 +195,23 @@ fn only_what_is_touched_is_asked_for() {
         columns("sum(lbs.map(lb, size(lb.servers)))"),
         Vec::<String>::new()
     );
-    let restart = wanted("rolling_restartable('app', 2, 0.8)").table.unwrap();
+    let restart = request_for("rolling_restartable('app', 2, 0.8)").table.unwrap();
     assert_eq!(restart.proxies, Some(["app".to_owned()].into()));
     assert_eq!(restart.kinds, [RowKind::Backend, RowKind::Server].into());
-    assert_eq!(wanted("lbs.all(lb, lb.id != '')").table, None);
-    let wanted = wanted("sum(lbs.map(lb, lb.info.CurrConns))");
+    assert_eq!(request_for("lbs.all(lb, lb.id != '')").table, None);
+    let request = request_for("sum(lbs.map(lb, lb.info.CurrConns))");
     assert_eq!(
         (
-            wanted.table.is_none(),
-            wanted.info.has("CurrConns"),
-            wanted.info.has("Pid")
+            request.table.is_none(),
+            request.info.has("CurrConns"),
+            request.info.has("Pid")
         ),
         (true, true, false)
     );
 }
 
 #[test]
-fn what_one_does_not_know_nobody_knows() {
+fn unknown_inputs_and_runtime_errors_yield_no_value() {
     let unknown = |source: &str| value(source).unwrap_err();
     assert!(unknown("up('solo')").contains("cannot determine"));
     assert!(unknown("up('missing')").contains("unknown backend \"missing\""));
@@ -220,28 +220,28 @@ fn what_one_does_not_know_nobody_knows() {
     assert!(unknown("lbs[7].id").contains("out of range"));
     assert!(unknown("max([])").contains("empty list"));
     let expression = Expression::compile("size(lbs) > 0").unwrap();
-    let mut asked = asked(&expression, &["lb1"]);
-    asked.missing.push(Missing {
+    let mut gathered = asked(&expression, &["lb1"]);
+    gathered.missing.push(Missing {
         node_id: "lb2".into(),
         reason: "it is dead".into(),
     });
-    let strict = expression.answer(&asked, 0).outcome.unwrap_err();
+    let strict = expression.answer(&gathered, 0).outcome.unwrap_err();
     assert_eq!(strict, "1 of 2 load balancers did not respond: lb2");
-    assert_eq!(expression.answer(&asked, 1).outcome, Ok(json!(true)));
+    assert_eq!(expression.answer(&gathered, 1).outcome, Ok(json!(true)));
 }
 
 #[test]
-fn fields_have_their_older_and_their_newer_name() {
+fn renamed_fields_work_under_both_names() {
     let expression =
         Expression::compile("lbs[0].info.TotalSplicdedBytesOut + lbs[0].info.TotalSplicedBytesOut")
             .unwrap();
-    for own in ["TotalSplicdedBytesOut", "TotalSplicedBytesOut"] {
-        let mut asked = asked(&expression, &["lb1"]);
-        let told = ProcessInfo::parse(&format!("{own}: 21\nBootTime_ms: 94\n"));
-        let lines = told.lines(&expression.wanted().info);
-        assert_eq!(lines, format!("{own}: 21\n"));
-        asked.parts[0].info = ProcessInfo::parse(&lines);
-        assert_eq!(expression.answer(&asked, 0).outcome, Ok(json!(42)), "{own}");
+    for name in ["TotalSplicdedBytesOut", "TotalSplicedBytesOut"] {
+        let mut gathered = asked(&expression, &["lb1"]);
+        let info = ProcessInfo::parse(&format!("{name}: 21\nBootTime_ms: 94\n"));
+        let lines = info.lines(&expression.wanted().info);
+        assert_eq!(lines, format!("{name}: 21\n"));
+        gathered.parts[0].info = ProcessInfo::parse(&lines);
+        assert_eq!(expression.answer(&gathered, 0).outcome, Ok(json!(42)), "{name}");
     }
     assert!(
         Expression::compile(
@@ -252,25 +252,25 @@ fn fields_have_their_older_and_their_newer_name() {
 }
 
 #[test]
-fn the_book_has_every_function() {
-    let questions = include_str!("../../../../docs/src/questions.md");
+fn manual_documents_every_function() {
+    let manual = include_str!("../../../../docs/src/questions.md");
     for (name, _) in functions::Function::ALL {
-        assert!(questions.contains(&format!("`{name}(")), "{name}");
+        assert!(manual.contains(&format!("`{name}(")), "{name}");
     }
 }
 
-/// What comes of an expression that may cost little.
+/// Evaluates an expression with a small budget.
 fn value_for_little(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
-    let asked = asked(&expression, &["lb1", "lb2"]);
+    let gathered = asked(&expression, &["lb1", "lb2"]);
     let mut budget = Budget::for_test(1_000_000, 1 << 20);
     on_a_deep_stack(|| {
-        evaluate::evaluate(&expression.root, &expression.needs, &asked, &mut budget)
+        evaluate::evaluate(&expression.root, &expression.needs, &gathered, &mut budget)
     })?
 }
 
 #[test]
-fn whatever_an_expression_makes_it_ends_when_that_costs_too_much() {
+fn expensive_expressions_exhaust_the_budget() {
     let digits = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
     let nested = |step: &str, last: &str| {
         let loops: String = ('a'..='h')
@@ -281,11 +281,11 @@ fn whatever_an_expression_makes_it_ends_when_that_costs_too_much() {
     let doubled = |first: &str, step: &str| format!("[{first}]{}", step.repeat(60));
     let lists = doubled("0", ".map(a,[a,a])");
     for source in [
-        // Loops over lists that are written there: 13 times as long with each.
+        // Nested loops over literal lists: each level multiplies the work by 13.
         nested("all", "true"),
         nested("map", "1"),
         nested("exists", "lbs[9].leader"),
-        // One element, twice as large with each step; nothing but the answer or a comparison looks at all of it.
+        // One shared element that doubles at each step. Only the result or a comparison traverses all of it.
         lists.clone(),
         format!("{lists} == {lists}"),
         format!("{lists} in [{lists}]"),
@@ -293,27 +293,27 @@ fn whatever_an_expression_makes_it_ends_when_that_costs_too_much() {
         doubled("[0]", ".map(a,a+a)"),
         doubled("[0]", ".map(a,flatten([a,a]))"),
         doubled("'text'", ".map(a,a+a)"),
-        // Functions that look at all rows.
+        // Functions that scan all rows.
         nested("all", "up('app')"),
         nested("all", "converged()"),
-        // Long texts, looked through often.
+        // A long string that is searched repeatedly.
         format!(
             "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,!'{}'.contains('xy')))))",
             "x".repeat(3_000)
         ),
-        // As the key of a map, too.
+        // A long string that is used repeatedly as a map key.
         format!(
             "['{}'].all(l,{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,!(l in {{'x':1}}))))))",
             "x".repeat(3_000)
         ),
     ] {
-        let words = value_for_little(&source).expect_err(&source);
-        assert!(words.contains("evaluation aborted"), "{source}: {words}");
+        let message = value_for_little(&source).expect_err(&source);
+        assert!(message.contains("evaluation aborted"), "{source}: {message}");
     }
-    // What an ordinary question costs is far from that.
+    // A typical query stays far below the limit.
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
     assert_eq!(value_for_little(source), Ok(json!(true)));
-    // What is made for a comparison is gone after it.
+    // Temporaries are released after each comparison.
     let compared = format!(
         "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,'up' in ['up','drain']))))"
     );
@@ -321,44 +321,44 @@ fn whatever_an_expression_makes_it_ends_when_that_costs_too_much() {
 }
 
 #[test]
-fn whoever_looks_at_each_row_once_reaches_no_limit() {
+fn single_pass_fits_the_per_row_budget() {
     use std::fmt::Write as _;
     let names: Vec<_> = columns::COLUMNS.iter().map(|column| column.name).collect();
-    let mut page = format!("# {},\n", names.join(","));
+    let mut csv = format!("# {},\n", names.join(","));
     let rows = 500;
     for row in 0..rows {
         for column in columns::COLUMNS {
             match column.name {
-                "pxname" => page += "app",
-                "svname" => write!(page, "server{row}").unwrap(),
-                "type" => page += "2",
-                _ if column.is_number => page += "123456789",
-                _ => page += "some text of HAProxy's",
+                "pxname" => csv += "app",
+                "svname" => write!(csv, "server{row}").unwrap(),
+                "type" => csv += "2",
+                _ if column.is_number => csv += "123456789",
+                _ => csv += "some text of HAProxy's",
             }
-            page += ",";
+            csv += ",";
         }
-        page += "\n";
+        csv += "\n";
     }
     let expression = Expression::compile("lbs.map(lb, lb.servers)").unwrap();
     let reading = Reading {
-        statistics: Statistics::parse(&page).unwrap(),
+        statistics: Statistics::parse(&csv).unwrap(),
         ..reading("lb1")
     };
-    let asked = Asked {
+    let gathered = Asked {
         parts: vec![expression.wanted().part(&reading)],
         ..Asked::default()
     };
     let mut budget = Budget::of_rows_alone(rows);
-    let found = on_a_deep_stack(|| {
-        evaluate::evaluate(&expression.root, &expression.needs, &asked, &mut budget)
+    let result = on_a_deep_stack(|| {
+        evaluate::evaluate(&expression.root, &expression.needs, &gathered, &mut budget)
     });
     println!("budget remaining after {rows} rows: {budget:?}");
-    let servers = found.unwrap().unwrap();
+    let servers = result.unwrap().unwrap();
     assert_eq!(servers[0].as_array().map(Vec::len), Some(500));
 }
 
 #[test]
-fn types_do_not_grow_without_end_either() {
+fn type_size_and_result_depth_are_bounded() {
     let source = format!("[1]{}", ".map(a,{a:a})".repeat(200));
     let error = Expression::compile(&source).unwrap_err();
     assert!(error.message.contains("a map key must be a string"), "{error}");
@@ -367,7 +367,7 @@ fn types_do_not_grow_without_end_either() {
 }
 
 #[test]
-fn the_longest_and_the_deepest_expressions_end() {
+fn longest_and_deepest_expressions_terminate() {
     let fits = |text: &str| text.len() <= MAX_BYTES;
     let chain = vec!["1"; 2_000].join("+");
     let selects = format!("lbs{}", ".a".repeat(2_000));

@@ -1,4 +1,4 @@
-//! The types of the snapshot that expressions are checked against, and the names in it.
+//! The static types of expressions, and the variables and record fields that they can use.
 
 use std::fmt;
 
@@ -14,17 +14,17 @@ pub(super) enum Type {
     Double,
     String,
     Null,
-    /// Known only when the answers are there.
+    /// A type that is known only at run time.
     Dyn,
-    /// The elements of a list that has none; it agrees with every type.
+    /// The element type of an empty list, which is compatible with every type.
     Never,
     List(Box<Type>),
     Map(Box<Type>, Box<Type>),
     /// A load balancer.
     Lb,
-    /// A process's own fields.
+    /// The `show info` fields of an HAProxy process.
     Info,
-    /// A row of the statistics.
+    /// A statistics row.
     Row(RowKind),
 }
 
@@ -55,17 +55,17 @@ impl Type {
         Self::List(Box::new(element))
     }
 
-    /// The type of what is one or the other; none when they do not agree.
+    /// Returns the common type of `self` and `other`, or `None` if they are incompatible.
     pub(super) fn join(&self, other: &Self) -> Option<Self> {
         match (self, other) {
-            (Self::Never, known) | (known, Self::Never) => Some(known.clone()),
+            (Self::Never, ty) | (ty, Self::Never) => Some(ty.clone()),
             (Self::Dyn, _) | (_, Self::Dyn) => Some(Self::Dyn),
-            (Self::List(one), Self::List(other)) => Some(Self::list(one.join(other)?)),
+            (Self::List(left), Self::List(other)) => Some(Self::list(left.join(other)?)),
             (Self::Map(key, value), Self::Map(other_key, other_value)) => Some(Self::Map(
                 Box::new(key.join(other_key)?),
                 Box::new(value.join(other_value)?),
             )),
-            (one, other) if one == other => Some(one.clone()),
+            (left, other) if left == other => Some(left.clone()),
             _ => None,
         }
     }
@@ -77,21 +77,21 @@ impl Type {
         )
     }
 
-    /// Whether a map can have it as a key.
     pub(super) fn is_key(&self) -> bool {
         self.is_open() || matches!(self, Self::Bool | Self::Int | Self::Uint | Self::String)
     }
 
+    /// Returns whether the type is unknown at compile time.
     pub(super) fn is_open(&self) -> bool {
         matches!(self, Self::Dyn | Self::Never)
     }
 
-    /// Whether it is a part of the snapshot that has fields of its own.
+    /// Returns whether this is a load balancer, process or row with named fields.
     pub(super) fn is_record(&self) -> bool {
         matches!(self, Self::Lb | Self::Info | Self::Row(_))
     }
 
-    /// The records that a value of this type holds.
+    /// Returns the record types that a value of this type contains.
     pub(super) fn records(&self) -> Vec<Self> {
         match self {
             Self::List(element) => element.records(),
@@ -101,23 +101,23 @@ impl Type {
         }
     }
 
-    /// The type of a record's field; none when it has no such field.
+    /// Returns the type of the record field `name`, if it exists.
     pub(super) fn field(&self, name: &str) -> Option<Self> {
         let fields = self.fields();
-        if let Some((_, found)) = fields.iter().find(|(known, _)| *known == name) {
-            return Some(found.clone());
+        if let Some((_, ty)) = fields.iter().find(|(field_name, _)| *field_name == name) {
+            return Some(ty.clone());
         }
         let column = |is_number| if is_number { Self::Int } else { Self::String };
         match self {
-            Self::Row(_) => columns::find(name).map(|found| column(found.is_number)),
+            Self::Row(_) => columns::find(name).map(|definition| column(definition.is_number)),
             Self::Info => info::is_number(name).map(column),
             _ => None,
         }
     }
 
-    /// The fields of a record that are not HAProxy's own.
+    /// Returns the record fields that hafleet defines, which exclude HAProxy's columns.
     pub(super) fn fields(&self) -> Vec<(&'static str, Self)> {
-        let of = |kind| Self::list(Self::Row(kind));
+        let rows_of = |kind| Self::list(Self::Row(kind));
         match self {
             Self::Lb => vec![
                 ("id", Self::String),
@@ -137,10 +137,10 @@ impl Type {
                 ("errors", Self::Int),
                 ("age", Self::Double),
                 ("info", Self::Info),
-                ("frontends", of(RowKind::Frontend)),
-                ("backends", of(RowKind::Backend)),
-                ("servers", of(RowKind::Server)),
-                ("listeners", of(RowKind::Listener)),
+                ("frontends", rows_of(RowKind::Frontend)),
+                ("backends", rows_of(RowKind::Backend)),
+                ("servers", rows_of(RowKind::Server)),
+                ("listeners", rows_of(RowKind::Listener)),
             ],
             Self::Row(RowKind::Server) => vec![
                 ("name", Self::String),
@@ -149,7 +149,7 @@ impl Type {
                 ("backup", Self::Bool),
             ],
             Self::Row(RowKind::Backend) => {
-                vec![("name", Self::String), ("servers", of(RowKind::Server))]
+                vec![("name", Self::String), ("servers", rows_of(RowKind::Server))]
             }
             Self::Row(RowKind::Frontend) => vec![("name", Self::String)],
             Self::Row(RowKind::Listener) => {
@@ -159,7 +159,7 @@ impl Type {
         }
     }
 
-    /// All names of fields, for suggestions.
+    /// Returns all field names, including HAProxy's columns, for suggestions.
     pub(super) fn field_names(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.fields().into_iter().map(|(name, _)| name).collect();
         match self {
@@ -171,7 +171,7 @@ impl Type {
     }
 }
 
-/// The variables of every expression.
+/// The predefined variables.
 pub(super) const VARIABLES: [&str; 2] = ["lbs", "newest_revision"];
 
 pub(super) fn variable(name: &str) -> Option<Type> {
