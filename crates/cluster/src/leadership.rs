@@ -21,7 +21,7 @@ use crate::config::Timing;
 use crate::succession::Doubt;
 
 /// Why a node does not lead yet that is about to.
-const CLAIMING: &str = "a term is being claimed";
+const CLAIMING: &str = "claiming a new term";
 
 /// How sure we are of another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -305,13 +305,13 @@ impl Leadership {
         }
         if self.stale_until.is_some() {
             self.role = Role::Settling {
-                reason: "the agent was stalled, and looks around before it leads on",
+                reason: "the agent stalled and is refreshing its view before it resumes as leader",
             };
             return Decision::Stay;
         }
         if seen.highest_term > term {
             self.role = Role::Settling {
-                reason: "a higher term was seen, and a new one is being claimed",
+                reason: "a higher term was seen; claiming a new term",
             };
             return Decision::Claim(seen.highest_term.next());
         }
@@ -347,7 +347,7 @@ impl Leadership {
             u32::try_from(able.filter(|other| other.id < self.me).count()).unwrap_or(u32::MAX);
         if now < due + self.timing.settle_refused.saturating_mul(turn) {
             self.role = Role::Settling {
-                reason: "another node, earlier in order, is about to claim",
+                reason: "waiting for a node with a lower ID to claim leadership",
             };
             return Decision::Stay;
         }
@@ -373,7 +373,7 @@ impl Leadership {
         match sooner < due {
             true => (
                 sooner,
-                "the leader answers nobody of the majority: a new one is being chosen",
+                "a majority cannot reach the leader; electing a new leader",
             ),
             false => (due, reason),
         }
@@ -397,13 +397,13 @@ impl Leadership {
         if self.stale_until.is_some() {
             return (
                 self.timing.settle_silent,
-                "the agent was stalled, and looks around before it claims",
+                "the agent stalled and is refreshing its view before it claims leadership",
             );
         }
         if seen.has_everyone_answered {
             return (
                 self.timing.settle_refused,
-                "everyone has answered and nobody leads: a leader is being chosen",
+                "all nodes have responded and none is the leader; electing a leader",
             );
         }
         if last.is_some_and(|last| last.presence != Presence::Live) && now < self.settled_at {
@@ -418,12 +418,12 @@ impl Leadership {
             // Gone for certain, or alive and yielding: there is nobody to be mistaken about.
             return (
                 self.timing.settle_refused,
-                "the leader is gone: a new one is being chosen",
+                "the leader is gone; electing a new leader",
             );
         }
         (
             self.timing.settle_silent,
-            "no leader is heard of: one may yet be",
+            "no leader is reachable; waiting in case one is only slow",
         )
     }
 

@@ -205,7 +205,7 @@ fn a_leader_that_answers_nobody_is_replaced_sooner_by_a_majority() {
     assert_eq!(
         unanswered(1_000).pass_until(60_000),
         Some((33_100, Decision::Claim(Term(4)))),
-        "a connection that broke long ago says little of now"
+        "an old connection failure is weak evidence"
     );
 }
 
@@ -266,7 +266,7 @@ fn a_node_that_has_just_started_does_not_replace_a_leader_in_haste() {
     assert_eq!(decision, Decision::Claim(Term(4)));
     assert_eq!(
         at, 10_000,
-        "not before it has been up for as long as settling takes"
+        "the node must be up for the full election delay"
     );
 }
 
@@ -303,7 +303,7 @@ fn a_leader_yields_to_a_higher_claim_and_to_an_equal_one_of_a_lower_id() {
     assert_eq!(
         world.look(),
         Decision::Stay,
-        "an equal claim of a higher id gives way"
+        "an equal claim from a higher ID loses"
     );
     world.set(other("c", Presence::Live, Some(2)));
     assert_eq!(world.look(), Decision::Yield);
@@ -467,7 +467,7 @@ fn a_stalled_follower_does_not_claim_on_what_it_knew_before() {
     world.seen.has_everyone_answered = true;
     assert_eq!(world.look(), Decision::Stay);
     let (at, _) = world.pass_until(120_000).unwrap();
-    assert_eq!(at, 60_000, "ten seconds after it woke");
+    assert_eq!(at, 60_000, "ten seconds after the stall ended");
 }
 
 #[test]
@@ -483,7 +483,7 @@ fn a_leader_that_ran_and_had_nothing_to_look_at_was_not_stalled() {
     world.look();
     assert!(
         matches!(world.leadership.role(), Role::Leader(_)),
-        "nobody can have replaced it"
+        "the stall was too short for a replacement"
     );
     world.now += Duration::from_millis(2_100);
     world.leadership.notice_stall(world.now);
@@ -510,7 +510,7 @@ fn who_hears_no_leader_asks_at_once_and_claims_the_term_that_it_is_promised() {
         let mut world = unheard(presence);
         assert_eq!(world.look(), Decision::Stay);
         assert!(world.leadership.is_to_ask(world.now, &world.seen));
-        assert!(!world.leadership.is_to_ask(world.now, &world.seen), "once");
+        assert!(!world.leadership.is_to_ask(world.now, &world.seen), "one attempt at a time");
         let pause = world.leadership.succession_ended(world.now, Some(Term(4)));
         assert!(pause.is_zero());
         world.seen.highest_term = Term(4);
@@ -553,7 +553,7 @@ fn the_others_are_asked_again_after_longer_and_longer_pauses() {
             world.leadership.succession_ended(world.now, None);
         }
     }
-    assert!((5..10).contains(&asked), "{asked} times in 10 s");
+    assert!((5..10).contains(&asked), "{asked} attempts in 10 s");
 }
 
 #[test]

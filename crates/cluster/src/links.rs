@@ -181,7 +181,7 @@ impl Links {
             return;
         }
         if table.links.len() >= MAX_LINKS {
-            tracing::warn!(%address, "there are too many peers: no connection is made to this one");
+            tracing::warn!(%address, "too many peer connections; not connecting to this address");
             return;
         }
         let (queue, frames) = mpsc::channel(QUEUE_LEN);

@@ -42,12 +42,12 @@ const STORE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Why a node does not lead that is new, while another can.
 const NEW: &str =
-    "it is new here, and leads once an established leader has counted it in a majority";
+    "the node is new, and can lead once an established leader with a quorum has admitted it";
 /// Why a node does not lead whose term nobody else can follow.
-const APART: &str = "its term is far above those of all others, which do not believe it: see 'A term that cannot be' in the book's page on security";
+const APART: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
 
 /// Why a node does not lead that holds what others do not.
-const OTHER_FLEET: &str = "its documents are of another fleet than those of most nodes, and are about to be kept as conflicts";
+const OTHER_FLEET: &str = "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
 
 /// What can be seen at one moment.
 #[derive(Debug, Default)]
@@ -187,7 +187,7 @@ impl Membership {
         if let Err(error) = self.roster.remember(&observations, removed) {
             let said = error.to_string();
             if self.throttle.is_due(now, "members", &said) {
-                tracing::error!(%error, "members could not be written down");
+                tracing::error!(%error, "failed to persist the member list");
             }
         }
         let mut addresses: HashSet<_> = observations
@@ -241,7 +241,7 @@ impl Membership {
             Outcome::Elected(term) => {
                 let leader = self.leadership.last_leader().cloned();
                 let silent = leader.as_ref().map(ToString::to_string).unwrap_or_default();
-                tracing::info!(leader = silent, %term, "a majority does not hear the leader, and elects this node");
+                tracing::info!(leader = silent, %term, "a quorum cannot reach the leader and has elected this node");
                 self.word = leader.map_or(Word::None, Word::Unheard);
                 Some(term)
             }
@@ -361,7 +361,7 @@ impl Membership {
                 self.leaving = None;
                 (
                     self.documents.set_origin(Some(origin)),
-                    "the documents here are of the fleet's identity",
+                    "adopted the fleet identity",
                 )
             }
             Verdict::Leave(origin) => {
@@ -373,20 +373,21 @@ impl Membership {
                 }
                 tracing::warn!(
                     ?origin,
-                    "the documents here are of another fleet than those of most nodes: they are kept as conflicts, and the others' are taken"
+                    "the local documents belong to a different fleet than the majority's; keeping \
+                     them as conflicts and fetching the majority's documents"
                 );
                 let done = self.documents.leave_for(origin);
                 if done.is_ok() {
                     self.leaving = None;
                 }
-                (done, "the documents were given up")
+                (done, "replaced the local fleet identity and kept the old documents as conflicts")
             }
         };
         match done {
             Ok(()) => tracing::info!("{what}"),
             Err(error) => {
                 if self.throttle.is_due(now, "origin", &error.to_string()) {
-                    tracing::error!(%error, "of which fleet the documents are could not be written down");
+                    tracing::error!(%error, "failed to persist the fleet identity");
                 }
             }
         }
@@ -423,7 +424,7 @@ impl Membership {
                     .throttle
                     .is_due(self.clock.now(), "far term", id.as_str())
             {
-                tracing::warn!(node = %id, term = %was, %known, "a node speaks of a term far above all that are known, and is not believed");
+                tracing::warn!(node = %id, term = %was, %known, "ignoring an implausibly high term reported by a peer");
             }
         }
         if has_company {
@@ -505,7 +506,7 @@ impl Membership {
             Err(error) => {
                 let (now, said) = (self.clock.now(), error.to_string());
                 if self.throttle.is_due(now, "established", &said) {
-                    tracing::error!(%error, "that this node is of a fleet could not be written down");
+                    tracing::error!(%error, "failed to persist that this node has joined the fleet");
                 }
                 forming
             }
@@ -546,7 +547,7 @@ impl Membership {
     fn note_trouble(&mut self, error: &StoreError) {
         let (now, said) = (self.clock.now(), error.to_string());
         if self.throttle.is_due(now, "term", &said) {
-            tracing::error!(%error, "the term could not be written down, so this node cannot lead");
+            tracing::error!(%error, "failed to persist the term, so this node cannot lead");
         }
         self.store_trouble = Some((now, said));
     }
@@ -613,13 +614,13 @@ impl Membership {
         match decision {
             Decision::Stay => highest,
             Decision::Yield => {
-                tracing::info!("this node leads no longer");
+                tracing::info!("stepping down as leader");
                 self.own.claim(None);
                 highest
             }
             Decision::Claim(term) => match self.raise_term(term) {
                 Some(durable) if durable == term => {
-                    tracing::info!(%term, "this node claims to lead");
+                    tracing::info!(%term, "claiming leadership");
                     self.own.claim(Some(term));
                     self.leadership.claimed(term);
                     term

@@ -119,7 +119,7 @@ fn what_one_node_says_of_a_far_term_is_not_believed_and_what_most_say_is() {
     assert_eq!(
         documents.highest_term().unwrap(),
         FAR,
-        "it is their fleet's"
+        "a majority reports this term"
     );
 }
 

@@ -35,7 +35,7 @@ fn view(peers: &[&str], unmet_seeds: &[&str]) -> View {
 fn all_who_are_there_are_asked_and_then_it_is_over_at_once() {
     let now = Instant::now();
     let mut inquiry = Inquiry::new(false, now);
-    assert_eq!(inquiry.left(&view(&[], &[]), now), None, "nobody to ask");
+    assert_eq!(inquiry.left(&view(&[], &[]), now), None, "no peer to query");
     let all = view(&["a", "b"], &[]);
     assert_eq!(inquiry.to_ask(&all), [id("a"), id("b")]);
     inquiry.answered(id("a"), now);
@@ -54,7 +54,7 @@ fn who_is_heard_of_and_not_connected_yet_is_waited_for() {
     for link in [None, Some(LinkState::Connecting)] {
         both.members[2].link = link;
         both.members[2].liveness = Liveness::Dead {
-            reason: "not heard of since this agent started".to_owned(),
+            reason: "not seen since this agent started".to_owned(),
         };
         assert!(inquiry.to_ask(&both).is_empty());
         assert_eq!(inquiry.left(&both, now), Some(PATIENCE));

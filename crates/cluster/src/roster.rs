@@ -287,7 +287,7 @@ fn link_to(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<Lin
     match (&status.state, &status.peer) {
         (LinkState::Connected, Some(peer)) if peer != id => Some(LinkState::Unreachable {
             since: now,
-            reason: format!("{peer} answers at its address"),
+            reason: format!("{peer} responds at its address"),
             refused_by: None,
         }),
         (state, _) => Some(state.clone()),
@@ -399,8 +399,8 @@ mod tests {
         roster.remember(&BTreeMap::new(), &nobody).unwrap();
         assert!(seen(&roster, &nobody) && seen(&load(&store), &nobody));
         let removed = BTreeSet::from([a.clone()]);
-        assert!(!seen(&roster, &removed), "removed, and not live");
-        assert!(!roster.addresses().is_empty(), "it may come back there");
+        assert!(!seen(&roster, &removed), "a removed node is hidden unless it is live");
+        assert!(!roster.addresses().is_empty(), "the address is retained in case the node returns");
         roster.remember(&BTreeMap::new(), &removed).unwrap();
         assert!(roster.addresses().is_empty() && load(&store).addresses().is_empty());
     }
@@ -411,7 +411,7 @@ mod tests {
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
         load(&store).establish().unwrap();
-        assert!(load(&store).is_established(), "alone, it is the fleet");
+        assert!(load(&store).is_established(), "a single node is a fleet");
         remember(&store, RETENTION / 2);
         assert!(load(&store).is_established());
         remember(&store, RETENTION * 2);

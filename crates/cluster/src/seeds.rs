@@ -121,7 +121,7 @@ impl Seeds {
             }
             Err(_) if told.get(name).is_some_and(|at| at.elapsed() < COMPLAINED) => {}
             Err(error) => {
-                tracing::warn!(seed = name, %error, "a seed cannot be resolved; it is tried again and again");
+                tracing::warn!(seed = name, %error, "failed to resolve a seed; will keep retrying");
                 told.insert(name.to_owned(), Instant::now());
             }
         }

@@ -55,7 +55,7 @@ mod tests {
     fn what_more_than_half_know_is_no_invention_of_one() {
         let of = |terms: &[u64]| of_majority(terms.iter().copied().map(Term).collect()).0;
         assert_eq!(of(&[5, 1 << 50, 4]), 5);
-        assert_eq!(of(&[5, 1 << 50]), 5, "both are more than half of two");
+        assert_eq!(of(&[5, 1 << 50]), 5, "a majority of two nodes is both");
         assert_eq!(of(&[0, 7_000_000, 7_000_001, 7_000_000]), 7_000_000);
         assert_eq!(of(&[9]), 9);
         assert_eq!(of(&[]), 0);
@@ -79,7 +79,7 @@ mod tests {
         assert!(discount(&mut honest, Term(4)));
         assert_eq!(honest.claim, None);
         assert_eq!(honest.held.len(), 1);
-        assert!(!discount(&mut honest, Term(4)), "nothing is left of it");
+        assert!(!discount(&mut honest, Term(4)), "nothing is left to strip");
         assert!(!is_far_above(Term(MAX_TERM_STEP + 4), Term(4)));
         assert!(is_far_above(Term(MAX_TERM_STEP + 5), Term(4)));
     }

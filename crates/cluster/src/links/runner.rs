@@ -22,7 +22,7 @@ use crate::proto;
 use crate::view::{LinkState, Side};
 
 /// Why a connection ended that its peer ended in good order.
-const ENDED: &str = "it ended the stream of gossip";
+const ENDED: &str = "the peer closed the gossip stream";
 
 /// Connections that last for less, one after the other, count as failures.
 const SHORT_LIVED: Duration = Duration::from_secs(1);
@@ -227,7 +227,7 @@ impl Runner {
                 tracing::warn!(address = %self.address, "{words}; {}", refusal.remedy());
                 self.told = Some(words);
             }
-            _ => tracing::debug!(address = %self.address, "no connection: {words}"),
+            _ => tracing::debug!(address = %self.address, "connection failed: {words}"),
         }
     }
 }

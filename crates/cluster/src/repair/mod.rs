@@ -30,16 +30,16 @@ const BATCH: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
     /// Nobody could be asked.
-    #[error("no peer that holds it is connected")]
+    #[error("no peer that has the revision is connected")]
     NoHolder,
     /// The answer is of no use.
     #[error(transparent)]
     Ask(#[from] AskError),
     /// What came cannot be taken in.
-    #[error("what came does not fit: {0}")]
+    #[error("cannot adopt the fetched revision: {0}")]
     Adopt(AdoptError),
     /// What came is of another fleet.
-    #[error("it is of another fleet, and kept as a conflict")]
+    #[error("the revision belongs to another fleet and was kept as a conflict")]
     OtherFleet,
     /// The disk refused.
     #[error(transparent)]

@@ -193,7 +193,7 @@ impl Course {
         }
         let pause = self.backoff.failed();
         self.pause = Some(now + pause);
-        tracing::warn!(%kind, %error, ?pause, "catching up failed, and is tried again");
+        tracing::warn!(%kind, %error, ?pause, "failed to catch up; will retry");
     }
 }
 
@@ -216,7 +216,7 @@ pub fn take_in(
     match outcome {
         Outcome::Adopted { lost: 0 } => tracing::info!(%kind, %stamp, "caught up"),
         Outcome::Adopted { lost } => {
-            tracing::warn!(%kind, %stamp, lost, "caught up; own revisions became conflicts");
+            tracing::warn!(%kind, %stamp, lost, "caught up; local revisions became conflicts");
         }
         Outcome::OtherFleet => return Err(RepairError::OtherFleet),
         outcome => tracing::debug!(%kind, %stamp, ?outcome, "fetched"),

@@ -74,7 +74,7 @@ fn course() -> Course {
 fn due(course: &mut Course, view: &View, documents: &Documents, now: Instant) -> Fetch {
     match course.next(view, documents, now) {
         Next::Fetch(fetch) => fetch,
-        Next::Wait(wait) => panic!("nothing is due, for {wait:?}"),
+        Next::Wait(wait) => panic!("expected a fetch, got a wait of {wait:?}"),
     }
 }
 
