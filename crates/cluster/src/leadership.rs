@@ -1,17 +1,17 @@
-//! Who leads: a function of who is live, who claims what, and how long that has been so.
+//! The leader election state machine.
 //!
-//! Among live and fit nodes the claim with the highest term holds, ties to the lowest id. When nobody live claims, the
-//! lowest fit node does, after a delay that is long enough for a leader that is merely slow to be heard of. It is
-//! sticky: a node with a lower id that joins does not take over.
+//! Among live and eligible nodes, the claim with the highest term wins, and ties go to the lowest node ID. If no live
+//! node has a claim, the eligible node with the lowest ID claims after a delay that is long enough to hear from a slow
+//! leader. Leadership is sticky: a joining node with a lower ID does not preempt the leader.
 //!
-//! Two nodes may lead for a moment, and for the length of a partition; documents and the DNS fence are made for
-//! that, and nothing may rest on there being one. What must hold is that terms only grow (invariant I1): a term is
-//! durable before it is claimed, and every claim is above every term ever seen, the terms of the dead included.
+//! Two leaders can coexist briefly, or for the duration of a partition. Documents and DNS fencing tolerate that, and no
+//! code may assume a single leader. The guarantee is that terms only increase (invariant I1): a term is durable before
+//! it is claimed, and each claim exceeds every term seen so far, including those of dead nodes.
 //!
-//! That is how long it takes without an answer of others. Where a majority says that it hears nobody lead either, a node claims at
-//! once (`succession`), and so does the one to which a leader wants to leave leading.
+//! A node skips the delay if a quorum confirms that no leader is reachable (see `succession`), or if a stopping leader
+//! names it as successor.
 //!
-//! Pure: time comes in with each observation, decisions go out as values, and the driver carries them out.
+//! This module performs no I/O. The caller supplies the time and carries out the returned decisions.
 
 use std::time::{Duration, Instant};
 
@@ -20,90 +20,85 @@ use hafleet_model::{NodeId, Term};
 use crate::config::Timing;
 use crate::succession::Doubt;
 
-/// Why a node does not lead yet that is about to.
+/// The settling reason of a node that is about to become the leader.
 const CLAIMING: &str = "claiming a new term";
 
-/// How sure we are of another node.
+/// The evidence about whether a peer is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// It is heard of.
+    /// The peer is connected, or gossip considers it alive.
     Live,
-    /// It has not been heard of for long.
+    /// The peer has been silent for a long time, but may still be running.
     Silent,
-    /// Its process is known to be gone: its port refuses, or it said goodbye.
+    /// The peer's process has exited: its port refuses connections, or it announced its shutdown.
     Gone,
 }
 
-/// What matters of another node.
+/// A peer's state, as far as it affects the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Which node.
     pub id: NodeId,
-    /// How sure we are of it.
     pub presence: Presence,
-    /// Whether it could lead.
+    /// Whether the peer is eligible to lead.
     pub is_fit: bool,
-    /// Whether it is looking around, and would not replace a leader that is gone.
+    /// Whether the peer has recently started or stalled, and would therefore not replace a failed leader yet.
     pub is_settling: bool,
-    /// The term in which it claims to lead.
+    /// The term in which the peer claims leadership.
     pub claim: Option<Term>,
-    /// Whether it is heard at this moment: it answers here, or its heart beats for others.
+    /// Whether the peer is connected or its heartbeats are currently arriving.
     pub is_heard: bool,
-    /// To whom it wants to leave leading.
+    /// The node to which the peer wants to hand over leadership.
     pub successor: Option<NodeId>,
-    /// Since when our own connection to it is broken, and each attempt to connect again without an answer; none while it
-    /// answers, and where it was never connected.
+    /// The time since which the connection to the peer has been down and reconnecting has failed. `None` if the peer
+    /// responds or was never connected.
     pub unanswered_since: Option<Instant>,
 }
 
-/// What a node sees at one moment.
+/// The inputs of one election step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
-    /// All others that are known.
+    /// All known peers.
     pub others: Vec<Candidate>,
-    /// Why this node cannot lead; none when it can.
+    /// The reason why this node is ineligible to lead, if it is.
     pub unfit: Option<String>,
-    /// The highest term seen anywhere, the durable one included.
+    /// The highest term seen anywhere, including the persisted term.
     pub highest_term: Term,
-    /// Whether every seed and every known member is connected and has said what it claims. Vacuously true of a
-    /// node that has neither. With everyone's answer in hand there is nothing left to wait for.
+    /// Whether every seed and known member is connected and has reported its claim, so that there is no reason to wait
+    /// longer. Vacuously true without seeds and members.
     pub has_everyone_answered: bool,
-    /// Whether more than half of the known nodes, this one included, are connected at this moment and have said what they
-    /// claim. What they hear of a node, gossip would have told.
+    /// Whether more than half of the known nodes, including this one, are connected and have reported their claims. If
+    /// so, gossip would relay any heartbeat that they receive.
     pub is_majority_connected: bool,
 }
 
-/// What a node is in the election.
+/// A node's role in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// It leads, in this term.
+    /// This node leads the given term.
     Leader(Term),
-    /// It follows that node, in that term.
+    /// The given node leads the given term.
     Follower(NodeId, Term),
-    /// Nobody is known to lead yet.
+    /// No leader is known yet.
     Settling {
-        /// What is waited for.
         reason: &'static str,
     },
-    /// Nobody is known to lead, and this node cannot.
+    /// No leader is known, and this node is ineligible.
     Unfit {
-        /// Why.
         reason: String,
     },
 }
 
-/// What the driver has to do.
+/// The action that the caller must take after an election step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// Nothing.
     Stay,
-    /// Make this term durable, then publish it as claim, then say so with [`Leadership::claimed`].
+    /// Persist this term, publish it as the claim, and then call [`Leadership::on_claimed`].
     Claim(Term),
-    /// Publish that there is no claim any more.
+    /// Withdraw the published claim.
     Yield,
 }
 
-/// The state of one node in the election.
+/// One node's election state.
 #[derive(Debug)]
 pub struct Leadership {
     me: NodeId,
@@ -112,22 +107,22 @@ pub struct Leadership {
     role: Role,
     last_leader: Option<NodeId>,
     doubt: Doubt,
-    /// The term that a majority has promised to this node, to be claimed at the next look.
+    /// The term that a quorum has promised to this node, to be claimed at the next step.
     elected: Option<Term>,
-    /// Since when nobody live has claimed, as far as can be told.
+    /// The time since which no live node has been seen to claim leadership.
     vacant_since: Option<Instant>,
-    /// From when on this node has been up for long enough to replace a leader at once.
+    /// The time from which this node has been up long enough to replace a leader quickly.
     settled_at: Instant,
-    /// Until when what is known may date from before a stall.
+    /// The time until which observations may predate a stall.
     stale_until: Option<Instant>,
     last_observed: Instant,
 }
 
 impl Leadership {
-    /// A node that starts at `now` and has claimed nothing.
-    pub fn new(me: NodeId, timing: Timing, now: Instant) -> Self {
+    /// Creates the state of a node that starts at `now` without a claim.
+    pub fn new(local_id: NodeId, timing: Timing, now: Instant) -> Self {
         Self {
-            me,
+            me: local_id,
             timing,
             claim: None,
             role: Role::Settling {
@@ -143,107 +138,110 @@ impl Leadership {
         }
     }
 
-    /// What this node is.
     pub fn role(&self) -> &Role {
         &self.role
     }
 
-    /// The term that it claims, whether or not it acts on it at the moment.
+    /// Returns the claimed term, even if the node is not currently acting as the leader.
     pub fn claim(&self) -> Option<Term> {
         self.claim
     }
 
-    /// Whether this node is looking around, since it has just started or was stalled, and would not replace a leader
-    /// that is gone.
+    /// Returns whether this node has recently started or stalled, and would therefore not replace a failed leader yet.
     pub fn is_settling(&self, now: Instant) -> bool {
         now < self.settled_at || self.stale_until.is_some()
     }
 
-    /// Looks at the world and decides. To be called whenever something changed, and at least a few times per
-    /// gossip interval: a longer pause counts as a stall of this node.
-    pub fn observe(&mut self, now: Instant, seen: &Observation) -> Decision {
+    /// Runs one election step.
+    ///
+    /// The caller must call this after every change, and several times per gossip interval. A longer gap counts as a
+    /// stall of this node.
+    pub fn observe(&mut self, now: Instant, observation: &Observation) -> Decision {
         self.notice_stall(now);
-        let holder = holder_among(&seen.others);
+        let claimant = holder_among(&observation.others);
         let elected = self.elected.take();
-        if let Some(reason) = &seen.unfit {
-            return self.be_unfit(reason, holder);
+        if let Some(reason) = &observation.unfit {
+            return self.be_unfit(reason, claimant);
         }
         if self.claim.is_none()
-            && let Some(term) = self.chosen(elected, holder.as_ref(), seen)
+            && let Some(term) = self.chosen(elected, claimant.as_ref(), observation)
         {
             self.role = Role::Settling { reason: CLAIMING };
             return Decision::Claim(term);
         }
         match self.claim {
-            Some(term) => self.hold(term, holder, seen),
-            None => self.seek(now, holder, seen),
+            Some(term) => self.hold(term, claimant, observation),
+            None => self.seek(now, claimant, observation),
         }
     }
 
-    /// The term to claim at once, since others want this node to lead: the leader names it, or a majority has `elected` it to a
-    /// term above which nobody has gone since.
+    /// Returns a term to claim immediately, if the leader named this node as its successor, or a quorum `elected` it
+    /// for a term that is still the highest.
     fn chosen(
         &self,
         elected: Option<Term>,
-        holder: Option<&(Term, NodeId)>,
-        seen: &Observation,
+        claimant: Option<&(Term, NodeId)>,
+        observation: &Observation,
     ) -> Option<Term> {
         if self.stale_until.is_some() {
             return None;
         }
-        let names_me = |other: &Candidate| {
-            other.successor.as_ref() == Some(&self.me)
-                && holder.is_some_and(|(_, id)| *id == other.id)
+        let names_this_node = |peer: &Candidate| {
+            peer.successor.as_ref() == Some(&self.me)
+                && claimant.is_some_and(|(_, id)| *id == peer.id)
         };
-        if seen.others.iter().any(names_me) {
-            return Some(seen.highest_term.next());
+        if observation.others.iter().any(names_this_node) {
+            return Some(observation.highest_term.next());
         }
         // Another node became leader during the election. It will claim a term above the promised one.
-        if heard_leader(&seen.others).is_some() {
+        if heard_leader(&observation.others).is_some() {
             return None;
         }
         elected
-            .filter(|term| *term == seen.highest_term && holder.is_none_or(|(held, _)| held < term))
+            .filter(|term| *term == observation.highest_term && claimant.is_none_or(|(claimed_term, _)| claimed_term < term))
     }
 
-    /// Whether to ask the others now whom they hear lead, since nobody is heard here who does. To be asked after each
-    /// [`Leadership::observe`]; what came of it goes into [`Leadership::succession_ended`].
-    pub(crate) fn is_to_ask(&mut self, now: Instant, seen: &Observation) -> bool {
-        let can_lead = self.claim.is_none() && seen.unfit.is_none() && self.stale_until.is_none();
-        if !can_lead || self.last_leader.is_none() || heard_leader(&seen.others).is_some() {
+    /// Returns whether to start a succession attempt because no leader is reachable.
+    ///
+    /// The caller must call this after each [`Leadership::observe`], and pass the attempt's result to
+    /// [`Leadership::on_succession_finished`].
+    pub(crate) fn is_to_ask(&mut self, now: Instant, observation: &Observation) -> bool {
+        let can_lead = self.claim.is_none() && observation.unfit.is_none() && self.stale_until.is_none();
+        if !can_lead || self.last_leader.is_none() || heard_leader(&observation.others).is_some() {
             self.doubt.end();
             return false;
         }
-        let others = seen.others.iter();
-        let before = others.filter(|other| other.is_heard && other.is_fit && other.id < self.me);
-        let before = u32::try_from(before.count()).unwrap_or(u32::MAX);
-        self.doubt.is_to_ask(now, before, &self.timing)
+        let peers = observation.others.iter();
+        let nodes_ahead = peers.filter(|peer| peer.is_heard && peer.is_fit && peer.id < self.me);
+        let nodes_ahead = u32::try_from(nodes_ahead.count()).unwrap_or(u32::MAX);
+        self.doubt.is_to_ask(now, nodes_ahead, &self.timing)
     }
 
-    /// The others were asked, and have promised this node a term, or not. Returns after how long to look again.
+    /// Records the result of a succession attempt, and returns the delay before the next election step.
     pub(crate) fn succession_ended(&mut self, now: Instant, elected: Option<Term>) -> Duration {
-        let pause = self.doubt.answered(now, &self.timing);
+        let backoff = self.doubt.answered(now, &self.timing);
         self.elected = elected;
-        elected.map_or(pause, |_| Duration::ZERO)
+        elected.map_or(backoff, |_| Duration::ZERO)
     }
 
-    /// Whether nobody has been heard for so long that the others have noticed it too if it is so.
+    /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
+    /// too.
     pub(crate) fn has_long_heard_nobody(&self, now: Instant) -> bool {
         self.doubt.has_lasted(now, &self.timing)
     }
 
-    /// Whom it followed last.
+    /// Returns the most recent leader, which may be this node.
     pub(crate) fn last_leader(&self) -> Option<&NodeId> {
         self.last_leader.as_ref()
     }
 
-    /// Whether what it knows at `now` may date from before a stall.
+    /// Returns whether this node's observations may predate a stall.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         let gap = now.saturating_duration_since(self.last_observed);
         self.stale_until.is_some() || gap > self.timing.stall
     }
 
-    /// The claim that [`Decision::Claim`] asked for is durable and published.
+    /// Records that the term from [`Decision::Claim`] has been persisted and published.
     pub fn claimed(&mut self, term: Term) {
         self.claim = Some(term);
         self.role = Role::Leader(term);
@@ -251,8 +249,10 @@ impl Leadership {
         self.vacant_since = None;
     }
 
-    /// This node runs at `now`, and takes in what comes. To be called at least every gossip interval, as often as nothing is
-    /// observed: what counts as a stall is that it did not run, and not that there was nothing to look at.
+    /// Records that this node is running, and detects a stall since the previous call.
+    ///
+    /// The caller must call this at least once per gossip interval while it does not call [`Leadership::observe`], so
+    /// that an idle period is not mistaken for a stall.
     pub fn notice_stall(&mut self, now: Instant) {
         let gap = now.saturating_duration_since(self.last_observed);
         self.last_observed = now;
@@ -262,25 +262,25 @@ impl Leadership {
         if gap <= self.timing.stall {
             return;
         }
-        // Within two intervals nobody has been elected in its place, so a leader leads on.
+        // No replacement can be elected within two intervals, so a leader continues.
         if self.claim.is_some() && gap < self.timing.gossip_interval * 2 {
             return;
         }
-        // Within three intervals nobody can have taken silence for death. Whoever was elected by then is heard of in a short
-        // look around.
+        // Within three intervals, no failure detector can have declared this node dead. A short wait is enough to learn
+        // of any leader elected in that time.
         let is_short = gap < self.timing.gossip_interval * 3;
-        let settle = if is_short {
+        let recovery_delay = if is_short {
             self.timing.settle_refused
         } else {
             self.timing.settle_silent
         };
-        self.stale_until = self.stale_until.max(Some(now + settle));
+        self.stale_until = self.stale_until.max(Some(now + recovery_delay));
         self.vacant_since = self.vacant_since.map(|_| now);
     }
 
-    fn be_unfit(&mut self, reason: &str, holder: Option<(Term, NodeId)>) -> Decision {
+    fn be_unfit(&mut self, reason: &str, claimant: Option<(Term, NodeId)>) -> Decision {
         let had_claim = self.claim.take().is_some();
-        match holder {
+        match claimant {
             Some((term, id)) => self.follow(term, id),
             None => {
                 self.role = Role::Unfit {
@@ -295,12 +295,12 @@ impl Leadership {
         }
     }
 
-    fn hold(&mut self, term: Term, holder: Option<(Term, NodeId)>, seen: &Observation) -> Decision {
-        if let Some((other, id)) = holder
-            && (other > term || (other == term && id < self.me))
+    fn hold(&mut self, term: Term, claimant: Option<(Term, NodeId)>, observation: &Observation) -> Decision {
+        if let Some((rival_term, id)) = claimant
+            && (rival_term > term || (rival_term == term && id < self.me))
         {
             self.claim = None;
-            self.follow(other, id);
+            self.follow(rival_term, id);
             return Decision::Yield;
         }
         if self.stale_until.is_some() {
@@ -309,11 +309,11 @@ impl Leadership {
             };
             return Decision::Stay;
         }
-        if seen.highest_term > term {
+        if observation.highest_term > term {
             self.role = Role::Settling {
                 reason: "a higher term was seen; claiming a new term",
             };
-            return Decision::Claim(seen.highest_term.next());
+            return Decision::Claim(observation.highest_term.next());
         }
         self.role = Role::Leader(term);
         Decision::Stay
@@ -322,54 +322,54 @@ impl Leadership {
     fn seek(
         &mut self,
         now: Instant,
-        holder: Option<(Term, NodeId)>,
-        seen: &Observation,
+        claimant: Option<(Term, NodeId)>,
+        observation: &Observation,
     ) -> Decision {
-        if let Some((term, id)) = holder {
+        if let Some((term, id)) = claimant {
             self.follow(term, id);
             return Decision::Stay;
         }
         let vacant_since = *self.vacant_since.get_or_insert(now);
-        let (due, reason) = self.due(now, vacant_since, seen);
+        let (due, reason) = self.due(now, vacant_since, observation);
         if now < due {
             self.role = Role::Settling { reason };
             return Decision::Stay;
         }
-        // The lowest claims first. The others wait a turn each, in case it does not see the vacancy. One that is still
-        // looking around would let its turn pass, unless everyone has answered, which ends the looking around. In a fleet
-        // that has just started all do so together, and each has its turn.
+        // The node with the lowest ID claims first. Each other node waits one delay per node ahead of it, in case those
+        // do not see the vacancy. A settling node would not use its slot and is skipped, unless all nodes have
+        // responded, which ends settling. In a newly started fleet all nodes settle together, so each keeps its slot.
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
-        let passes = was_settled && !seen.has_everyone_answered;
-        let able = seen.others.iter().filter(|other| {
-            other.presence == Presence::Live && other.is_fit && !(passes && other.is_settling)
+        let skip_settling = was_settled && !observation.has_everyone_answered;
+        let contenders = observation.others.iter().filter(|peer| {
+            peer.presence == Presence::Live && peer.is_fit && !(skip_settling && peer.is_settling)
         });
-        let turn =
-            u32::try_from(able.filter(|other| other.id < self.me).count()).unwrap_or(u32::MAX);
-        if now < due + self.timing.settle_refused.saturating_mul(turn) {
+        let nodes_ahead =
+            u32::try_from(contenders.filter(|peer| peer.id < self.me).count()).unwrap_or(u32::MAX);
+        if now < due + self.timing.settle_refused.saturating_mul(nodes_ahead) {
             self.role = Role::Settling {
                 reason: "waiting for a node with a lower ID to claim leadership",
             };
             return Decision::Stay;
         }
         self.role = Role::Settling { reason: CLAIMING };
-        Decision::Claim(seen.highest_term.next())
+        Decision::Claim(observation.highest_term.next())
     }
 
-    /// When this node may claim, if nobody does before, and the words for what it waits for.
+    /// Returns the earliest time at which this node may claim, and the reason for waiting.
     fn due(
         &self,
         now: Instant,
         vacant_since: Instant,
-        seen: &Observation,
+        observation: &Observation,
     ) -> (Instant, &'static str) {
-        let (delay, reason) = self.delay(now, seen);
+        let (delay, reason) = self.delay(now, observation);
         let due = vacant_since + delay;
-        let Some(unanswered_since) = self.unanswered_since(now, seen) else {
+        let Some(unreachable_since) = self.unanswered_since(now, observation) else {
             return (due, reason);
         };
-        // A connection that broke long ago says nothing of this moment: the silence of others has to last as well.
-        let settle = self.timing.settle_unanswered;
-        let sooner = (unanswered_since + settle).max(vacant_since + settle / 2);
+        // An old connection failure says little about the present, so the vacancy must also last for half the delay.
+        let unreachable_delay = self.timing.settle_unanswered;
+        let sooner = (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
         match sooner < due {
             true => (
                 sooner,
@@ -379,43 +379,44 @@ impl Leadership {
         }
     }
 
-    /// Since when the last leader has answered nobody, as far as this node and a majority with it can tell.
-    fn unanswered_since(&self, now: Instant, seen: &Observation) -> Option<Instant> {
-        if self.stale_until.is_some() || now < self.settled_at || !seen.is_majority_connected {
+    /// Returns the time since which the last leader has been unreachable, if a connected majority has no heartbeats
+    /// from it either.
+    fn unanswered_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
+        if self.stale_until.is_some() || now < self.settled_at || !observation.is_majority_connected {
             return None;
         }
-        let last = self.last_leader.as_ref()?;
-        let last = seen.others.iter().find(|other| other.id == *last)?;
-        last.unanswered_since
-            .filter(|_| last.presence == Presence::Silent)
+        let last_leader = self.last_leader.as_ref()?;
+        let last_leader = observation.others.iter().find(|peer| peer.id == *last_leader)?;
+        last_leader.unanswered_since
+            .filter(|_| last_leader.presence == Presence::Silent)
     }
 
-    /// How long nobody must have claimed, whatever connections say, and the words for it.
-    fn delay(&self, now: Instant, seen: &Observation) -> (Duration, &'static str) {
-        let last = self.last_leader.as_ref();
-        let last = last.and_then(|last| seen.others.iter().find(|other| other.id == *last));
+    /// Returns how long leadership must be vacant regardless of connection failures, and the reason for waiting.
+    fn delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
+        let last_leader = self.last_leader.as_ref();
+        let last_leader = last_leader.and_then(|last_leader| observation.others.iter().find(|peer| peer.id == *last_leader));
         if self.stale_until.is_some() {
             return (
                 self.timing.settle_silent,
                 "the agent stalled and is refreshing its view before it claims leadership",
             );
         }
-        if seen.has_everyone_answered {
+        if observation.has_everyone_answered {
             return (
                 self.timing.settle_refused,
                 "all nodes have responded and none is the leader; electing a leader",
             );
         }
-        if last.is_some_and(|last| last.presence != Presence::Live) && now < self.settled_at {
+        if last_leader.is_some_and(|last_leader| last_leader.presence != Presence::Live) && now < self.settled_at {
             return (
                 self.timing.settle_silent,
                 "this agent has not been up for long enough to replace the leader",
             );
         }
-        if last
-            .is_some_and(|last| last.presence == Presence::Gone || last.presence == Presence::Live)
+        if last_leader
+            .is_some_and(|last_leader| last_leader.presence == Presence::Gone || last_leader.presence == Presence::Live)
         {
-            // Gone for certain, or alive and yielding: there is nobody to be mistaken about.
+            // The leader has either exited or stepped down, so it cannot merely be slow.
             return (
                 self.timing.settle_refused,
                 "the leader is gone; electing a new leader",
@@ -434,16 +435,16 @@ impl Leadership {
     }
 }
 
-/// Who leads of those that are heard at this moment.
-pub(crate) fn heard_leader(others: &[Candidate]) -> Option<NodeId> {
-    holder_among(others.iter().filter(|other| other.is_heard)).map(|(_, id)| id)
+/// Returns the leader among the peers that are currently responsive.
+pub(crate) fn heard_leader(peers: &[Candidate]) -> Option<NodeId> {
+    holder_among(peers.iter().filter(|peer| peer.is_heard)).map(|(_, id)| id)
 }
 
-/// Whose claim holds among others that are live and fit: the highest term, then the lowest id.
-fn holder_among<'c>(others: impl IntoIterator<Item = &'c Candidate>) -> Option<(Term, NodeId)> {
-    let others = others.into_iter();
-    let able = others.filter(|other| other.presence == Presence::Live && other.is_fit);
-    let claims = able.filter_map(|other| other.claim.map(|term| (term, &other.id)));
+/// Returns the winning claim among live and eligible peers: the highest term, then the lowest ID.
+fn holder_among<'c>(peers: impl IntoIterator<Item = &'c Candidate>) -> Option<(Term, NodeId)> {
+    let peers = peers.into_iter();
+    let eligible = peers.filter(|peer| peer.presence == Presence::Live && peer.is_fit);
+    let claims = eligible.filter_map(|peer| peer.claim.map(|term| (term, &peer.id)));
     let best = claims
         .max_by(|(term, id), (other_term, other_id)| term.cmp(other_term).then(other_id.cmp(id)));
     best.map(|(term, id)| (term, id.clone()))

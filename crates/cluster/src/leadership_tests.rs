@@ -1,6 +1,8 @@
+//! Tests of the election state machine with simulated time.
+//!
 use super::*;
 
-/// Nodes `a`, `b` and `c`; time in milliseconds since the start.
+/// One node's election state and its observation of the peers. Times are in milliseconds since `start`.
 struct World {
     leadership: Leadership,
     start: Instant,
@@ -26,25 +28,25 @@ fn other(name: &str, presence: Presence, claim: Option<u64>) -> Candidate {
 }
 
 impl World {
-    /// The node `me`, among others that are live and claim nothing.
-    fn new(me: &str, others: &[&str]) -> Self {
+    /// Creates the node `local_id` with live peers that have no claims.
+    fn new(local_id: &str, peers: &[&str]) -> Self {
         let start = Instant::now();
-        let others = others
+        let peers = peers
             .iter()
             .map(|name| other(name, Presence::Live, None))
             .collect();
-        let seen = Observation {
-            others,
+        let observation = Observation {
+            others: peers,
             unfit: None,
             highest_term: Term(0),
             has_everyone_answered: false,
             is_majority_connected: false,
         };
         Self {
-            leadership: Leadership::new(id(me), Timing::default(), start),
+            leadership: Leadership::new(id(local_id), Timing::default(), start),
             start,
             now: start,
-            seen,
+            seen: observation,
         }
     }
 
@@ -66,31 +68,31 @@ impl World {
         decision
     }
 
-    /// Lets time pass as the driver does, until something is decided or `until_ms` is reached.
+    /// Steps every 100 ms, like the driver, until there is a decision or `until_ms` is reached.
     fn pass_until(&mut self, until_ms: u64) -> Option<(u64, Decision)> {
         let end = self.start + Duration::from_millis(until_ms);
         while self.now < end {
             self.now += Duration::from_millis(100);
             let decision = self.look();
             if decision != Decision::Stay {
-                let at = self.now.duration_since(self.start);
-                return Some((u64::try_from(at.as_millis()).unwrap(), decision));
+                let elapsed = self.now.duration_since(self.start);
+                return Some((u64::try_from(elapsed.as_millis()).unwrap(), decision));
             }
         }
         None
     }
 
-    fn leading(me: &str, others: &[&str]) -> Self {
-        let mut world = Self::new(me, others);
-        world.seen.has_everyone_answered = true;
-        assert!(world.pass_until(20_000).is_some());
-        world.seen.has_everyone_answered = false;
-        world
+    fn leading(local_id: &str, peers: &[&str]) -> Self {
+        let mut fixture = Self::new(local_id, peers);
+        fixture.seen.has_everyone_answered = true;
+        assert!(fixture.pass_until(20_000).is_some());
+        fixture.seen.has_everyone_answered = false;
+        fixture
     }
 }
 
 #[test]
-fn the_lowest_of_a_fresh_fleet_claims_after_settling() {
+fn lowest_id_claims_after_the_election_delay() {
     let mut lowest = World::new("a", &["b", "c"]);
     assert_eq!(
         lowest.pass_until(60_000),
@@ -100,7 +102,7 @@ fn the_lowest_of_a_fresh_fleet_claims_after_settling() {
 }
 
 #[test]
-fn it_need_not_wait_once_everyone_has_answered() {
+fn delay_is_short_once_all_nodes_have_responded() {
     let mut lowest = World::new("a", &["b", "c"]);
     lowest.seen.has_everyone_answered = true;
     assert_eq!(
@@ -110,7 +112,7 @@ fn it_need_not_wait_once_everyone_has_answered() {
 }
 
 #[test]
-fn the_others_give_it_time_and_then_take_their_turns() {
+fn higher_ids_claim_at_staggered_times() {
     let mut second = World::new("b", &["a", "c"]);
     assert_eq!(
         second.pass_until(60_000),
@@ -124,79 +126,79 @@ fn the_others_give_it_time_and_then_take_their_turns() {
 }
 
 #[test]
-fn a_live_claim_is_followed_at_once_and_for_good() {
-    let mut world = World::new("a", &["b", "c"]);
-    world.set(other("c", Presence::Live, Some(4)));
-    assert_eq!(world.pass_until(120_000), None);
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(4)));
+fn live_claim_is_followed_indefinitely() {
+    let mut fixture = World::new("a", &["b", "c"]);
+    fixture.set(other("c", Presence::Live, Some(4)));
+    assert_eq!(fixture.pass_until(120_000), None);
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));
 }
 
 #[test]
-fn the_highest_term_holds_and_ties_go_to_the_lowest_id() {
-    let mut world = World::new("d", &["a"]);
-    world.set(other("b", Presence::Live, Some(4)));
-    world.set(other("c", Presence::Live, Some(4)));
-    world.look();
-    assert_eq!(*world.leadership.role(), Role::Follower(id("b"), Term(4)));
-    world.set(other("c", Presence::Live, Some(5)));
-    world.look();
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(5)));
+fn highest_term_wins_and_ties_go_to_the_lowest_id() {
+    let mut fixture = World::new("d", &["a"]);
+    fixture.set(other("b", Presence::Live, Some(4)));
+    fixture.set(other("c", Presence::Live, Some(4)));
+    fixture.look();
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("b"), Term(4)));
+    fixture.set(other("c", Presence::Live, Some(5)));
+    fixture.look();
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
 }
 
 #[test]
-fn claims_of_the_dead_and_the_unfit_do_not_hold_but_their_terms_count() {
-    let mut world = World::new("a", &[]);
-    world.set(other("b", Presence::Silent, Some(7)));
-    world.set(Candidate {
+fn dead_and_ineligible_claims_only_raise_the_term() {
+    let mut fixture = World::new("a", &[]);
+    fixture.set(other("b", Presence::Silent, Some(7)));
+    fixture.set(Candidate {
         is_fit: false,
         ..other("c", Presence::Live, Some(8))
     });
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((10_000, Decision::Claim(Term(9))))
     );
 }
 
 #[test]
-fn a_leader_that_is_known_to_be_gone_is_replaced_soon() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    world.set(other("c", Presence::Gone, Some(3)));
+fn exited_leader_is_replaced_quickly() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    fixture.set(other("c", Presence::Gone, Some(3)));
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn a_leader_that_merely_fell_silent_is_given_the_full_time() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    world.set(other("c", Presence::Silent, Some(3)));
+fn silent_leader_gets_the_full_delay() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    fixture.set(other("c", Presence::Silent, Some(3)));
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((40_100, Decision::Claim(Term(4))))
     );
 }
 
-/// The node `a`, which has followed `c` for 30 s; then `c` is not heard of, and has not answered since `unanswered_ms`.
-fn unanswered(unanswered_ms: u64) -> World {
-    let mut world = World::new("a", &["b"]);
-    world.seen.is_majority_connected = true;
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    let since = world.start + Duration::from_millis(unanswered_ms);
-    world.set(Candidate {
+/// Returns node `a` after following `c` for 30 s. `c` is now silent, and has been unreachable since `unreachable_ms`.
+fn unanswered(unreachable_ms: u64) -> World {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.seen.is_majority_connected = true;
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    let since = fixture.start + Duration::from_millis(unreachable_ms);
+    fixture.set(Candidate {
         unanswered_since: Some(since),
         ..other("c", Presence::Silent, Some(3))
     });
-    world
+    fixture
 }
 
 #[test]
-fn a_leader_that_answers_nobody_is_replaced_sooner_by_a_majority() {
+fn unreachable_leader_is_replaced_sooner_with_a_majority() {
     assert_eq!(
         unanswered(28_000).pass_until(60_000),
         Some((34_000, Decision::Claim(Term(4)))),
@@ -210,382 +212,382 @@ fn a_leader_that_answers_nobody_is_replaced_sooner_by_a_majority() {
 }
 
 #[test]
-fn without_a_majority_a_leader_that_answers_nobody_is_given_the_full_time() {
-    let mut world = unanswered(28_000);
-    world.seen.is_majority_connected = false;
+fn unreachable_leader_gets_the_full_delay_without_a_majority() {
+    let mut fixture = unanswered(28_000);
+    fixture.seen.is_majority_connected = false;
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((40_100, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn a_leader_that_others_hear_is_not_replaced_though_it_does_not_answer() {
-    let mut world = unanswered(28_000);
-    world.set(Candidate {
-        unanswered_since: Some(world.start),
+fn unreachable_leader_is_kept_while_its_heartbeats_arrive() {
+    let mut fixture = unanswered(28_000);
+    fixture.set(Candidate {
+        unanswered_since: Some(fixture.start),
         ..other("c", Presence::Live, Some(3))
     });
-    assert_eq!(world.pass_until(60_000), None);
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(3)));
+    assert_eq!(fixture.pass_until(60_000), None);
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(3)));
 }
 
 #[test]
-fn one_that_was_stalled_takes_the_full_time_whatever_its_connections_say() {
-    let mut world = unanswered(28_000);
-    world.now += Duration::from_secs(20);
-    let woke = world.now;
-    assert_eq!(world.look(), Decision::Stay);
-    let (at, decision) = world.pass_until(90_000).unwrap();
+fn stalled_node_always_waits_the_full_delay() {
+    let mut fixture = unanswered(28_000);
+    fixture.now += Duration::from_secs(20);
+    let resumed_at = fixture.now;
+    assert_eq!(fixture.look(), Decision::Stay);
+    let (elapsed_ms, decision) = fixture.pass_until(90_000).unwrap();
     assert_eq!(decision, Decision::Claim(Term(4)));
-    let at = world.start + Duration::from_millis(at);
-    assert_eq!(at - woke, Duration::from_secs(10));
+    let claimed_at = fixture.start + Duration::from_millis(elapsed_ms);
+    assert_eq!(claimed_at - resumed_at, Duration::from_secs(10));
 }
 
 #[test]
-fn silence_that_turns_out_to_be_death_shortens_the_wait() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    world.pass_until(30_000);
-    world.set(other("c", Presence::Silent, Some(3)));
-    assert_eq!(world.pass_until(35_000), None);
-    world.set(other("c", Presence::Gone, Some(3)));
+fn confirmed_exit_shortens_the_delay() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    fixture.pass_until(30_000);
+    fixture.set(other("c", Presence::Silent, Some(3)));
+    assert_eq!(fixture.pass_until(35_000), None);
+    fixture.set(other("c", Presence::Gone, Some(3)));
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((35_100, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn a_node_that_has_just_started_does_not_replace_a_leader_in_haste() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(2_000), None);
-    world.set(other("c", Presence::Gone, Some(3)));
-    let (at, decision) = world.pass_until(60_000).unwrap();
+fn newly_started_node_delays_replacing_the_leader() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(2_000), None);
+    fixture.set(other("c", Presence::Gone, Some(3)));
+    let (elapsed_ms, decision) = fixture.pass_until(60_000).unwrap();
     assert_eq!(decision, Decision::Claim(Term(4)));
     assert_eq!(
-        at, 10_000,
+        elapsed_ms, 10_000,
         "the node must be up for the full election delay"
     );
 }
 
 #[test]
-fn a_leader_that_returns_in_time_is_followed_again() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    world.pass_until(30_000);
-    world.set(other("c", Presence::Silent, Some(3)));
-    assert_eq!(world.pass_until(39_000), None);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(39_500), None);
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(3)));
-    // The next silence is waited for from its own beginning.
-    world.set(other("c", Presence::Silent, Some(3)));
+fn leader_that_returns_in_time_is_kept() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    fixture.pass_until(30_000);
+    fixture.set(other("c", Presence::Silent, Some(3)));
+    assert_eq!(fixture.pass_until(39_000), None);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(39_500), None);
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(3)));
+    // The delay restarts with the next silence.
+    fixture.set(other("c", Presence::Silent, Some(3)));
     assert_eq!(
-        world.pass_until(90_000),
+        fixture.pass_until(90_000),
         Some((49_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn a_leader_stays_when_an_earlier_node_joins() {
-    let mut world = World::leading("b", &["c"]);
-    world.set(other("a", Presence::Live, None));
-    assert_eq!(world.pass_until(60_000), None);
-    assert!(matches!(world.leadership.role(), Role::Leader(_)));
+fn joining_lower_id_does_not_preempt_the_leader() {
+    let mut fixture = World::leading("b", &["c"]);
+    fixture.set(other("a", Presence::Live, None));
+    assert_eq!(fixture.pass_until(60_000), None);
+    assert!(matches!(fixture.leadership.role(), Role::Leader(_)));
 }
 
 #[test]
-fn a_leader_yields_to_a_higher_claim_and_to_an_equal_one_of_a_lower_id() {
-    let mut world = World::leading("b", &["a", "c"]);
-    world.set(other("c", Presence::Live, Some(1)));
+fn leader_steps_down_for_a_winning_claim() {
+    let mut fixture = World::leading("b", &["a", "c"]);
+    fixture.set(other("c", Presence::Live, Some(1)));
     assert_eq!(
-        world.look(),
+        fixture.look(),
         Decision::Stay,
         "an equal claim from a higher ID loses"
     );
-    world.set(other("c", Presence::Live, Some(2)));
-    assert_eq!(world.look(), Decision::Yield);
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(2)));
+    fixture.set(other("c", Presence::Live, Some(2)));
+    assert_eq!(fixture.look(), Decision::Yield);
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(2)));
 
-    let mut world = World::leading("b", &["a", "c"]);
-    world.set(other("a", Presence::Live, Some(1)));
-    assert_eq!(world.look(), Decision::Yield);
+    let mut fixture = World::leading("b", &["a", "c"]);
+    fixture.set(other("a", Presence::Live, Some(1)));
+    assert_eq!(fixture.look(), Decision::Yield);
 }
 
 #[test]
-fn a_leader_that_sees_a_higher_term_of_nobody_live_claims_above_it() {
-    let mut world = World::leading("a", &["b"]);
-    world.set(other("c", Presence::Silent, Some(9)));
-    assert_eq!(world.look(), Decision::Claim(Term(10)));
-    assert_eq!(*world.leadership.role(), Role::Leader(Term(10)));
-    assert_eq!(world.look(), Decision::Stay);
+fn leader_claims_above_a_dead_nodes_higher_term() {
+    let mut fixture = World::leading("a", &["b"]);
+    fixture.set(other("c", Presence::Silent, Some(9)));
+    assert_eq!(fixture.look(), Decision::Claim(Term(10)));
+    assert_eq!(*fixture.leadership.role(), Role::Leader(Term(10)));
+    assert_eq!(fixture.look(), Decision::Stay);
 }
 
 #[test]
-fn a_claim_that_could_not_be_made_durable_is_asked_for_again() {
-    let mut world = World::new("a", &[]);
-    world.seen.has_everyone_answered = true;
-    world.now += Duration::from_millis(900);
-    world.leadership.observe(world.now, &world.seen);
-    world.now += Duration::from_millis(900);
+fn unpersisted_claim_is_retried() {
+    let mut fixture = World::new("a", &[]);
+    fixture.seen.has_everyone_answered = true;
+    fixture.now += Duration::from_millis(900);
+    fixture.leadership.observe(fixture.now, &fixture.seen);
+    fixture.now += Duration::from_millis(900);
     assert_eq!(
-        world.leadership.observe(world.now, &world.seen),
+        fixture.leadership.observe(fixture.now, &fixture.seen),
         Decision::Claim(Term(1))
     );
-    assert!(!matches!(world.leadership.role(), Role::Leader(_)));
-    world.now += Duration::from_millis(100);
+    assert!(!matches!(fixture.leadership.role(), Role::Leader(_)));
+    fixture.now += Duration::from_millis(100);
     assert_eq!(
-        world.leadership.observe(world.now, &world.seen),
+        fixture.leadership.observe(fixture.now, &fixture.seen),
         Decision::Claim(Term(1))
     );
 }
 
 #[test]
-fn an_unfit_node_neither_claims_nor_leads_on() {
-    let mut world = World::new("a", &["b"]);
-    world.seen.unfit = Some("no route".into());
-    assert_eq!(world.pass_until(60_000), None);
+fn ineligible_node_neither_claims_nor_keeps_leading() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.seen.unfit = Some("no route".into());
+    assert_eq!(fixture.pass_until(60_000), None);
     assert_eq!(
-        *world.leadership.role(),
+        *fixture.leadership.role(),
         Role::Unfit {
             reason: "no route".into()
         }
     );
 
-    let mut world = World::leading("a", &["b"]);
-    world.seen.unfit = Some("no route".into());
-    assert_eq!(world.look(), Decision::Yield);
-    assert_eq!(world.leadership.claim(), None);
+    let mut fixture = World::leading("a", &["b"]);
+    fixture.seen.unfit = Some("no route".into());
+    assert_eq!(fixture.look(), Decision::Yield);
+    assert_eq!(fixture.leadership.claim(), None);
 }
 
 #[test]
-fn a_node_that_has_just_started_has_no_turn_when_a_leader_is_replaced() {
+fn settling_peers_are_skipped_during_failover() {
     let settling = |name| Candidate {
         is_settling: true,
         ..other(name, Presence::Live, None)
     };
-    let mut world = World::new("c", &["a", "b"]);
-    world.set(other("d", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    world.set(settling("a"));
-    world.set(settling("b"));
-    world.set(other("d", Presence::Gone, Some(3)));
+    let mut fixture = World::new("c", &["a", "b"]);
+    fixture.set(other("d", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    fixture.set(settling("a"));
+    fixture.set(settling("b"));
+    fixture.set(other("d", Presence::Gone, Some(3)));
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn in_a_fleet_that_has_just_started_everyone_has_a_turn() {
-    let mut world = World::new("b", &[]);
+fn settling_peers_keep_their_slot_in_a_new_fleet() {
+    let mut fixture = World::new("b", &[]);
     let lower = Candidate {
         is_settling: true,
         ..other("a", Presence::Live, None)
     };
-    world.set(lower.clone());
-    assert!(world.leadership.is_settling(world.now));
+    fixture.set(lower.clone());
+    assert!(fixture.leadership.is_settling(fixture.now));
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((11_500, Decision::Claim(Term(1))))
     );
-    assert!(!world.leadership.is_settling(world.now));
-    // Once everyone has answered nobody looks around any more, so that the lower one claims at once too.
-    let mut world = World::new("b", &[]);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    world.set(lower);
-    world.set(other("c", Presence::Gone, Some(3)));
-    world.seen.has_everyone_answered = true;
+    assert!(!fixture.leadership.is_settling(fixture.now));
+    // Once all nodes have responded, settling ends, so the lower ID keeps its slot.
+    let mut fixture = World::new("b", &[]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    fixture.set(lower);
+    fixture.set(other("c", Presence::Gone, Some(3)));
+    fixture.seen.has_everyone_answered = true;
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((33_100, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn a_leader_that_gives_up_is_replaced_soon() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    world.set(Candidate {
+fn resigned_leader_is_replaced_quickly() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    fixture.set(Candidate {
         is_fit: false,
         ..other("c", Presence::Live, None)
     });
     assert_eq!(
-        world.pass_until(60_000),
+        fixture.pass_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
     );
 }
 
 #[test]
-fn a_leader_that_was_stalled_looks_around_before_it_leads_on() {
-    let mut world = World::leading("a", &["b"]);
-    world.now += Duration::from_secs(8);
-    assert_eq!(world.look(), Decision::Stay);
-    assert!(matches!(world.leadership.role(), Role::Settling { .. }));
-    let stalled_at = world.now;
-    while !matches!(world.leadership.role(), Role::Leader(_)) {
-        world.now += Duration::from_millis(100);
-        assert_eq!(world.look(), Decision::Stay);
+fn stalled_leader_waits_before_resuming() {
+    let mut fixture = World::leading("a", &["b"]);
+    fixture.now += Duration::from_secs(8);
+    assert_eq!(fixture.look(), Decision::Stay);
+    assert!(matches!(fixture.leadership.role(), Role::Settling { .. }));
+    let stalled_at = fixture.now;
+    while !matches!(fixture.leadership.role(), Role::Leader(_)) {
+        fixture.now += Duration::from_millis(100);
+        assert_eq!(fixture.look(), Decision::Stay);
     }
-    assert_eq!(world.now - stalled_at, Duration::from_secs(10));
+    assert_eq!(fixture.now - stalled_at, Duration::from_secs(10));
 }
 
 #[test]
-fn a_stalled_leader_yields_to_whoever_replaced_it() {
-    let mut world = World::leading("a", &["b"]);
-    world.now += Duration::from_secs(60);
-    assert_eq!(world.look(), Decision::Stay);
-    world.set(other("b", Presence::Live, Some(2)));
-    assert_eq!(world.look(), Decision::Yield);
+fn stalled_leader_yields_to_its_replacement() {
+    let mut fixture = World::leading("a", &["b"]);
+    fixture.now += Duration::from_secs(60);
+    assert_eq!(fixture.look(), Decision::Stay);
+    fixture.set(other("b", Presence::Live, Some(2)));
+    assert_eq!(fixture.look(), Decision::Yield);
 }
 
 #[test]
-fn after_a_short_stall_a_short_look_suffices() {
-    let mut world = World::leading("a", &["b"]);
-    world.now += Duration::from_millis(2_500);
-    world.look();
-    let stalled_at = world.now;
-    while !matches!(world.leadership.role(), Role::Leader(_)) {
-        world.now += Duration::from_millis(100);
-        world.look();
+fn short_stall_needs_only_a_short_wait() {
+    let mut fixture = World::leading("a", &["b"]);
+    fixture.now += Duration::from_millis(2_500);
+    fixture.look();
+    let stalled_at = fixture.now;
+    while !matches!(fixture.leadership.role(), Role::Leader(_)) {
+        fixture.now += Duration::from_millis(100);
+        fixture.look();
     }
-    assert_eq!(world.now - stalled_at, Duration::from_millis(1_500));
+    assert_eq!(fixture.now - stalled_at, Duration::from_millis(1_500));
 }
 
 #[test]
-fn a_stalled_follower_does_not_claim_on_what_it_knew_before() {
-    let mut world = World::new("a", &["b"]);
-    world.set(other("c", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    world.set(other("c", Presence::Gone, Some(3)));
-    world.look();
-    world.now += Duration::from_secs(20);
-    world.seen.has_everyone_answered = true;
-    assert_eq!(world.look(), Decision::Stay);
-    let (at, _) = world.pass_until(120_000).unwrap();
-    assert_eq!(at, 60_000, "ten seconds after the stall ended");
+fn stalled_follower_does_not_claim_on_stale_observations() {
+    let mut fixture = World::new("a", &["b"]);
+    fixture.set(other("c", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    fixture.set(other("c", Presence::Gone, Some(3)));
+    fixture.look();
+    fixture.now += Duration::from_secs(20);
+    fixture.seen.has_everyone_answered = true;
+    assert_eq!(fixture.look(), Decision::Stay);
+    let (elapsed_ms, _) = fixture.pass_until(120_000).unwrap();
+    assert_eq!(elapsed_ms, 60_000, "ten seconds after the stall ended");
 }
 
 #[test]
-fn a_leader_that_ran_and_had_nothing_to_look_at_was_not_stalled() {
-    let mut world = World::leading("a", &["b"]);
+fn idle_period_is_not_a_stall() {
+    let mut fixture = World::leading("a", &["b"]);
     for _ in 0..3 {
-        world.now += Duration::from_millis(900);
-        world.leadership.notice_stall(world.now);
+        fixture.now += Duration::from_millis(900);
+        fixture.leadership.notice_stall(fixture.now);
     }
-    world.look();
-    assert!(matches!(world.leadership.role(), Role::Leader(_)));
-    world.now += Duration::from_millis(1_900);
-    world.look();
+    fixture.look();
+    assert!(matches!(fixture.leadership.role(), Role::Leader(_)));
+    fixture.now += Duration::from_millis(1_900);
+    fixture.look();
     assert!(
-        matches!(world.leadership.role(), Role::Leader(_)),
+        matches!(fixture.leadership.role(), Role::Leader(_)),
         "the stall was too short for a replacement"
     );
-    world.now += Duration::from_millis(2_100);
-    world.leadership.notice_stall(world.now);
-    world.look();
-    assert!(matches!(world.leadership.role(), Role::Settling { .. }));
+    fixture.now += Duration::from_millis(2_100);
+    fixture.leadership.notice_stall(fixture.now);
+    fixture.look();
+    assert!(matches!(fixture.leadership.role(), Role::Settling { .. }));
 }
 
-/// The node `b`, which has followed `a` for 30 s; then `a` is `presence`, and not heard.
+/// Returns node `b` after following `a` for 30 s. `a` now has the given `presence` and is unresponsive.
 fn unheard(presence: Presence) -> World {
-    let mut world = World::new("b", &["c"]);
-    world.set(other("a", Presence::Live, Some(3)));
-    assert_eq!(world.pass_until(30_000), None);
-    assert!(!world.leadership.is_to_ask(world.now, &world.seen));
-    world.set(Candidate {
+    let mut fixture = World::new("b", &["c"]);
+    fixture.set(other("a", Presence::Live, Some(3)));
+    assert_eq!(fixture.pass_until(30_000), None);
+    assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    fixture.set(Candidate {
         is_heard: false,
         ..other("a", presence, Some(3))
     });
-    world
+    fixture
 }
 
 #[test]
-fn who_hears_no_leader_asks_at_once_and_claims_the_term_that_it_is_promised() {
+fn succession_starts_immediately_and_claims_the_promised_term() {
     for presence in [Presence::Gone, Presence::Live] {
-        let mut world = unheard(presence);
-        assert_eq!(world.look(), Decision::Stay);
-        assert!(world.leadership.is_to_ask(world.now, &world.seen));
-        assert!(!world.leadership.is_to_ask(world.now, &world.seen), "one attempt at a time");
-        let pause = world.leadership.succession_ended(world.now, Some(Term(4)));
-        assert!(pause.is_zero());
-        world.seen.highest_term = Term(4);
-        assert_eq!(world.look(), Decision::Claim(Term(4)));
+        let mut fixture = unheard(presence);
+        assert_eq!(fixture.look(), Decision::Stay);
+        assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+        assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen), "one attempt at a time");
+        let delay = fixture.leadership.succession_ended(fixture.now, Some(Term(4)));
+        assert!(delay.is_zero());
+        fixture.seen.highest_term = Term(4);
+        assert_eq!(fixture.look(), Decision::Claim(Term(4)));
     }
 }
 
 #[test]
-fn a_promise_is_worth_nothing_when_somebody_has_gone_above_it() {
-    let mut world = unheard(Presence::Live);
-    world.look();
-    assert!(world.leadership.is_to_ask(world.now, &world.seen));
-    world.leadership.succession_ended(world.now, Some(Term(4)));
-    world.set(other("c", Presence::Live, Some(5)));
-    assert_eq!(world.look(), Decision::Stay);
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(5)));
+fn promised_term_is_discarded_after_a_higher_claim() {
+    let mut fixture = unheard(Presence::Live);
+    fixture.look();
+    assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    fixture.leadership.succession_ended(fixture.now, Some(Term(4)));
+    fixture.set(other("c", Presence::Live, Some(5)));
+    assert_eq!(fixture.look(), Decision::Stay);
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
 }
 
 #[test]
 fn election_winner_follows_a_leader_that_appeared_meanwhile() {
-    let mut world = unheard(Presence::Gone);
-    world.look();
-    assert!(world.leadership.is_to_ask(world.now, &world.seen));
-    world.set(other("c", Presence::Live, Some(4)));
-    world.leadership.succession_ended(world.now, Some(Term(5)));
-    world.seen.highest_term = Term(5);
-    assert_eq!(world.look(), Decision::Stay);
-    assert_eq!(*world.leadership.role(), Role::Follower(id("c"), Term(4)));
+    let mut fixture = unheard(Presence::Gone);
+    fixture.look();
+    assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    fixture.set(other("c", Presence::Live, Some(4)));
+    fixture.leadership.succession_ended(fixture.now, Some(Term(5)));
+    fixture.seen.highest_term = Term(5);
+    assert_eq!(fixture.look(), Decision::Stay);
+    assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));
 }
 
 #[test]
-fn the_others_are_asked_again_after_longer_and_longer_pauses() {
-    let mut world = unheard(Presence::Live);
-    let mut asked = 0;
+fn succession_attempts_back_off() {
+    let mut fixture = unheard(Presence::Live);
+    let mut attempts = 0;
     for _ in 0..100 {
-        world.now += Duration::from_millis(100);
-        world.look();
-        if world.leadership.is_to_ask(world.now, &world.seen) {
-            asked += 1;
-            world.leadership.succession_ended(world.now, None);
+        fixture.now += Duration::from_millis(100);
+        fixture.look();
+        if fixture.leadership.is_to_ask(fixture.now, &fixture.seen) {
+            attempts += 1;
+            fixture.leadership.succession_ended(fixture.now, None);
         }
     }
-    assert!((5..10).contains(&asked), "{asked} attempts in 10 s");
+    assert!((5..10).contains(&attempts), "{attempts} attempts in 10 s");
 }
 
 #[test]
-fn who_is_next_in_order_leaves_it_to_the_one_before_for_a_turn() {
-    let mut world = unheard(Presence::Gone);
-    world.set(other("a0", Presence::Live, None));
-    world.look();
-    assert!(!world.leadership.is_to_ask(world.now, &world.seen));
-    world.now += Duration::from_millis(250);
-    world.look();
-    assert!(world.leadership.is_to_ask(world.now, &world.seen));
+fn succession_attempts_are_staggered_by_id() {
+    let mut fixture = unheard(Presence::Gone);
+    fixture.set(other("a0", Presence::Live, None));
+    fixture.look();
+    assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
+    fixture.now += Duration::from_millis(250);
+    fixture.look();
+    assert!(fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
 }
 
 #[test]
-fn who_was_stalled_asks_nobody() {
-    let mut world = unheard(Presence::Live);
-    world.now += Duration::from_secs(2);
-    world.look();
-    assert!(!world.leadership.is_to_ask(world.now, &world.seen));
+fn stalled_node_does_not_start_a_succession() {
+    let mut fixture = unheard(Presence::Live);
+    fixture.now += Duration::from_secs(2);
+    fixture.look();
+    assert!(!fixture.leadership.is_to_ask(fixture.now, &fixture.seen));
 }
 
 #[test]
-fn the_node_that_a_leader_names_claims_at_once_and_no_other() {
-    for (me, expected) in [("b", Decision::Claim(Term(4))), ("c", Decision::Stay)] {
-        let mut world = World::new(me, &[]);
+fn only_the_named_successor_claims_immediately() {
+    for (local_id, expected) in [("b", Decision::Claim(Term(4))), ("c", Decision::Stay)] {
+        let mut fixture = World::new(local_id, &[]);
         let leader = other("a", Presence::Live, Some(3));
-        world.set(leader.clone());
-        assert_eq!(world.pass_until(5_000), None);
-        world.set(Candidate {
+        fixture.set(leader.clone());
+        assert_eq!(fixture.pass_until(5_000), None);
+        fixture.set(Candidate {
             successor: Some(id("b")),
             ..leader
         });
-        assert_eq!(world.look(), expected);
+        assert_eq!(fixture.look(), expected);
     }
 }

@@ -1,7 +1,7 @@
-//! Connections to peers: one per address, kept up, and what they prove.
+//! Persistent connections to peers, one per address.
 //!
-//! Each link carries our gossip to its peer and lends its channel to everything else that is asked of the peer. A
-//! link notices at once when its peer's process dies: the stream closes, and the attempt to connect again is refused.
+//! Each link carries gossip and shares its channel with all other RPCs to the peer. Links also detect a process exit
+//! immediately: the stream closes, and the reconnection is refused.
 
 mod runner;
 
@@ -31,33 +31,33 @@ use crate::view::LinkState;
 
 use runner::Runner;
 
-/// How many frames may wait for a peer.
+/// The number of frames that may be queued per peer.
 const QUEUE_LEN: usize = 16;
-/// The first pause after a failure; it doubles with each further one.
+/// The reconnection delay after the first failure. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// For how long the first attempt to connect goes on before it counts as no answer. Attempts give up later.
+/// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
+/// later.
 const NO_ANSWER: Duration = Duration::from_millis(1500);
-/// The first pause between introductions to a peer; it doubles, up to the last.
+/// The initial delay between introductions to a peer. It doubles up to the maximum.
 const FIRST_INTRODUCTION: Duration = Duration::from_millis(200);
 const LAST_INTRODUCTION: Duration = Duration::from_secs(3);
-/// To how many peers this node introduces itself at once.
+/// The maximum number of introductions started at one time.
 const INTRODUCTIONS: usize = 8;
-/// For how long a connection is kept that nobody wants: both ends may not know the same fleet yet.
+/// How long an unneeded connection stays open, because the two ends may not agree on the membership yet.
 const UNWANTED: Duration = Duration::from_secs(10);
 
-/// What one link knows.
+/// The current status of one link.
 #[derive(Debug, Clone)]
 pub struct LinkStatus {
-    /// What the connection says.
     pub state: LinkState,
-    /// Who answered last.
+    /// The node that last responded at this address.
     pub peer: Option<NodeId>,
-    /// From the first connection on, until an attempt to connect again has failed.
+    /// Available from the first connection until a reconnection fails.
     pub(crate) channel: Option<Channel>,
 }
 
 impl LinkStatus {
-    /// The status of a link that lends no channel.
+    /// Creates a status without a channel.
     pub fn new(state: LinkState, peer: Option<NodeId>) -> Self {
         Self {
             state,
@@ -67,18 +67,18 @@ impl LinkStatus {
     }
 }
 
-/// All links of a node.
+/// The set of this node's links.
 #[derive(Debug)]
 pub(crate) struct Links {
     network: Arc<dyn Network>,
     own_address: SocketAddr,
     longest_pause: Duration,
     table: Mutex<Table>,
-    /// Who else wants to be this node.
+    /// The most recent machine that tried to use this node's ID.
     pub(crate) twin: Twin,
-    /// For what peers send back.
+    /// Receives the gossip that peers send on outgoing connections.
     inbox: OnceLock<Inbox>,
-    /// Told whenever a link's state changes.
+    /// Notified whenever a link's state changes.
     changed: Arc<Notify>,
     stop: CancellationToken,
 }
@@ -86,17 +86,17 @@ pub(crate) struct Links {
 #[derive(Debug, Default)]
 struct Table {
     links: HashMap<SocketAddr, Link>,
-    /// Addresses at which this very node answered.
+    /// The addresses that turned out to lead back to this node.
     own: HashSet<SocketAddr>,
-    /// Whom this node is connected to.
+    /// The peers to which this node should be connected.
     peers: PeerSet,
-    /// Where the others are, in a fleet that is too large to be connected to everyone.
+    /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     directory: HashMap<NodeId, SocketAddr>,
-    /// Peers that are to be gossiped with at once, whatever the share of gossip that goes out.
+    /// The peers that receive the next gossip frame regardless of sampling.
     pushes: HashSet<SocketAddr>,
-    /// Peers that gossip with us, and to which we have no connection.
+    /// The peers that gossip with this node but have no outgoing link.
     callers: HashSet<SocketAddr>,
-    /// The way back to those that gossip with us, on their own connections.
+    /// The response streams of incoming gossip connections.
     ways_back: HashMap<SocketAddr, Back>,
 }
 
@@ -104,12 +104,12 @@ struct Table {
 struct Link {
     queue: mpsc::Sender<Bytes>,
     status: LinkStatus,
-    /// When it was last wanted, or of use to its peer.
+    /// The last time at which either end needed the link.
     wanted_at: Instant,
-    /// When it was first.
     began_at: Instant,
-    /// Of one that gossip does not know yet: when it is to be introduced again, and after which pause.
+    /// The time of the next introduction and the current backoff, while chitchat does not know the peer.
     introduction: Option<(Instant, Duration)>,
+    /// Interrupts the reconnection backoff.
     hurry: Arc<Notify>,
     stop: CancellationToken,
 }
@@ -117,20 +117,20 @@ struct Link {
 impl Links {
     pub(crate) fn new(
         network: Arc<dyn Network>,
-        own_address: SocketAddr,
-        longest_pause: Duration,
+        local_address: SocketAddr,
+        max_backoff: Duration,
         changed: Arc<Notify>,
         stop: CancellationToken,
     ) -> Arc<Self> {
         let table = Table {
             links: HashMap::new(),
-            own: HashSet::from([own_address]),
+            own: HashSet::from([local_address]),
             ..Table::default()
         };
         Arc::new(Self {
             network,
-            own_address,
-            longest_pause,
+            own_address: local_address,
+            longest_pause: max_backoff,
             table: Mutex::new(table),
             twin: Twin::default(),
             inbox: OnceLock::new(),
@@ -139,38 +139,37 @@ impl Links {
         })
     }
 
-    /// Whether `node` is this one.
     pub(crate) fn is_self(&self, node: &NodeId) -> bool {
         self.network.identity().node_id() == Some(node)
     }
 
-    /// Has `inbox` take what peers send back on connections that are ours.
+    /// Sets the inbox for the gossip that peers send on outgoing connections.
     pub(crate) fn hear(&self, inbox: Inbox) {
-        // There is one for each agent.
+        // Each agent has one inbox, so a second call can be ignored.
         let _ = self.inbox.set(inbox);
     }
 
-    /// A way back to the peer that is called at `address`, on the connection that it has made.
+    /// Registers a stream for sending gossip to the peer at `address` over its own incoming connection.
     pub(crate) fn open_way_back(&self, address: SocketAddr) -> (Back, BackStream) {
-        let (back, stream) = mpsc::channel(QUEUE_LEN);
-        self.table.lock().ways_back.insert(address, back.clone());
-        (back, ReceiverStream::new(stream))
+        let (sender, stream) = mpsc::channel(QUEUE_LEN);
+        self.table.lock().ways_back.insert(address, sender.clone());
+        (sender, ReceiverStream::new(stream))
     }
 
-    /// That connection has ended.
-    pub(crate) fn close_way_back(&self, address: SocketAddr, back: &Back) {
+    /// Unregisters a reverse stream after its connection has closed.
+    pub(crate) fn close_way_back(&self, address: SocketAddr, sender: &Back) {
         let mut table = self.table.lock();
-        // Another one may have come since.
+        // A newer connection may have replaced it.
         if table
             .ways_back
             .get(&address)
-            .is_some_and(|known| known.same_channel(back))
+            .is_some_and(|current| current.same_channel(sender))
         {
             table.ways_back.remove(&address);
         }
     }
 
-    /// Keeps a connection to `address` from now on, unless it is our own.
+    /// Ensures that a link to `address` exists, unless the address is this node's.
     pub(crate) fn ensure(self: &Arc<Self>, address: SocketAddr) {
         let mut table = self.table.lock();
         if let Some(link) = table.links.get_mut(&address) {
@@ -185,12 +184,12 @@ impl Links {
             return;
         }
         let (queue, frames) = mpsc::channel(QUEUE_LEN);
-        let (hurry, stop) = (Arc::new(Notify::new()), self.stop.child_token());
+        let (retry_now, stop) = (Arc::new(Notify::new()), self.stop.child_token());
         let runner = Runner {
             links: Arc::clone(self),
             address,
             frames,
-            hurry: Arc::clone(&hurry),
+            hurry: Arc::clone(&retry_now),
             stop: stop.clone(),
             pause: FIRST_PAUSE,
             told: None,
@@ -204,34 +203,34 @@ impl Links {
                 wanted_at: Instant::now(),
                 began_at: Instant::now(),
                 introduction: None,
-                hurry,
+                hurry: retry_now,
                 stop,
             },
         );
         tokio::spawn(runner.run());
     }
 
-    /// The peer at `address` is there: an attempt to connect need not wait any longer.
+    /// Skips the reconnection backoff for `address`, because the peer is known to be up.
     pub(crate) fn hurry(&self, address: SocketAddr) {
         if let Some(link) = self.table.lock().links.get(&address) {
             link.hurry.notify_one();
         }
     }
 
-    /// Gives up the connections to all other addresses, and also those within `peers` only that nobody has wanted for
-    /// some time.
+    /// Closes the links to all other addresses, except those that are connecting or connected. Outside a full mesh,
+    /// these are closed too after [`IDLE_TIMEOUT`].
     pub(crate) fn keep_only(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
-        let is_all = table.peers.is_all();
+        let is_full_mesh = table.peers.is_all();
         let now = Instant::now();
         table.links.retain(|address, link| {
-            // A peer that has just opened its stream is not in gossip yet, and its link is needed to get it there.
-            let is_of_use = matches!(
+            // A peer that has just opened its stream is not in gossip yet, and needs this link to get there.
+            let is_in_use = matches!(
                 link.status.state,
                 LinkState::Connecting | LinkState::Connected
-            ) && (is_all
+            ) && (is_full_mesh
                 || now.saturating_duration_since(link.wanted_at) < UNWANTED);
-            let is_kept = is_of_use || addresses.contains(address);
+            let is_kept = is_in_use || addresses.contains(address);
             if !is_kept {
                 link.stop.cancel();
             }
@@ -239,7 +238,7 @@ impl Links {
         });
     }
 
-    /// What all links know; for a channel there is [`Links::channel`].
+    /// Returns the status of every link, without channels. Use [`Links::channel`] to get a channel.
     pub(crate) fn statuses(&self) -> HashMap<SocketAddr, LinkStatus> {
         let table = self.table.lock();
         let statuses = table.links.iter().map(|(address, link)| {
@@ -249,51 +248,52 @@ impl Links {
         statuses.collect()
     }
 
-    /// Those connected addresses that are not among `known`, of which each is about to be introduced to us. One that stays
-    /// unknown is tried again after longer and longer pauses: it may have more to do than to answer.
+    /// Returns the connected addresses outside `known` that are due for an introduction, and marks them for a push.
+    ///
+    /// A peer that stays unknown is retried with backoff, because it may be overloaded.
     pub(crate) fn begin_introductions(&self, known: &HashSet<SocketAddr>) -> Vec<SocketAddr> {
         let mut table = self.table.lock();
         let now = Instant::now();
-        let mut begun = Vec::new();
+        let mut started = Vec::new();
         for (address, link) in &mut table.links {
             let is_connected = link.status.state == LinkState::Connected;
             if !is_connected || known.contains(address) {
                 link.introduction = None;
                 continue;
             }
-            let (due, pause) = link.introduction.unwrap_or((now, FIRST_INTRODUCTION));
-            if due <= now && begun.len() < INTRODUCTIONS {
-                let pause = (pause * 2).min(LAST_INTRODUCTION);
+            let (due, backoff) = link.introduction.unwrap_or((now, FIRST_INTRODUCTION));
+            if due <= now && started.len() < INTRODUCTIONS {
+                let backoff = (backoff * 2).min(LAST_INTRODUCTION);
                 link.introduction = Some((
-                    now + pause.mul_f64(rand::rng().random_range(0.5..1.0)),
-                    pause,
+                    now + backoff.mul_f64(rand::rng().random_range(0.5..1.0)),
+                    backoff,
                 ));
-                begun.push(*address);
+                started.push(*address);
             }
         }
-        table.pushes.extend(&begun);
-        begun
+        table.pushes.extend(&started);
+        started
     }
 
-    /// The addresses that do not answer at `now`: a connection broke and could not be made again so far, or none could be
-    /// made at all.
+    /// Returns the addresses whose connection broke and has not been restored, or never succeeded.
     pub(crate) fn unanswered(&self, now: Instant) -> HashSet<SocketAddr> {
-        let is_unanswered = |link: &Link| match &link.status.state {
+        let is_unreachable = |link: &Link| match &link.status.state {
             LinkState::Unreachable { .. } => true,
             LinkState::Connecting => now.saturating_duration_since(link.began_at) > NO_ANSWER,
             LinkState::Connected | LinkState::Refused { .. } => false,
         };
         let table = self.table.lock();
-        let unanswered = table.links.iter().filter(|(_, link)| is_unanswered(link));
-        unanswered.map(|(address, _)| *address).collect()
+        let unreachable = table.links.iter().filter(|(_, link)| is_unreachable(link));
+        unreachable.map(|(address, _)| *address).collect()
     }
 
-    /// The addresses at which this very node answers.
+    /// Returns the addresses that lead back to this node.
     pub(crate) fn own_addresses(&self) -> HashSet<SocketAddr> {
         self.table.lock().own.clone()
     }
 
-    /// The way to `node`: the connection that is there, or, when it has just ended, one that is made on use.
+    /// Returns the existing channel to `node`, or a lazily connecting one if the link has just closed or the fleet has
+    /// no full mesh.
     pub(crate) fn channel(&self, node: &NodeId) -> Option<Channel> {
         let table = self.table.lock();
         let mut links = table
@@ -308,19 +308,19 @@ impl Links {
         self.network.connect_lazy(address, node).ok()
     }
 
-    /// Says whom this node is connected to, and where the others are.
+    /// Sets the desired peers and the address directory.
     pub(crate) fn set_peers(&self, peers: PeerSet, directory: HashMap<NodeId, SocketAddr>) {
         let mut table = self.table.lock();
         table.peers = peers;
         table.directory = directory;
     }
 
-    /// The peers that gossip with us and to which there is no connection, since the last call.
+    /// Returns the peers that gossiped with this node without an outgoing link since the last call.
     pub(crate) fn take_callers(&self) -> HashSet<SocketAddr> {
         std::mem::take(&mut self.table.lock().callers)
     }
 
-    /// Which of `addresses` are connected at this moment, of which each is about to be gossiped with.
+    /// Returns those `addresses` that are connected, and marks them for a push.
     pub(crate) fn begin_pushes(
         &self,
         addresses: impl Iterator<Item = SocketAddr>,
@@ -340,15 +340,15 @@ impl Links {
         };
         let before = (link.status.state.clone(), link.status.peer.clone());
         change(&mut link.status);
-        // One more attempt that fails like the last is nothing to look at.
-        let is_new = before.0 != link.status.state || before.1 != link.status.peer;
+        // A repeated identical failure does not need to wake the driver.
+        let has_changed = before.0 != link.status.state || before.1 != link.status.peer;
         drop(table);
-        if is_new {
+        if has_changed {
             self.changed.notify_one();
         }
     }
 
-    /// This very node answers at `address`: there is nothing to keep up.
+    /// Records that `address` leads back to this node, and removes its link.
     fn set_own(&self, address: SocketAddr) {
         let mut table = self.table.lock();
         table.links.remove(&address);
@@ -364,9 +364,10 @@ impl Table {
         link.is_some_and(|link| link.status.state == LinkState::Connected)
     }
 
-    /// To whom gossip for `to` goes. An opening message is as good for one peer as for another: where there is no
-    /// connection to the one that chitchat drew, a neighbour gets it. In a fleet that is larger still only a share goes out,
-    /// since each message grows with the fleet.
+    /// Returns the actual recipient of a frame that chitchat addressed to `to`, or `None` to drop the frame.
+    ///
+    /// An opening message suits any peer, so a neighbour receives it if there is no link to the chosen peer. In a very
+    /// large fleet only a fraction of these messages is sent, because their size grows with the fleet.
     fn destination(&mut self, to: SocketAddr, is_opening: bool) -> Option<SocketAddr> {
         let PeerSet::Some { neighbours, .. } = &self.peers else {
             return Some(to);
@@ -401,23 +402,23 @@ impl Carrier for Links {
             return;
         };
         if !table.is_connected(to)
-            && let Some(back) = table.ways_back.get(&to)
+            && let Some(sender) = table.ways_back.get(&to)
         {
-            let _ = back.try_send(Ok(gossip_frame(frame)));
+            let _ = sender.try_send(Ok(gossip_frame(frame)));
             return;
         }
         if let Some(link) = table.links.get_mut(&to) {
             if !is_opening {
-                // Its peer gossips with us, and needs the answers.
+                // The peer started this exchange and needs the link for the replies.
                 link.wanted_at = Instant::now();
             }
-            // No room, or no peer: dropped, as gossip expects.
+            // Gossip tolerates loss, so the frame is dropped if the queue is full or closed.
             let _ = link.queue.try_send(frame);
         }
     }
 }
 
-/// Takes what goes back to a peer on its own connection.
+/// Sends gossip to a peer over its own incoming connection.
 pub(crate) type Back = mpsc::Sender<Result<proto::Frame, Status>>;
 pub(crate) type BackStream = ReceiverStream<Result<proto::Frame, Status>>;
 

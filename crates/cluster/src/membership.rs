@@ -1,9 +1,8 @@
-//! What a node makes of its surroundings, without tasks: who is there, which term it is, who leads, and what it says
-//! of itself.
+//! The membership state machine, which derives the members, the term, the leader and this node's gossip state from its
+//! observations.
 //!
-//! One look goes from what was seen to what is to be published, in one order that the invariants rest on: a term that is
-//! new is durable before anything is decided upon it, and a claim is durable before it is published. Calls block for the
-//! time of a sync.
+//! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
+//! is durable before it is published. Methods may block on an fsync.
 
 mod own_report;
 mod word;
@@ -37,59 +36,52 @@ pub use own_report::OwnReport;
 
 use word::Word;
 
-/// How long a node that could not write its term down keeps from leading.
+/// How long a node stays ineligible to lead after it failed to persist a term.
 const STORE_PAUSE: Duration = Duration::from_secs(10);
 
-/// Why a node does not lead that is new, while another can.
+/// The reason why a new node is ineligible while an established node can lead.
 const NEW: &str =
     "the node is new, and can lead once an established leader with a quorum has admitted it";
-/// Why a node does not lead whose term nobody else can follow.
+/// The reason why a node is ineligible if its peers reject its term.
 const APART: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
 
-/// Why a node does not lead that holds what others do not.
+/// The reason why a node with foreign documents is ineligible.
 const OTHER_FLEET: &str = "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
 
-/// What can be seen at one moment.
+/// A snapshot of the gossip, connection and seed state.
 #[derive(Debug, Default)]
 pub struct Surroundings {
-    /// What gossip knows of others.
     pub heard: GossipState,
-    /// What the connections say, by address.
     pub links: HashMap<SocketAddr, LinkStatus>,
-    /// Where this very node answers.
+    /// The addresses that lead back to this node.
     pub own_addresses: HashSet<SocketAddr>,
-    /// Where to look for the fleet.
     pub seeds: ResolvedSeeds,
 }
 
-/// What came of a look.
+/// The result of [`Membership::refresh`].
 #[derive(Debug)]
 pub struct Looked {
-    /// The fleet, as this node sees it now.
     pub view: View,
-    /// What gossip has to say of this node.
+    /// The state to publish in gossip.
     pub facts: Facts,
-    /// To whom connections are wanted.
+    /// The addresses of all members and seeds.
     pub addresses: HashSet<SocketAddr>,
-    /// Whether to ask the others now whom they hear lead, by a `Succession`, whose outcome
-    /// goes into [`Membership::succession_ended`].
+    /// Whether the caller should start a `Succession`, and pass its outcome to [`Membership::on_succession_finished`].
     pub is_to_ask: bool,
 }
 
-/// What a membership is made for.
+/// The settings of a [`Membership`].
 #[derive(Debug)]
 pub struct MembershipConfig {
-    /// This node.
     pub me: NodeId,
-    /// How fast it moves.
     pub timing: Timing,
     /// See [`ClusterConfig::member_retention`](crate::ClusterConfig::member_retention).
     pub retention: Duration,
-    /// See [`ClusterConfig::removed`](crate::ClusterConfig::removed).
+    /// See [`ClusterConfig::parse_removed`](crate::ClusterConfig::parse_removed).
     pub removed: ReadRemoved,
 }
 
-/// One node's part in its fleet.
+/// One node's membership and election state.
 #[derive(Debug)]
 pub struct Membership {
     me: NodeId,
@@ -99,36 +91,36 @@ pub struct Membership {
     removed: Removed,
     own: Arc<OwnReport>,
     leadership: Leadership,
-    /// Whom it heard lead at the last look, itself included.
+    /// The leader that was reachable at the last refresh, which may be this node.
     hears: Option<NodeId>,
     word: Word,
-    /// How long documents have to be of another fleet before they are given up.
+    /// How long a condition must persist before this node acts on it, such as switching fleets or admitting a node.
     settling: Duration,
     /// When this node established itself through its seeds, until that is confirmed (see [`Membership::confirm_founding`]).
     founded_at: Option<Instant>,
     /// When each live peer that is still new was first seen.
     joining_since: BTreeMap<NodeId, Instant>,
-    /// By the wall clock.
+    /// The Unix time at which this node started.
     started_at_ms: i64,
-    /// Since when, and why, the store refuses terms.
+    /// The time and message of the last failure to persist a term.
     store_trouble: Option<(Instant, String)>,
-    /// Why it leaves leading to others, as they are at this moment.
+    /// The reason why this node currently defers leadership to its peers.
     gives_way: Option<&'static str>,
-    /// For which fleet its documents are to be given up, and since when that is so.
+    /// The fleet identity to which this node is about to switch, and the time of that decision.
     leaving: Option<(Option<Origin>, Instant)>,
     throttle: LogThrottle,
 }
 
 impl Membership {
-    /// A node that starts now, with what `storage` remembers.
+    /// Creates the state of a starting node from `storage`.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the stored members cannot be read.
     pub fn new(
         config: MembershipConfig,
         storage: Arc<dyn Storage>,
         documents: Arc<Documents>,
-        own: Arc<OwnReport>,
+        local_report: Arc<OwnReport>,
         clock: Clock,
     ) -> Result<Self, StoreError> {
         let interval = config.timing.gossip_interval;
@@ -141,7 +133,7 @@ impl Membership {
             removed: Removed::new(Arc::clone(&documents), config.removed),
             documents,
             roster,
-            own,
+            own: local_report,
             leadership,
             hears: None,
             word: Word::None,
@@ -155,10 +147,10 @@ impl Membership {
         })
     }
 
-    /// The fleet before anything was seen: this node, which does not lead.
+    /// Returns the view before any observation, which contains only this node and no leader.
     ///
     /// # Errors
-    /// When the term cannot be read.
+    /// Fails if the term cannot be read.
     pub fn first_view(&self) -> Result<View, StoreError> {
         let highest = self.documents.highest_term()?;
         Ok(self.view(
@@ -169,24 +161,24 @@ impl Membership {
         ))
     }
 
-    /// This node runs, and has nothing to look at. A longer pause between calls of this and of [`Membership::look`] counts as
+    /// Records that this node is running. A long gap between calls to this method or [`Membership::refresh`] counts as
     /// a stall.
     pub fn notice_stall(&mut self) {
         self.leadership.notice_stall(self.clock.now());
     }
 
-    /// Looks around and decides, and makes durable what has to be.
-    pub fn look(&mut self, around: &Surroundings) -> Looked {
+    /// Updates the members and the election from `inputs`, and persists whatever must be durable.
+    pub fn look(&mut self, inputs: &Surroundings) -> Looked {
         self.removed.look();
         let removed = self.removed.nodes();
         let now = self.clock.now();
         let mut observations = self
             .roster
-            .sight(&around.heard, &around.links, removed, now);
+            .sight(&inputs.heard, &inputs.links, removed, now);
         self.word.add_to(&mut observations, now);
         if let Err(error) = self.roster.remember(&observations, removed) {
-            let said = error.to_string();
-            if self.throttle.is_due(now, "members", &said) {
+            let message = error.to_string();
+            if self.throttle.is_due(now, "members", &message) {
                 tracing::error!(%error, "failed to persist the member list");
             }
         }
@@ -195,38 +187,38 @@ impl Membership {
             .map(|observation| observation.report.address)
             .collect();
         addresses.extend(self.roster.addresses());
-        addresses.extend(around.seeds.addresses());
-        let forming = self.count_seeds(&observations, around);
-        let is_apart = self.weigh_terms(&mut observations);
-        self.settle_origin(&observations, forming.unmet_seeds.len());
-        self.gives_way = self.gives_way(&observations, is_apart);
+        addresses.extend(inputs.seeds.addresses());
+        let seed_status = self.count_seeds(&observations, inputs);
+        let has_implausible_term = self.weigh_terms(&mut observations);
+        self.settle_origin(&observations, seed_status.unmet_seeds.len());
+        self.gives_way = self.gives_way(&observations, has_implausible_term);
         let highest = self.settle_term(&observations);
         let observation =
-            self.observation(&observations, around, forming.unmet_seeds.len(), highest);
-        // What was waited for until here counts as a stall.
+            self.observation(&observations, inputs, seed_status.unmet_seeds.len(), highest);
+        // Read the clock again, so that time spent waiting for the disk counts as a stall.
         let decision = self.leadership.observe(self.clock.now(), &observation);
         let highest = self.carry_out(decision, highest);
-        let is_to_ask = self.leadership.is_to_ask(self.clock.now(), &observation);
+        let should_start_succession = self.leadership.is_to_ask(self.clock.now(), &observation);
         self.hears = match self.leadership.role() {
             Role::Leader(_) => Some(self.me.clone()),
             _ => heard_leader(&observation.others),
         };
         let mut facts = self.own_facts();
         facts.successor = self.successor(&observations);
-        let view = self.view(observations, forming, &facts, highest);
+        let view = self.view(observations, seed_status, &facts, highest);
         facts.counted = self.counted(&view);
         Looked {
             view,
             facts,
             addresses,
-            is_to_ask,
+            is_to_ask: should_start_succession,
         }
     }
 
-    /// Whom this node hears lead, itself included: what a peer is told that hears nobody.
+    /// Returns the leader that this node can reach, which may be itself. Peers query this during a succession attempt.
     ///
     /// # Errors
-    /// When it cannot tell, since it was stalled.
+    /// Fails if this node has stalled and its information may be outdated.
     pub fn leader_heard(&self) -> Result<Option<NodeId>, Refusal> {
         match self.leadership.is_stale(self.clock.now()) {
             true => Err(Refusal::Stalled),
@@ -234,14 +226,14 @@ impl Membership {
         }
     }
 
-    /// The others were asked whom they hear lead. Returns after how long to look again.
+    /// Records the outcome of a succession attempt, and returns the delay before the next refresh.
     pub fn succession_ended(&mut self, outcome: Outcome) -> Duration {
         let now = self.clock.now();
         let elected = match outcome {
             Outcome::Elected(term) => {
                 let leader = self.leadership.last_leader().cloned();
-                let silent = leader.as_ref().map(ToString::to_string).unwrap_or_default();
-                tracing::info!(leader = silent, %term, "a quorum cannot reach the leader and has elected this node");
+                let leader_name = leader.as_ref().map(ToString::to_string).unwrap_or_default();
+                tracing::info!(leader = leader_name, %term, "a quorum cannot reach the leader and has elected this node");
                 self.word = leader.map_or(Word::None, Word::Unheard);
                 Some(term)
             }
@@ -254,19 +246,19 @@ impl Membership {
         self.leadership.succession_ended(now, elected)
     }
 
-    /// Who is to lead when this node stops: the first in order that can.
+    /// Returns the eligible peer with the lowest ID, if this node is a leader that is handing over.
     fn successor(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> Option<NodeId> {
         let removed = self.removed.nodes();
-        let can_lead = |(id, other): &(&NodeId, &PeerObservation)| {
-            other.is_connected()
-                && !other.has_left
-                && other.report.unfit.is_none()
-                && !other.report.is_new
+        let can_lead = |(id, peer): &(&NodeId, &PeerObservation)| {
+            peer.is_connected()
+                && !peer.has_left
+                && peer.report.unfit.is_none()
+                && !peer.report.is_new
                 && !removed.contains(*id)
         };
-        let leaves = self.own.is_handing_over() && self.leadership.claim().is_some();
-        let mut able = observations.iter().filter(can_lead);
-        leaves.then(|| able.next())?.map(|(id, _)| id.clone())
+        let is_handing_over = self.own.is_handing_over() && self.leadership.claim().is_some();
+        let mut eligible = observations.iter().filter(can_lead);
+        is_handing_over.then(|| eligible.next())?.map(|(id, _)| id.clone())
     }
 
     /// Returns the new nodes that this node admits, as an established leader with a quorum.
@@ -293,66 +285,66 @@ impl Membership {
         due.take(MAX_COUNTED).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Why this node leaves leading to others, if there are any that can.
+    /// Returns the reason why this node should leave leadership to its peers, if any.
     fn gives_way(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
-        is_apart: bool,
+        has_implausible_term: bool,
     ) -> Option<&'static str> {
-        if is_apart {
+        if has_implausible_term {
             return Some(APART);
         }
         if self.leaving.is_some() {
             return Some(OTHER_FLEET);
         }
         let removed = self.removed.nodes();
-        let can_lead = |(id, other): (&NodeId, &PeerObservation)| {
-            other.is_current
-                && other.presence() == Presence::Live
-                && other.report.unfit.is_none()
-                && !other.report.is_new
+        let can_lead = |(id, peer): (&NodeId, &PeerObservation)| {
+            peer.is_current
+                && peer.presence() == Presence::Live
+                && peer.report.unfit.is_none()
+                && !peer.report.is_new
                 && !removed.contains(id)
         };
         let is_new = !self.roster.is_established();
         (is_new && observations.iter().any(can_lead)).then_some(NEW)
     }
 
-    /// Finds out of which fleet the documents here are to be, and gives them up for others if that has been so for a while:
-    /// what nodes say of themselves takes time to come around.
+    /// Decides which fleet the local documents belong to. Switches fleets only after the decision has been stable for a
+    /// while, because gossip takes time to propagate.
     fn settle_origin(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
-        unmet_seeds: usize,
+        unreached_seeds: usize,
     ) {
         let removed = self.removed.nodes();
         // When two halves have removed each other, only the half that leads can readmit the other. The half that follows has to
         // count the removed nodes, or it would keep its own documents, and with them the removals, forever.
         let leader = self.hears.as_ref().filter(|id| **id != self.me);
         let follows_removed = leader.is_some_and(|id| removed.contains(id));
-        let is_counted = |(id, other): &(&NodeId, &PeerObservation)| {
-            !removed.contains(*id) || (follows_removed && other.liveness().is_live())
+        let is_counted = |(id, peer): &(&NodeId, &PeerObservation)| {
+            !removed.contains(*id) || (follows_removed && peer.liveness().is_live())
         };
         let counted = || observations.iter().filter(is_counted);
-        let live = counted().filter(|(_, other)| other.is_current && other.liveness().is_live());
-        let others: Vec<_> = live
-            .map(|(_, other)| Stance {
-                origin: other.report.origin,
-                spec: other.report.held.get(&DocumentKind::Spec).copied(),
+        let live = counted().filter(|(_, peer)| peer.is_current && peer.liveness().is_live());
+        let peers: Vec<_> = live
+            .map(|(_, peer)| Stance {
+                origin: peer.report.origin,
+                spec: peer.report.held.get(&DocumentKind::Spec).copied(),
             })
             .collect();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let scene = Scene {
+        let origin_inputs = Scene {
             own: Stance {
                 origin: self.documents.origin(),
                 spec: spec.map(|spec| spec.stamp()),
             },
             named: self.documents.named_origin(),
-            others: &others,
-            known: 1 + counted().count() + unmet_seeds,
-            is_in_history: |stamp| self.documents.is_in_history(DocumentKind::Spec, stamp),
+            others: &peers,
+            known: 1 + counted().count() + unreached_seeds,
+            is_in_history: |revision_id| self.documents.is_in_history(DocumentKind::Spec, revision_id),
         };
         let now = self.clock.now();
-        let (done, what) = match scene.judge() {
+        let (result, message) = match origin_inputs.judge() {
             Verdict::Stay => {
                 self.leaving = None;
                 return;
@@ -365,8 +357,8 @@ impl Membership {
                 )
             }
             Verdict::Leave(origin) => {
-                let before = self.leaving.filter(|(before, _)| *before == origin);
-                let since = before.map_or(now, |(_, since)| since);
+                let previous = self.leaving.filter(|(previous, _)| *previous == origin);
+                let since = previous.map_or(now, |(_, since)| since);
                 self.leaving = Some((origin, since));
                 if now.saturating_duration_since(since) < self.settling {
                     return;
@@ -376,15 +368,15 @@ impl Membership {
                     "the local documents belong to a different fleet than the majority's; keeping \
                      them as conflicts and fetching the majority's documents"
                 );
-                let done = self.documents.leave_for(origin);
-                if done.is_ok() {
+                let result = self.documents.leave_for(origin);
+                if result.is_ok() {
                     self.leaving = None;
                 }
-                (done, "replaced the local fleet identity and kept the old documents as conflicts")
+                (result, "replaced the local fleet identity and kept the old documents as conflicts")
             }
         };
-        match done {
-            Ok(()) => tracing::info!("{what}"),
+        match result {
+            Ok(()) => tracing::info!("{message}"),
             Err(error) => {
                 if self.throttle.is_due(now, "origin", &error.to_string()) {
                     tracing::error!(%error, "failed to persist the fleet identity");
@@ -393,61 +385,62 @@ impl Membership {
         }
     }
 
-    /// Takes out of what is seen what rests on terms that cannot be true. Returns whether it is this node whose term cannot be,
-    /// as most see it.
+    /// Removes implausibly high terms from `observations`, and returns whether this node's own term is implausible to
+    /// the majority.
     ///
-    /// Terms that most live nodes know are believed whatever they are, so that a node that is new can join any fleet.
+    /// A term that most live nodes know is always accepted, so that a new node can join any fleet.
     fn weigh_terms(&mut self, observations: &mut BTreeMap<NodeId, PeerObservation>) -> bool {
-        let Ok(own) = self.documents.highest_term() else {
+        let Ok(local_term) = self.documents.highest_term() else {
             return false;
         };
         let live = observations
             .values()
-            .filter(|other| other.liveness().is_live());
-        let established = live.filter(|other| other.is_current && !other.report.is_new);
+            .filter(|peer| peer.liveness().is_live());
+        let established = live.filter(|peer| peer.is_current && !peer.report.is_new);
         let mut terms: Vec<_> = established
-            .map(|other| terms::spoken(&other.report))
+            .map(|peer| terms::spoken(&peer.report))
             .collect();
-        let has_company = !terms.is_empty();
-        if self.roster.is_established() || !has_company {
-            terms.push(own);
+        let has_peers = !terms.is_empty();
+        if self.roster.is_established() || !has_peers {
+            terms.push(local_term);
         }
-        let of_majority = terms::of_majority(terms);
-        let known = own.max(of_majority);
-        if terms::is_far_above(of_majority, own) {
-            self.raise_term(of_majority);
+        let majority_term = terms::of_majority(terms);
+        let known = local_term.max(majority_term);
+        if terms::is_far_above(majority_term, local_term) {
+            self.raise_term(majority_term);
         }
         for (id, observation) in &mut *observations {
-            let was = terms::spoken(&observation.report);
+            let reported_term = terms::spoken(&observation.report);
             if terms::discount(&mut observation.report, known)
                 && self
                     .throttle
                     .is_due(self.clock.now(), "far term", id.as_str())
             {
-                tracing::warn!(node = %id, term = %was, %known, "ignoring an implausibly high term reported by a peer");
+                tracing::warn!(node = %id, term = %reported_term, %known, "ignoring an implausibly high term reported by a peer");
             }
         }
-        if has_company {
-            return terms::is_far_above(own, of_majority);
+        if has_peers {
+            return terms::is_far_above(local_term, majority_term);
         }
-        // Where nobody else is left to say so, the documents do: leaders write in their terms.
+        // Without live peers, compare with the documents, whose revisions record the terms of past leaders.
         let heads = self.documents.heads();
-        let written = heads.iter().map(|(_, stamp)| stamp.revision.term).max();
-        !observations.is_empty() && terms::is_far_above(own, written.unwrap_or_default())
+        let written_term = heads.iter().map(|(_, revision_id)| revision_id.revision.term).max();
+        !observations.is_empty() && terms::is_far_above(local_term, written_term.unwrap_or_default())
     }
 
-    /// What seeds have to do with majorities: nothing any more once this node has been part of one in which they counted.
+    /// Returns the effect of the seeds on the quorum. They have none once this node has been part of a quorum that
+    /// included them.
     fn count_seeds(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
-        around: &Surroundings,
+        inputs: &Surroundings,
     ) -> Forming {
         if self.roster.is_established() {
-            return self.confirm_founding(observations, around);
+            return self.confirm_founding(observations, inputs);
         }
-        let forming = Forming::look(observations, around);
-        if around.heard.has_counted(&self.me) {
-            return self.establish(forming);
+        let seed_status = Forming::look(observations, inputs);
+        if inputs.heard.has_counted(&self.me) {
+            return self.establish(seed_status);
         }
         // A running fleet admits its new nodes itself. Its seeds may be on the minority side of a partition.
         let is_running = |peer: &PeerObservation| {
@@ -457,18 +450,18 @@ impl Membership {
                 && report.held.contains_key(&DocumentKind::Spec)
         };
         if observations.values().any(is_running) {
-            return forming;
+            return seed_status;
         }
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
-        let own = usize::from(!removed.contains(&self.me));
-        let known = own + counted.clone().count() + forming.unmet_seeds.len();
+        let local_count = usize::from(!removed.contains(&self.me));
+        let known = local_count + counted.clone().count() + seed_status.unmet_seeds.len();
         let live = counted.filter(|(_, observation)| observation.liveness().is_live());
-        if (own + live.count()) * 2 <= known || forming.seeds_short.is_some() {
-            return forming;
+        if (local_count + live.count()) * 2 <= known || seed_status.seeds_short.is_some() {
+            return seed_status;
         }
         self.founded_at = Some(self.clock.now());
-        self.establish(forming)
+        self.establish(seed_status)
     }
 
     /// Keeps requiring a majority of the seeds until they have outlived the failure detector's delay, or the fleet has stored a change.
@@ -477,12 +470,12 @@ impl Membership {
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
-        around: &Surroundings,
+        inputs: &Surroundings,
     ) -> Forming {
         let Some(founded_at) = self.founded_at else {
             return Forming::default();
         };
-        let seeds_short = Forming::look(observations, around).seeds_short;
+        let seeds_short = Forming::look(observations, inputs).seeds_short;
         let has_settled = self.clock.now().saturating_duration_since(founded_at) >= self.settling;
         let has_changes = self
             .documents
@@ -499,37 +492,37 @@ impl Membership {
         }
     }
 
-    /// From now on the members that this node remembers are the fleet, whatever its seeds are.
-    fn establish(&mut self, forming: Forming) -> Forming {
+    /// Marks this node as established. From then on its stored members define the fleet, regardless of its seeds.
+    fn establish(&mut self, seed_status: Forming) -> Forming {
         match self.roster.establish() {
             Ok(()) => Forming::default(),
             Err(error) => {
-                let (now, said) = (self.clock.now(), error.to_string());
-                if self.throttle.is_due(now, "established", &said) {
+                let (now, message) = (self.clock.now(), error.to_string());
+                if self.throttle.is_due(now, "established", &message) {
                     tracing::error!(%error, "failed to persist that this node has joined the fleet");
                 }
-                forming
+                seed_status
             }
         }
     }
 
-    /// The highest term there is, made durable when it is new.
+    /// Returns the highest known term, and persists it if it is new.
     fn settle_term(&mut self, observations: &BTreeMap<NodeId, PeerObservation>) -> Term {
         let heads = self
             .documents
             .heads()
             .into_iter()
-            .map(|(_, stamp)| stamp.revision.term);
-        let seen = heads
+            .map(|(_, revision_id)| revision_id.revision.term);
+        let observed = heads
             .chain([highest_term(observations)])
             .max()
             .unwrap_or_default();
         match self.documents.highest_term() {
-            Ok(durable) if durable >= seen => durable,
-            Ok(_) => self.raise_term(seen).unwrap_or(seen),
+            Ok(durable) if durable >= observed => durable,
+            Ok(_) => self.raise_term(observed).unwrap_or(observed),
             Err(error) => {
                 self.note_trouble(&error);
-                seen
+                observed
             }
         }
     }
@@ -545,26 +538,26 @@ impl Membership {
     }
 
     fn note_trouble(&mut self, error: &StoreError) {
-        let (now, said) = (self.clock.now(), error.to_string());
-        if self.throttle.is_due(now, "term", &said) {
+        let (now, message) = (self.clock.now(), error.to_string());
+        if self.throttle.is_due(now, "term", &message) {
             tracing::error!(%error, "failed to persist the term, so this node cannot lead");
         }
-        self.store_trouble = Some((now, said));
+        self.store_trouble = Some((now, message));
     }
 
     fn observation(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
-        around: &Surroundings,
-        unmet_seeds: usize,
+        inputs: &Surroundings,
+        unreached_seeds: usize,
         highest: Term,
     ) -> Observation {
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
-        let own = usize::from(!removed.contains(&self.me));
-        let known = own + counted.clone().count() + unmet_seeds;
+        let local_count = usize::from(!removed.contains(&self.me));
+        let known = local_count + counted.clone().count() + unreached_seeds;
         let connected = counted.filter(|(_, observation)| observation.is_connected());
-        let connected = own + connected.count();
+        let connected = local_count + connected.count();
         Observation {
             others: observations
                 .values()
@@ -572,44 +565,44 @@ impl Membership {
                 .collect(),
             unfit: self.unfit(),
             highest_term: highest,
-            has_everyone_answered: self.has_everyone_answered(observations, around),
+            has_everyone_answered: self.has_everyone_answered(observations, inputs),
             is_majority_connected: connected * 2 > known,
         }
     }
 
     fn unfit(&self) -> Option<String> {
-        let trouble = self
+        let store_error = self
             .store_trouble
             .as_ref()
             .filter(|(since, _)| self.clock.now().saturating_duration_since(*since) < STORE_PAUSE);
-        trouble
+        store_error
             .map(|(_, reason)| reason.clone())
             .or_else(|| self.own.resigned())
             .or_else(|| self.gives_way.map(str::to_owned))
             .or_else(|| self.own.read().report.unfit.clone())
     }
 
-    /// Every member that is remembered or heard of, and every seed, is connected and has said what it claims.
+    /// Returns whether every known member and every seed is connected and has reported its claim.
     fn has_everyone_answered(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
-        around: &Surroundings,
+        inputs: &Surroundings,
     ) -> bool {
-        let has_answered =
+        let has_responded =
             |observation: &PeerObservation| observation.has_left || observation.is_connected();
-        let is_answered = |address: SocketAddr| {
-            let peer = around
+        let is_responding = |address: SocketAddr| {
+            let peer = inputs
                 .links
                 .get(&address)
                 .filter(|link| link.state == LinkState::Connected);
             let peer = peer.and_then(|link| link.peer.as_ref());
-            around.own_addresses.contains(&address)
-                || peer.is_some_and(|peer| observations.get(peer).is_some_and(has_answered))
+            inputs.own_addresses.contains(&address)
+                || peer.is_some_and(|peer| observations.get(peer).is_some_and(has_responded))
         };
-        observations.values().all(has_answered) && around.seeds.each_has(is_answered)
+        observations.values().all(has_responded) && inputs.seeds.each_has(is_responding)
     }
 
-    /// Does what was decided, and returns the highest term then.
+    /// Executes an election decision, and returns the resulting highest term.
     fn carry_out(&mut self, decision: Decision, highest: Term) -> Term {
         match decision {
             Decision::Stay => highest,
@@ -625,7 +618,7 @@ impl Membership {
                     self.leadership.claimed(term);
                     term
                 }
-                // A higher one has come in the meantime; the next look takes it into account.
+                // A higher term arrived in the meantime. The next refresh takes it into account.
                 Some(durable) => durable,
                 None => highest,
             },
@@ -652,7 +645,7 @@ impl Membership {
     fn view(
         &self,
         observations: BTreeMap<NodeId, PeerObservation>,
-        forming: Forming,
+        seed_status: Forming,
         facts: &Facts,
         highest: Term,
     ) -> View {
@@ -662,7 +655,7 @@ impl Membership {
             observation.into_member(is_counted)
         };
         let mut members: Vec<_> = observations.into_iter().map(member).collect();
-        let own = Member {
+        let local_member = Member {
             report: Arc::clone(&facts.report),
             liveness: Liveness::Live,
             last_seen_ms: self.started_at_ms,
@@ -671,13 +664,13 @@ impl Membership {
             lost: facts.lost.clone(),
             is_counted: !removed.contains(&self.me),
         };
-        members.push(own);
+        members.push(local_member);
         members.sort_by(|a, b| a.report.id.cmp(&b.report.id));
         let leadership = Standing::of(self.leadership.role(), &self.me, highest);
         View {
             members,
-            unmet_seeds: forming.unmet_seeds,
-            seeds_short: forming.seeds_short,
+            unmet_seeds: seed_status.unmet_seeds,
+            seeds_short: seed_status.seeds_short,
             leadership,
         }
     }

@@ -1,3 +1,5 @@
+//! Tests of admission, term plausibility and succession in [`Membership`].
+//!
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hafleet_model::{Document, Revision, Stamp};
@@ -19,7 +21,7 @@ fn address(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 7400))
 }
 
-/// The node `me`, with what a disk has.
+/// Starts the node `me` on the store in `directory`.
 fn start(directory: &TempDir) -> (Membership, Arc<Documents>) {
     start_by(directory, Clock::of_machine())
 }
@@ -34,16 +36,16 @@ fn start_by(directory: &TempDir, clock: Clock) -> (Membership, Arc<Documents>) {
         retention: MEMBER_RETENTION,
         removed: |_: &Document| None,
     };
-    let own = OwnReport::new(blank_report(id("me"), 1, address(1)), Arc::default());
-    let membership = Membership::new(config, store, Arc::clone(&documents), own, clock);
+    let local_report = OwnReport::new(blank_report(id("me"), 1, address(1)), Arc::default());
+    let membership = Membership::new(config, store, Arc::clone(&documents), local_report, clock);
     (membership.unwrap(), documents)
 }
 
-/// What there is to see where two seeds of three are gone, and `others` are alive.
-fn around(others: &[Facts]) -> Surroundings {
-    let mut heard = GossipState::default();
-    for facts in others {
-        heard.add(GossipNode {
+/// Returns inputs in which two of three seeds are down and `peers` are alive.
+fn around(peers: &[Facts]) -> Surroundings {
+    let mut gossip_state = GossipState::default();
+    for facts in peers {
+        gossip_state.add(GossipNode {
             facts: Arc::new(facts.clone()),
             is_alive: true,
             is_beating: true,
@@ -52,7 +54,7 @@ fn around(others: &[Facts]) -> Surroundings {
     }
     let seeds = [2, 101, 102].map(|last| (last.to_string(), vec![address(last)]));
     Surroundings {
-        heard,
+        heard: gossip_state,
         own_addresses: HashSet::from([address(1)]),
         seeds: ResolvedSeeds::new(seeds),
         ..Surroundings::default()
@@ -73,48 +75,48 @@ fn says(name: &str, last: u8, claim: Option<Term>) -> Facts {
 }
 
 #[test]
-fn a_new_node_leaves_leading_to_others_until_a_leader_has_counted_it() {
+fn new_node_is_ineligible_until_admitted() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, _) = start(&directory);
     let mut leader = says("a", 2, Some(Term(3)));
-    let looked = membership.look(&around(std::slice::from_ref(&leader)));
-    assert!(looked.facts.report.is_new);
-    assert_eq!(looked.facts.report.unfit.as_deref(), Some(NEW));
-    assert!(!looked.view.has_majority(), "two seeds are missing");
+    let update = membership.look(&around(std::slice::from_ref(&leader)));
+    assert!(update.facts.report.is_new);
+    assert_eq!(update.facts.report.unfit.as_deref(), Some(NEW));
+    assert!(!update.view.has_majority(), "two seeds are missing");
     leader.counted.insert(id("me"));
-    let looked = membership.look(&around(std::slice::from_ref(&leader)));
-    assert!(!looked.facts.report.is_new);
-    assert_eq!(looked.facts.report.unfit, None);
-    assert!(looked.view.has_majority() && looked.view.unmet_seeds.is_empty());
-    // Where others are new as well, somebody has to lead.
-    let another = tempfile::tempdir().unwrap();
-    let (mut first, _) = start(&another);
+    let update = membership.look(&around(std::slice::from_ref(&leader)));
+    assert!(!update.facts.report.is_new);
+    assert_eq!(update.facts.report.unfit, None);
+    assert!(update.view.has_majority() && update.view.unmet_seeds.is_empty());
+    // If all nodes are new, one of them must lead.
+    let other_directory = tempfile::tempdir().unwrap();
+    let (mut first, _) = start(&other_directory);
     let mut also_new = says("a", 2, None);
     Arc::make_mut(&mut also_new.report).is_new = true;
-    let looked = first.look(&around(&[also_new]));
-    assert_eq!(looked.facts.report.unfit, None);
+    let update = first.look(&around(&[also_new]));
+    assert_eq!(update.facts.report.unfit, None);
 }
 
 #[test]
-fn what_one_node_says_of_a_far_term_is_not_believed_and_what_most_say_is() {
+fn implausible_term_is_accepted_only_from_a_majority() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
     let honest = |name, last| says(name, last, Some(Term(5)));
     let mut liar = says("c", 4, Some(FAR));
-    let stamp = Stamp {
+    let revision_id = Stamp {
         revision: Revision::new(FAR, 1),
         digest: hafleet_model::Digest::of(b"x"),
     };
-    Arc::make_mut(&mut liar.report).held = [(DocumentKind::Spec, stamp)].into();
-    let seen = around(&[honest("a", 2), honest("b", 3), liar]);
-    let looked = membership.look(&seen);
+    Arc::make_mut(&mut liar.report).held = [(DocumentKind::Spec, revision_id)].into();
+    let inputs = around(&[honest("a", 2), honest("b", 3), liar]);
+    let update = membership.look(&inputs);
     assert_eq!(documents.highest_term().unwrap(), Term(5));
-    let liar = looked.view.member(&id("c")).unwrap();
+    let liar = update.view.member(&id("c")).unwrap();
     assert_eq!((liar.report.claim, liar.report.held.len()), (None, 0));
 
     let claims = [("a", 2), ("b", 3)].map(|(name, last)| says(name, last, Some(FAR)));
-    let another = tempfile::tempdir().unwrap();
-    let (mut joining, documents) = start(&another);
+    let other_directory = tempfile::tempdir().unwrap();
+    let (mut joining, documents) = start(&other_directory);
     joining.look(&around(&claims));
     assert_eq!(
         documents.highest_term().unwrap(),
@@ -124,88 +126,88 @@ fn what_one_node_says_of_a_far_term_is_not_believed_and_what_most_say_is() {
 }
 
 #[test]
-fn a_node_whose_own_term_cannot_be_leads_no_more_and_says_so() {
+fn node_with_an_implausible_term_reports_itself_ineligible() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
     documents.raise_term(FAR).unwrap();
-    let others = [("a", 2), ("b", 3)].map(|(name, last)| says(name, last, Some(Term(5))));
-    let looked = membership.look(&around(&others));
-    assert_eq!(looked.facts.report.unfit.as_deref(), Some(APART));
-    assert_eq!(looked.view.leadership.leader, Some(id("a")));
+    let peers = [("a", 2), ("b", 3)].map(|(name, last)| says(name, last, Some(Term(5))));
+    let update = membership.look(&around(&peers));
+    assert_eq!(update.facts.report.unfit.as_deref(), Some(APART));
+    assert_eq!(update.view.leadership.leader, Some(id("a")));
 }
 
-/// The node `me`, which has followed `a` for a while, and a clock that stands still unless it is moved, in milliseconds. Then its
-/// connection to `a` is `link`, and no heartbeat comes unless `a` is `beating`.
+/// Returns a node that has followed `a`, and whose link to `a` is now in the state `link`. The returned counter sets
+/// the clock, in milliseconds.
 fn cut_off(
     directory: &TempDir,
     link: impl Fn(Instant) -> LinkState,
-    is_beating: bool,
+    has_recent_heartbeat: bool,
 ) -> (Membership, Arc<Documents>, Surroundings, Arc<AtomicU64>) {
-    let (begun, passed) = (Instant::now(), Arc::new(AtomicU64::new(0)));
-    let since = Arc::clone(&passed);
-    let now = move || begun + Duration::from_millis(since.load(Ordering::Relaxed));
+    let (start_time, elapsed_ms) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+    let clock_ms = Arc::clone(&elapsed_ms);
+    let now = move || start_time + Duration::from_millis(clock_ms.load(Ordering::Relaxed));
     let (mut membership, documents) = start_by(directory, Clock::new(now, || 0));
     let mut leader = says("a", 2, Some(Term(3)));
     leader.counted.insert(id("me"));
-    let mut seen = around(std::slice::from_ref(&leader));
-    membership.look(&seen);
-    passed.store(900, Ordering::Relaxed);
-    let role = membership.look(&seen).view.leadership.role;
+    let mut inputs = around(std::slice::from_ref(&leader));
+    membership.look(&inputs);
+    elapsed_ms.store(900, Ordering::Relaxed);
+    let role = membership.look(&inputs).view.leadership.role;
     assert_eq!(role, Role::Follower(id("a"), Term(3)));
-    seen.heard = GossipState::default();
-    seen.heard.add(GossipNode {
+    inputs.heard = GossipState::default();
+    inputs.heard.add(GossipNode {
         facts: Arc::new(leader),
         is_alive: true,
-        is_beating,
+        is_beating: has_recent_heartbeat,
         is_fading: false,
     });
-    let link = LinkStatus::new(link(begun + Duration::from_millis(900)), None);
-    seen.links.insert(address(2), link);
-    (membership, documents, seen, passed)
+    let link = LinkStatus::new(link(start_time + Duration::from_millis(900)), None);
+    inputs.links.insert(address(2), link);
+    (membership, documents, inputs, elapsed_ms)
 }
 
 #[test]
-fn a_leader_that_refuses_this_node_alone_is_followed_on() {
+fn leader_is_kept_if_only_this_node_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |since| LinkState::Refused { since };
-    let (mut membership, _, seen, passed) = cut_off(&directory, refused, true);
-    let heard = || Outcome::Heard(id("a"));
-    assert!(membership.look(&seen).is_to_ask);
-    assert!(!membership.succession_ended(heard()).is_zero());
-    // Others may not have noticed yet that it is gone.
+    let (mut membership, _, inputs, elapsed_ms) = cut_off(&directory, refused, true);
+    let reachable = || Outcome::Heard(id("a"));
+    assert!(membership.look(&inputs).is_to_ask);
+    assert!(!membership.succession_ended(reachable()).is_zero());
+    // The peer may not have noticed the leader's exit yet.
     assert_eq!(membership.leader_heard().unwrap(), None);
-    passed.store(1_300, Ordering::Relaxed);
-    assert!(membership.look(&seen).is_to_ask);
-    membership.succession_ended(heard());
-    let looked = membership.look(&seen);
+    elapsed_ms.store(1_300, Ordering::Relaxed);
+    assert!(membership.look(&inputs).is_to_ask);
+    membership.succession_ended(reachable());
+    let update = membership.look(&inputs);
     assert_eq!(
-        looked.view.leadership.role,
+        update.view.leadership.role,
         Role::Follower(id("a"), Term(3))
     );
-    assert!(!looked.is_to_ask);
+    assert!(!update.is_to_ask);
 }
 
 #[test]
-fn who_is_elected_claims_that_term_and_counts_on_the_leader_no_more() {
+fn elected_node_claims_the_term_and_marks_the_old_leader_dead() {
     let directory = tempfile::tempdir().unwrap();
     let broken = |since| LinkState::Unreachable {
         since,
         reason: "no answer".to_owned(),
         refused_by: None,
     };
-    let (mut membership, documents, seen, _) = cut_off(&directory, broken, false);
-    let looked = membership.look(&seen);
-    assert!(looked.is_to_ask);
-    assert!(looked.view.member(&id("a")).unwrap().liveness.is_live());
+    let (mut membership, documents, inputs, _) = cut_off(&directory, broken, false);
+    let update = membership.look(&inputs);
+    assert!(update.is_to_ask);
+    assert!(update.view.member(&id("a")).unwrap().liveness.is_live());
     documents.raise_term(Term(4)).unwrap();
     assert!(
         membership
             .succession_ended(Outcome::Elected(Term(4)))
             .is_zero()
     );
-    let looked = membership.look(&seen);
-    assert_eq!(looked.view.leadership.role, Role::Leader(Term(4)));
-    assert_eq!(looked.facts.report.claim, Some(Term(4)));
-    assert!(!looked.view.member(&id("a")).unwrap().liveness.is_live());
+    let update = membership.look(&inputs);
+    assert_eq!(update.view.leadership.role, Role::Leader(Term(4)));
+    assert_eq!(update.facts.report.claim, Some(Term(4)));
+    assert!(!update.view.member(&id("a")).unwrap().liveness.is_live());
     assert_eq!(membership.leader_heard().unwrap(), Some(id("me")));
 }

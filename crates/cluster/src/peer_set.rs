@@ -1,85 +1,81 @@
-//! The peers to which a node keeps connections.
+//! Selects the peers to which a node keeps connections.
 //!
-//! In a fleet of up to [`FULL_MESH`] nodes each node is connected to each. In a larger one that would be too many: their
-//! tests for life alone would keep every node busy. There a node is connected to
+//! Fleets of up to [`MAX_FULL_MESH_NODES`] nodes use a full mesh. In a larger fleet, the keepalives alone would keep
+//! every node busy, so a node connects only to:
 //!
-//! - its neighbours: about [`DEGREE`] nodes, drawn by lot over pairs of addresses, so that both ends of a pair draw the
-//!   same, that a node more or less changes few of them, and that gossip still reaches everyone in a few rounds;
-//! - the hubs: whoever leads, and the first in the order in which nodes claim to. They are connected to everyone, so a
-//!   leader reaches everyone with a write, everyone sees at once when the leader's process dies, and a new leader's claim
-//!   reaches everyone at once;
-//! - for some time, whoever a hub says is gone, to see for itself.
+//! - Its neighbours: about [`DEGREE`] nodes, chosen by hashing pairs of addresses. Both ends of a pair agree, a
+//!   membership change affects few pairs, and gossip still reaches every node in a few rounds.
+//! - The hubs: the leader and the first nodes in the election order. Hubs connect to every node, so that writes, the
+//!   leader's exit and a new leader's claim reach all nodes immediately.
+//! - Temporarily, any node that a hub advertises as gone, in order to verify that.
 //!
-//! Pure: values in, values out.
+//! This module performs no I/O.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
 use hafleet_model::NodeId;
 
-/// Up to how many nodes everyone is connected to everyone.
 pub(crate) const FULL_MESH: usize = 32;
-/// How many neighbours a node of a larger fleet has at most, on average; and half as many at least.
+/// The upper bound on a node's average number of neighbours in a large fleet. The lower bound is half of this.
 const DEGREE: u64 = 16;
-/// In a fleet of more nodes than this, gossip opens fewer exchanges, in proportion.
+/// The fleet size above which each node opens proportionally fewer gossip exchanges.
 const FULL_GOSSIP: usize = 200;
-/// How many nodes are hubs, the leader included where it is one of the first.
+/// The number of hubs chosen by election order. The leader is a hub too, whether or not it is among them.
 const HUBS: usize = 3;
 
-/// One node that may be connected to.
+/// A member, as far as it affects the topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) id: NodeId,
     pub(crate) address: SocketAddr,
-    /// Whether it is live, and could lead.
+    /// Whether the node is live and eligible to lead.
     pub(crate) is_able: bool,
 }
 
-/// Whom a node is connected to.
+/// The peers to which a node connects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum PeerSet {
-    /// Everyone.
+    /// Every member: the fleet is a full mesh, or this node is a hub.
     #[default]
     All,
-    /// These alone.
     Some {
-        /// With whom it gossips.
+        /// The peers with which this node gossips.
         neighbours: HashSet<SocketAddr>,
-        /// Those that are connected to everyone.
+        /// The peers that connect to every node.
         hubs: HashSet<SocketAddr>,
     },
 }
 
 impl PeerSet {
-    /// The peers of the node `own`, where `others` are all that it knows, live or not.
-    pub(crate) fn of(own: &Known, others: &[Known], leader: Option<&NodeId>) -> Self {
-        if others.len() < FULL_MESH {
+    /// Selects the peers of `local`. `peers` holds all other known members, whether live or not.
+    pub(crate) fn of(local: &Known, peers: &[Known], leader: Option<&NodeId>) -> Self {
+        if peers.len() < FULL_MESH {
             return Self::All;
         }
-        let able = others.iter().chain([own]).filter(|known| known.is_able);
-        let order: BTreeSet<&NodeId> = able.map(|known| &known.id).collect();
+        let eligible = peers.iter().chain([local]).filter(|node| node.is_able);
+        let order: BTreeSet<&NodeId> = eligible.map(|node| &node.id).collect();
         let first = order.into_iter().take(HUBS);
         let hubs: HashSet<&NodeId> = first.chain(leader).collect();
-        if hubs.contains(&own.id) {
+        if hubs.contains(&local.id) {
             return Self::All;
         }
-        let odds = odds(others.len() + 1);
-        let is_neighbour = |address: &SocketAddr| lot(own.address, *address) < odds;
+        let threshold = odds(peers.len() + 1);
+        let is_neighbour = |address: &SocketAddr| lot(local.address, *address) < threshold;
         Self::Some {
-            neighbours: others
+            neighbours: peers
                 .iter()
-                .map(|known| known.address)
+                .map(|node| node.address)
                 .filter(is_neighbour)
                 .collect(),
-            hubs: others
+            hubs: peers
                 .iter()
-                .filter(|known| hubs.contains(&known.id))
-                .map(|known| known.address)
+                .filter(|node| hubs.contains(&node.id))
+                .map(|node| node.address)
                 .collect(),
         }
     }
 
-    /// Whether it takes part in connections to `address`.
     pub(crate) fn has(&self, address: SocketAddr) -> bool {
         match self {
             Self::All => true,
@@ -89,31 +85,32 @@ impl PeerSet {
         }
     }
 
-    /// Whether everyone is in it.
     pub(crate) fn is_all(&self) -> bool {
         *self == Self::All
     }
 }
 
-/// The share of gossip's exchanges that a node opens in a fleet of `nodes`: what all of them together carry grows with the
-/// square of the fleet, and what each of them carries stays the same from [`FULL_GOSSIP`] on.
+/// Returns the fraction of gossip exchanges that a node opens in a fleet of `nodes`.
+///
+/// Total gossip traffic would grow quadratically. Sampling keeps each node's traffic constant above
+/// [`MAX_FULL_GOSSIP_NODES`].
 pub(crate) fn share_of_gossip(nodes: usize) -> f64 {
     let nodes = u32::try_from(nodes.max(FULL_GOSSIP)).unwrap_or(u32::MAX);
     let full = u32::try_from(FULL_GOSSIP).unwrap_or(u32::MAX);
     f64::from(full) / f64::from(nodes)
 }
 
-/// Below which lot a pair is connected: in steps of powers of two, so that nodes that count a few nodes more or fewer
-/// nearly always agree.
+/// Returns the hash below which a pair is connected. It changes only at powers of two, so nodes with slightly different
+/// member counts nearly always agree.
 fn odds(nodes: usize) -> u64 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     let step = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);
     (u64::MAX / step).saturating_mul(DEGREE)
 }
 
-/// A pair's lot, the same at both ends and in every version of this program.
-fn lot(one: SocketAddr, other: SocketAddr) -> u64 {
-    let (low, high) = (one.min(other), one.max(other));
+/// Hashes a pair of addresses. The result must be the same at both ends and in every release.
+fn lot(a: SocketAddr, b: SocketAddr) -> u64 {
+    let (low, high) = (a.min(b), a.max(b));
     stir(stir(number(low)) ^ number(high))
 }
 
@@ -128,7 +125,7 @@ fn number(address: SocketAddr) -> u64 {
     stir(ip) ^ u64::from(address.port())
 }
 
-/// Spreads a number over all others (the finalizer of SplitMix64: Steele, Lea and Flood, 2014, section 3).
+/// Mixes the bits of `number` with the SplitMix64 finalizer (Steele, Lea and Flood, 2014, section 3).
 fn stir(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -152,17 +149,17 @@ mod tests {
             .collect()
     }
 
-    fn peers(fleet: &[Known], of: usize, leader: usize) -> PeerSet {
-        let others: Vec<_> = fleet
+    fn peers(fleet: &[Known], index: usize, leader: usize) -> PeerSet {
+        let other_nodes: Vec<_> = fleet
             .iter()
-            .filter(|known| known.id != fleet[of].id)
+            .filter(|node| node.id != fleet[index].id)
             .cloned()
             .collect();
-        PeerSet::of(&fleet[of], &others, Some(&fleet[leader].id))
+        PeerSet::of(&fleet[index], &other_nodes, Some(&fleet[leader].id))
     }
 
     #[test]
-    fn a_small_fleet_is_a_full_mesh() {
+    fn small_fleet_is_a_full_mesh() {
         let small = fleet(FULL_MESH);
         assert!((0..FULL_MESH).all(|of| peers(&small, of, 0).is_all()));
         let large = fleet(FULL_MESH + 1);
@@ -170,37 +167,37 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_agree_and_neighbours_alone_reach_everyone() {
+    fn links_are_symmetric_and_neighbours_reach_all_nodes() {
         for size in [33, 50, 200] {
             let fleet = fleet(size);
-            let circles: Vec<_> = (0..size).map(|of| peers(&fleet, of, 20)).collect();
+            let peer_sets: Vec<_> = (0..size).map(|index| peers(&fleet, index, 20)).collect();
             let mut links = 0;
-            for (one, peers) in circles.iter().enumerate() {
-                for (other, known) in fleet.iter().enumerate() {
-                    let is_linked = peers.has(known.address);
-                    assert_eq!(is_linked, circles[other].has(fleet[one].address));
-                    links += usize::from(is_linked && one != other);
+            for (from, peers) in peer_sets.iter().enumerate() {
+                for (to, node) in fleet.iter().enumerate() {
+                    let is_linked = peers.has(node.address);
+                    assert_eq!(is_linked, peer_sets[to].has(fleet[from].address));
+                    links += usize::from(is_linked && from != to);
                 }
             }
             assert!(links / size < 40, "{size}: {links}");
-            // By neighbours alone, without the hubs.
+            // Traverse the neighbour links only, without the hubs.
             let mut reached = HashSet::from([30]);
             for _ in 0..6 {
-                let further = reached.iter().flat_map(|one: &usize| match &circles[*one] {
+                let next_hop = reached.iter().flat_map(|from: &usize| match &peer_sets[*from] {
                     PeerSet::All => Vec::new(),
                     PeerSet::Some { neighbours, .. } => (0..size)
-                        .filter(|other| neighbours.contains(&fleet[*other].address))
+                        .filter(|to| neighbours.contains(&fleet[*to].address))
                         .collect(),
                 });
-                let further: Vec<_> = further.collect();
-                reached.extend(further);
+                let next_hop: Vec<_> = next_hop.collect();
+                reached.extend(next_hop);
             }
             assert_eq!(reached.len(), size);
         }
     }
 
     #[test]
-    fn the_leader_and_the_first_in_line_are_connected_to_everyone() {
+    fn hubs_connect_to_all_nodes() {
         let mut fleet = fleet(200);
         fleet[1].is_able = false;
         for hub in [0, 2, 3, 77] {
@@ -211,11 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn one_node_more_changes_few_connections() {
+    fn adding_a_node_keeps_existing_links() {
         let (before, after) = (fleet(200), fleet(201));
-        let addresses: Vec<_> = before.iter().map(|known| known.address).collect();
-        let changed = (4..200).filter(|of| {
-            let (before, after) = (peers(&before, *of, 0), peers(&after, *of, 0));
+        let addresses: Vec<_> = before.iter().map(|node| node.address).collect();
+        let changed = (4..200).filter(|index| {
+            let (before, after) = (peers(&before, *index, 0), peers(&after, *index, 0));
             addresses
                 .iter()
                 .any(|address| before.has(*address) != after.has(*address))

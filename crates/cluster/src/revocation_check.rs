@@ -1,8 +1,8 @@
-//! The check of a node that starts: it learns which nodes the fleet has revoked, before it takes any document from others.
+//! The startup check that makes a node fetch the revocation lists before it accepts any document from peers.
 //!
-//! Whoever was thrown out is refused by all who know it. A new node does not, nor one that was down meanwhile, and whatever
-//! such a node hands it would be the newest that there is, which everybody fetches. So it asks those that it meets for the
-//! list of revoked certificates first. What the list looks like is the agent's business; here is when it counts as known.
+//! Nodes that know of a revocation reject the revoked node. A new node, or one that was down at the time, does not
+//! know. It could accept a revision from the revoked node, which the whole fleet would then fetch as the newest. The
+//! agent handles the lists themselves; this module decides when the check is complete.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,18 +12,18 @@ use tokio::sync::watch;
 
 use crate::view::{LinkState, Member, View};
 
-/// How long nodes are waited for that did not answer yet, once one has. A fleet that forms without one of its seeds has to go
-/// on, and so has a node that joins what is left of a fleet.
+/// How long to wait for the remaining peers after the first response. The wait is bounded because a fleet may form
+/// without one of its seeds, and a node may join a partly failed fleet.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Whether this node may take documents from others.
+/// A gate that controls whether this node accepts documents from peers.
 #[derive(Debug)]
 pub struct StartupRevocationCheck {
     is_over: watch::Sender<bool>,
 }
 
 impl Default for StartupRevocationCheck {
-    /// It may.
+    /// Returns an open gate.
     fn default() -> Self {
         Self {
             is_over: watch::Sender::new(true),
@@ -32,50 +32,51 @@ impl Default for StartupRevocationCheck {
 }
 
 impl StartupRevocationCheck {
-    /// It may not, until [`StartupRevocationCheck::finish`].
+    /// Closes the gate until [`StartupRevocationCheck::finish`] is called.
     pub fn begin(&self) {
         self.is_over.send_replace(false);
     }
 
-    /// This node knows whom the fleet has thrown out.
+    /// Opens the gate, once this node has the revocation lists.
     pub fn finish(&self) {
         self.is_over.send_replace(true);
     }
 
-    /// Whether it may.
     pub fn is_over(&self) -> bool {
         *self.is_over.borrow()
     }
 
-    /// Waits until it may.
+    /// Waits until the gate is open.
     pub async fn over(&self) {
-        // The sender is here, so this ends only when it does.
-        let _ = self.is_over.subscribe().wait_for(|is_over| *is_over).await;
+        // `self` owns the sender, so the channel cannot close during the wait.
+        let _ = self.is_over.subscribe().wait_for(|is_finished| *is_finished).await;
     }
 }
 
-/// Whom a node that has just started has asked for the list of revoked certificates, and whether it has asked enough.
+/// Tracks which peers have sent their revocation lists to a starting node.
 ///
-/// One that answers is not enough while others are on their way: it may be the one that was thrown out.
+/// One response is not enough while others are pending, because it may come from the revoked node.
 #[derive(Debug, Clone)]
 pub struct Inquiry {
-    /// Who was asked in vain is asked again.
+    /// The peers that have responded. A peer whose request failed is queried again.
     answered: BTreeSet<NodeId>,
-    /// Since when nobody need be waited for but those who are there.
+    /// The time at which [`RESPONSE_TIMEOUT`] started to run.
     since: Option<Instant>,
 }
 
 impl Inquiry {
-    /// Begins at `now`. A node that `can_do_without` answers does so if there are none soon: one that has documents of the
-    /// fleet, or a list that came with its identity.
-    pub fn new(can_do_without: bool, now: Instant) -> Self {
+    /// Starts the query at `now`.
+    ///
+    /// With `may_time_out`, the check finishes after the timeout even if no peer responds. This suits a node that
+    /// already has the fleet's documents, or received a list with its certificate.
+    pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
             answered: BTreeSet::new(),
-            since: can_do_without.then_some(now),
+            since: may_time_out.then_some(now),
         }
     }
 
-    /// The nodes to ask, of those that are connected.
+    /// Returns the connected peers that have not responded yet.
     pub fn to_ask(&self, view: &View) -> Vec<NodeId> {
         let peers = view.live_peers();
         let connected = peers.filter(|peer| peer.link == Some(LinkState::Connected));
@@ -85,21 +86,21 @@ impl Inquiry {
             .collect()
     }
 
-    /// `node` has answered at `now`, and what it has was taken.
+    /// Records that the lists from `node` have been received and applied.
     pub fn answered(&mut self, node: NodeId, now: Instant) {
         self.answered.insert(node);
         self.since.get_or_insert(now);
     }
 
-    /// For how long it has to go on at `now`, unless somebody answers earlier; none when nobody has answered.
+    /// Returns the maximum remaining wait, or `None` if the check cannot finish until some peer responds.
     pub fn left(&self, view: &View, now: Instant) -> Option<Duration> {
-        // Whoever is not connected yet may be about to be, also who is only remembered from before this node started.
+        // A peer that is not connected yet may connect soon, even if it is only known from the store.
         let is_awaited = |peer: &Member| {
-            let cannot_answer = matches!(
+            let is_unreachable = matches!(
                 peer.link,
                 Some(LinkState::Refused { .. } | LinkState::Unreachable { .. })
             );
-            !cannot_answer && !self.answered.contains(&peer.report.id)
+            !is_unreachable && !self.answered.contains(&peer.report.id)
         };
         let is_complete = view.unmet_seeds.is_empty() && !view.others().any(is_awaited);
         if is_complete && !self.answered.is_empty() {

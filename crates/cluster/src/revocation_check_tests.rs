@@ -1,3 +1,5 @@
+//! Tests of when the startup revocation check is complete.
+//!
 use std::collections::BTreeMap;
 
 use super::*;
@@ -11,8 +13,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// What a new node sees that is connected to `peers`.
-fn view(peers: &[&str], unmet_seeds: &[&str]) -> View {
+/// Returns the view of a new node that is connected to `peers`.
+fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
     let member = |name: &&str| Member {
         report: blank_report(id(name), 1, "192.0.2.1:7400".parse().unwrap()).into(),
         liveness: Liveness::Live,
@@ -25,60 +27,60 @@ fn view(peers: &[&str], unmet_seeds: &[&str]) -> View {
     let settling = Role::Settling { reason: "a test" };
     View {
         members: [&["new"], peers].concat().iter().map(member).collect(),
-        unmet_seeds: unmet_seeds.iter().map(ToString::to_string).collect(),
+        unmet_seeds: unreached_seeds.iter().map(ToString::to_string).collect(),
         seeds_short: None,
         leadership: Standing::of(&settling, &id("new"), hafleet_model::Term(0)),
     }
 }
 
 #[test]
-fn all_who_are_there_are_asked_and_then_it_is_over_at_once() {
+fn check_finishes_once_all_peers_have_responded() {
     let now = Instant::now();
-    let mut inquiry = Inquiry::new(false, now);
-    assert_eq!(inquiry.left(&view(&[], &[]), now), None, "no peer to query");
-    let all = view(&["a", "b"], &[]);
-    assert_eq!(inquiry.to_ask(&all), [id("a"), id("b")]);
-    inquiry.answered(id("a"), now);
-    assert_eq!(inquiry.to_ask(&all), [id("b")]);
-    assert_eq!(inquiry.left(&all, now), Some(PATIENCE));
-    inquiry.answered(id("b"), now);
-    assert_eq!(inquiry.left(&all, now), Some(Duration::ZERO));
+    let mut query = Inquiry::new(false, now);
+    assert_eq!(query.left(&view(&[], &[]), now), None, "no peer to query");
+    let connected = view(&["a", "b"], &[]);
+    assert_eq!(query.to_ask(&connected), [id("a"), id("b")]);
+    query.answered(id("a"), now);
+    assert_eq!(query.to_ask(&connected), [id("b")]);
+    assert_eq!(query.left(&connected, now), Some(PATIENCE));
+    query.answered(id("b"), now);
+    assert_eq!(query.left(&connected, now), Some(Duration::ZERO));
 }
 
 #[test]
-fn who_is_heard_of_and_not_connected_yet_is_waited_for() {
+fn check_waits_for_peers_that_are_still_connecting() {
     let now = Instant::now();
-    let mut inquiry = Inquiry::new(false, now);
-    let mut both = view(&["a", "b"], &[]);
-    inquiry.answered(id("a"), now);
+    let mut query = Inquiry::new(false, now);
+    let mut two_peers = view(&["a", "b"], &[]);
+    query.answered(id("a"), now);
     for link in [None, Some(LinkState::Connecting)] {
-        both.members[2].link = link;
-        both.members[2].liveness = Liveness::Dead {
+        two_peers.members[2].link = link;
+        two_peers.members[2].liveness = Liveness::Dead {
             reason: "not seen since this agent started".to_owned(),
         };
-        assert!(inquiry.to_ask(&both).is_empty());
-        assert_eq!(inquiry.left(&both, now), Some(PATIENCE));
+        assert!(query.to_ask(&two_peers).is_empty());
+        assert_eq!(query.left(&two_peers, now), Some(PATIENCE));
     }
-    both.members[2].link = Some(LinkState::Refused { since: now });
-    assert_eq!(inquiry.left(&both, now), Some(Duration::ZERO));
+    two_peers.members[2].link = Some(LinkState::Refused { since: now });
+    assert_eq!(query.left(&two_peers, now), Some(Duration::ZERO));
 }
 
 #[test]
-fn seeds_that_do_not_come_are_waited_for_only_so_long() {
+fn wait_for_unreached_seeds_is_bounded() {
     let now = Instant::now();
-    let mut inquiry = Inquiry::new(false, now);
-    let some = view(&["a"], &["seed:7400"]);
-    assert_eq!(inquiry.left(&some, now + 60 * SECOND), None);
-    inquiry.answered(id("a"), now);
-    assert_eq!(inquiry.left(&some, now + SECOND), Some(PATIENCE - SECOND));
-    assert_eq!(inquiry.left(&some, now + PATIENCE), Some(Duration::ZERO));
+    let mut query = Inquiry::new(false, now);
+    let partial = view(&["a"], &["seed:7400"]);
+    assert_eq!(query.left(&partial, now + 60 * SECOND), None);
+    query.answered(id("a"), now);
+    assert_eq!(query.left(&partial, now + SECOND), Some(PATIENCE - SECOND));
+    assert_eq!(query.left(&partial, now + PATIENCE), Some(Duration::ZERO));
 }
 
 #[test]
-fn a_list_that_came_with_the_identity_does_if_nobody_answers() {
+fn existing_list_suffices_if_no_peer_responds() {
     let now = Instant::now();
-    let inquiry = Inquiry::new(true, now);
+    let query = Inquiry::new(true, now);
     let alone = view(&[], &["seed:7400"]);
-    assert_eq!(inquiry.left(&alone, now), Some(PATIENCE));
-    assert_eq!(inquiry.left(&alone, now + PATIENCE), Some(Duration::ZERO));
+    assert_eq!(query.left(&alone, now), Some(PATIENCE));
+    assert_eq!(query.left(&alone, now + PATIENCE), Some(Duration::ZERO));
 }

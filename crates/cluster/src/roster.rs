@@ -1,4 +1,4 @@
-//! Who belongs to the fleet: gossip's nodes and the remembered ones, one entry each.
+//! The fleet's member list, which merges the nodes in gossip with those in the store.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -17,73 +17,72 @@ use crate::storage::Storage;
 use crate::store::{KnownMember, StoreError};
 use crate::view::{LinkState, PeerObservation};
 
-/// How often the time at which a live node was seen is written down.
+/// How often a live member's last-seen time is persisted.
 const REFRESH: Duration = Duration::from_secs(600);
 
-/// What gossip knows at one moment.
+/// A snapshot of the peers in gossip.
 #[derive(Debug, Default)]
 pub struct GossipState {
     /// The newest generation of each node.
     nodes: BTreeMap<NodeId, GossipNode>,
 }
 
-/// What gossip knows of one run of a node.
+/// The gossip state of one generation of a node.
 #[derive(Debug, Clone)]
 pub struct GossipNode {
-    /// What it says of itself.
     pub facts: Arc<Facts>,
-    /// Gossip's failure detector takes it for alive.
+    /// Whether the failure detector considers the node alive.
     pub is_alive: bool,
-    /// A heartbeat of it has come within the last two intervals and a half.
+    /// Whether a heartbeat arrived within about the last two gossip intervals.
     pub is_beating: bool,
-    /// Gossip is about to forget it, and says no more of it to others.
+    /// Whether gossip has scheduled the node for deletion and no longer propagates its state.
     pub is_fading: bool,
 }
 
 impl GossipState {
-    /// Takes in a run of a node. Of several only the highest counts (invariant I5), unless it has been silent for so
-    /// long that gossip is about to forget it.
+    /// Adds a generation of a node. Only the highest generation counts (invariant I5), unless it has been silent for so
+    /// long that it is scheduled for deletion.
     pub fn add(&mut self, node: GossipNode) {
-        let other = self.nodes.get(&node.facts.report.id);
-        if other.is_none_or(|other| other.rank() < node.rank()) {
+        let existing = self.nodes.get(&node.facts.report.id);
+        if existing.is_none_or(|existing| existing.rank() < node.rank()) {
             self.nodes.insert(node.facts.report.id.clone(), node);
         }
     }
 }
 
 impl GossipState {
-    /// Who claims to lead in the highest term, of those alive that can.
+    /// Returns the live and eligible node that claims the highest term.
     pub(crate) fn leader(&self) -> Option<(&NodeId, Term)> {
         let alive = self.nodes.iter().filter(|(_, node)| node.is_alive);
-        let fit = alive.filter(|(_, node)| node.facts.report.unfit.is_none());
-        let claims = fit.filter_map(|(id, node)| Some((id, node.facts.report.claim?)));
+        let eligible = alive.filter(|(_, node)| node.facts.report.unfit.is_none());
+        let claims = eligible.filter_map(|(id, node)| Some((id, node.facts.report.claim?)));
         claims.max_by_key(|(_, term)| *term)
     }
 
-    /// Whether somebody alive says that it has counted `me` in a majority, as an established leader.
-    pub(crate) fn has_counted(&self, me: &NodeId) -> bool {
+    /// Returns whether a live leader advertises that it has admitted `local_id`.
+    pub(crate) fn has_counted(&self, local_id: &NodeId) -> bool {
         let mut alive = self.nodes.values().filter(|node| node.is_alive);
-        alive.any(|node| node.facts.counted.contains(me))
+        alive.any(|node| node.facts.counted.contains(local_id))
     }
 }
 
 impl GossipNode {
-    /// Of two runs of a node the higher counts.
+    /// Returns the key by which generations of one node are compared. The highest wins.
     fn rank(&self) -> (bool, u64) {
         (!self.is_fading, self.facts.report.generation)
     }
 }
 
-/// The members, remembered across restarts.
+/// The member list, which persists across restarts.
 #[derive(Debug)]
 pub(crate) struct Roster {
     storage: Arc<dyn Storage>,
     clock: Clock,
     retention: Duration,
-    /// How long a refusal outweighs gossip.
+    /// How long a refused connection takes precedence over gossip's liveness.
     refusal_weight: Duration,
     known: BTreeMap<NodeId, KnownMember>,
-    /// When each was last live, in milliseconds since 1970; more exact than what is written down.
+    /// The Unix time at which each member was last live. More precise than the persisted time.
     live_at_ms: BTreeMap<NodeId, i64>,
     is_established: bool,
 }
@@ -100,7 +99,7 @@ impl Roster {
             .into_iter()
             .map(|member| (member.report.id.clone(), member))
             .collect();
-        // When all others are about to be forgotten, what was known of the fleet says nothing of it now.
+        // If every member was last seen before the retention period, the stored list no longer describes the fleet.
         let now_ms = clock.now_ms();
         let is_outdated = !known.is_empty()
             && known
@@ -118,13 +117,13 @@ impl Roster {
         })
     }
 
-    /// Whether this node has been part of a majority of its fleet, seeds that it had not met counted in. From then on
-    /// the members that it remembers are the fleet, and a seed that is not among them is only a place to look.
+    /// Returns whether this node has been part of a quorum in which unreached seeds counted as members. After that, its
+    /// stored members define the fleet, and seeds serve only for discovery.
     pub(crate) fn is_established(&self) -> bool {
         self.is_established
     }
 
-    /// This node is part of a majority.
+    /// Persists that this node has been part of a quorum.
     pub(crate) fn establish(&mut self) -> Result<(), StoreError> {
         self.storage.establish()?;
         self.is_established = true;
@@ -132,11 +131,11 @@ impl Roster {
     }
 
     fn last_seen_ms(&self, id: &NodeId) -> Option<i64> {
-        let written = self.known.get(id).map(|member| member.last_seen_ms);
-        self.live_at_ms.get(id).copied().max(written)
+        let persisted = self.known.get(id).map(|member| member.last_seen_ms);
+        self.live_at_ms.get(id).copied().max(persisted)
     }
 
-    /// Where all members are.
+    /// Returns the addresses of all stored members.
     pub(crate) fn addresses(&self) -> HashSet<SocketAddr> {
         self.known
             .values()
@@ -144,20 +143,20 @@ impl Roster {
             .collect()
     }
 
-    /// Puts together what gossip, the links and memory know of each other node. Of those that the fleet has `removed`
-    /// only the live are seen.
+    /// Combines gossip, link state and stored members into one observation per peer. A `removed` node is included only
+    /// while it is live.
     pub(crate) fn sight(
         &self,
-        heard: &GossipState,
+        gossip_state: &GossipState,
         links: &HashMap<SocketAddr, LinkStatus>,
         removed: &BTreeSet<NodeId>,
         now: Instant,
     ) -> BTreeMap<NodeId, PeerObservation> {
-        let remembered = self
+        let stored = self
             .known
             .iter()
-            .filter(|(id, _)| !heard.nodes.contains_key(*id));
-        let remembered = remembered.map(move |(id, member)| {
+            .filter(|(id, _)| !gossip_state.nodes.contains_key(*id));
+        let stored = stored.map(move |(id, member)| {
             let link = link_to(id, links.get(&member.report.address), now);
             let observation = PeerObservation {
                 report: Arc::new(member.report.clone()),
@@ -173,14 +172,14 @@ impl Roster {
             };
             (id.clone(), observation)
         });
-        let current = heard
+        let current = gossip_state
             .nodes
             .iter()
             .map(|(id, node)| (id.clone(), self.sight_current(id, node, links, now)));
-        let is_seen = |(id, observation): &(NodeId, PeerObservation)| {
+        let is_included = |(id, observation): &(NodeId, PeerObservation)| {
             !removed.contains(id) || observation.liveness().is_live()
         };
-        remembered.chain(current).filter(is_seen).collect()
+        stored.chain(current).filter(is_included).collect()
     }
 
     fn sight_current(
@@ -211,7 +210,7 @@ impl Roster {
                 .map_or_else(|| self.clock.now_ms(), |member| member.last_seen_ms),
         };
         if observation.liveness().is_live() {
-            // Coarse, so that the view does not change with each moment that a live node is seen.
+            // A live node keeps the coarse persisted time, so that the view does not change on every refresh.
             return observation;
         }
         let last_seen_ms = self.last_seen_ms(id).unwrap_or(observation.last_seen_ms);
@@ -221,10 +220,10 @@ impl Roster {
         }
     }
 
-    /// Remembers who is seen. Writes only what changed in a way that matters after a restart.
+    /// Persists the live members, writing only changes that matter after a restart.
     ///
-    /// Time alone makes nobody forgotten: a node that forgot by itself would count fewer than the others do. Of those
-    /// that the fleet has `removed` it is remembered for a while where they were, in case they come back.
+    /// Members never expire by time alone, because a node that forgot one would compute a smaller quorum than its
+    /// peers. The address of a `removed` node is retained for a while, in case the node returns.
     pub(crate) fn remember(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -232,43 +231,43 @@ impl Roster {
     ) -> Result<(), StoreError> {
         let now_ms = self.clock.now_ms();
         let is_old = |last_seen_ms, limit| is_older(last_seen_ms, limit, now_ms);
-        let mut seen = Vec::new();
+        let mut updated = Vec::new();
         for (id, observation) in observations
             .iter()
             .filter(|(_, observation)| observation.liveness().is_live())
         {
             self.live_at_ms.insert(id.clone(), now_ms);
-            let is_written = self.known.get(id).is_some_and(|known| {
+            let is_persisted = self.known.get(id).is_some_and(|known| {
                 known.report.address == observation.report.address
                     && known.report.generation == observation.report.generation
                     && !is_old(known.last_seen_ms, REFRESH)
             });
-            if !is_written {
-                seen.push(KnownMember {
+            if !is_persisted {
+                updated.push(KnownMember {
                     report: NodeReport::clone(&observation.report),
                     last_seen_ms: now_ms,
                 });
             }
         }
-        let gone = self.known.iter().filter(|(id, known)| {
+        let expired = self.known.iter().filter(|(id, known)| {
             removed.contains(*id) && is_old(known.last_seen_ms, self.retention)
         });
-        let gone: Vec<_> = gone
+        let expired: Vec<_> = expired
             .into_iter()
             .map(|(id, _)| id.clone())
-            .filter(|id| !is_among(&seen, id))
+            .filter(|id| !is_among(&updated, id))
             .collect();
-        if seen.is_empty() && gone.is_empty() {
+        if updated.is_empty() && expired.is_empty() {
             return Ok(());
         }
-        let forgotten: Vec<_> = gone.iter().map(ToString::to_string).collect();
-        self.storage.remember_members(&seen, &forgotten)?;
+        let expired_ids: Vec<_> = expired.iter().map(ToString::to_string).collect();
+        self.storage.remember_members(&updated, &expired_ids)?;
         self.known.extend(
-            seen.into_iter()
+            updated.into_iter()
                 .map(|member| (member.report.id.clone(), member)),
         );
-        self.known.retain(|id, _| !gone.contains(id));
-        self.live_at_ms.retain(|id, _| !gone.contains(id));
+        self.known.retain(|id, _| !expired.contains(id));
+        self.live_at_ms.retain(|id, _| !expired.contains(id));
         Ok(())
     }
 }
@@ -281,7 +280,7 @@ fn is_among(members: &[KnownMember], id: &NodeId) -> bool {
     members.iter().any(|member| member.report.id == *id)
 }
 
-/// What the link to a node's address says of that node. Another node at its address is as good as no answer.
+/// Returns the state of the link to node `id`. If a different node responds at its address, `id` is unreachable.
 fn link_to(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<LinkState> {
     let status = status?;
     match (&status.state, &status.peer) {
@@ -294,7 +293,7 @@ fn link_to(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<Lin
     }
 }
 
-/// The highest term that anyone claims or has written in.
+/// Returns the highest term in any peer's claim or revisions.
 pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> Term {
     let claims = observations
         .values()
@@ -303,13 +302,15 @@ pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> 
         .values()
         .flat_map(|observation| observation.report.held.values());
     claims
-        .chain(held.map(|stamp| stamp.revision.term))
+        .chain(held.map(|revision_id| revision_id.revision.term))
         .max()
         .unwrap_or_default()
 }
 
-/// Which nodes the fleet has removed, as the newest overrides say. Reads each revision once. One that cannot be read changes nothing: a node that is taken for removed by mistake would
-/// make the majority smaller.
+/// The nodes that the fleet has removed, according to the newest overrides.
+///
+/// Each revision is parsed once. An unreadable revision changes nothing, because wrongly treating a node as removed
+/// would shrink the quorum.
 #[derive(Debug)]
 pub(crate) struct Removed {
     documents: Arc<Documents>,
@@ -319,19 +320,19 @@ pub(crate) struct Removed {
 }
 
 impl Removed {
-    pub(crate) fn new(documents: Arc<Documents>, read: ReadRemoved) -> Self {
+    pub(crate) fn new(documents: Arc<Documents>, parse: ReadRemoved) -> Self {
         Self {
             documents,
-            read,
+            read: parse,
             seen: None,
             nodes: BTreeSet::new(),
         }
     }
 
-    /// Looks whether there is another revision.
+    /// Updates the set if the overrides have a new revision.
     pub(crate) fn look(&mut self) {
         let Some(document) = self.documents.newest(DocumentKind::Overrides) else {
-            // There were some, and they were another fleet's.
+            // The overrides disappear only when this node switches fleets.
             if self.seen.take().is_some() {
                 self.nodes.clear();
             }
@@ -370,23 +371,23 @@ mod tests {
         .unwrap()
     }
 
-    fn remember(store: &Store, ago: Duration) {
+    fn remember(store: &Store, last_seen_ago: Duration) {
         let id = NodeId::new("a").unwrap();
         let member = KnownMember {
             report: facts::blank_report(id, 1, "10.0.0.1:1".parse().unwrap()),
-            last_seen_ms: now_ms() - i64::try_from(ago.as_millis()).unwrap(),
+            last_seen_ms: now_ms() - i64::try_from(last_seen_ago.as_millis()).unwrap(),
         };
         store.remember_members(&[member], &[]).unwrap();
     }
 
     #[test]
-    fn time_alone_makes_nobody_forgotten_and_the_removed_are_not_seen() {
+    fn members_expire_only_after_removal() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         remember(&store, RETENTION * 2);
         let mut roster = load(&store);
         let a = NodeId::new("a").unwrap();
-        let seen = |roster: &Roster, removed: &BTreeSet<NodeId>| {
+        let is_observed = |roster: &Roster, removed: &BTreeSet<NodeId>| {
             let observations = roster.sight(
                 &GossipState::default(),
                 &HashMap::new(),
@@ -395,18 +396,18 @@ mod tests {
             );
             observations.contains_key(&a)
         };
-        let nobody = BTreeSet::new();
-        roster.remember(&BTreeMap::new(), &nobody).unwrap();
-        assert!(seen(&roster, &nobody) && seen(&load(&store), &nobody));
+        let none_removed = BTreeSet::new();
+        roster.remember(&BTreeMap::new(), &none_removed).unwrap();
+        assert!(is_observed(&roster, &none_removed) && is_observed(&load(&store), &none_removed));
         let removed = BTreeSet::from([a.clone()]);
-        assert!(!seen(&roster, &removed), "a removed node is hidden unless it is live");
+        assert!(!is_observed(&roster, &removed), "a removed node is hidden unless it is live");
         assert!(!roster.addresses().is_empty(), "the address is retained in case the node returns");
         roster.remember(&BTreeMap::new(), &removed).unwrap();
         assert!(roster.addresses().is_empty() && load(&store).addresses().is_empty());
     }
 
     #[test]
-    fn a_node_stays_established_unless_all_that_it_knew_is_too_long_ago() {
+    fn node_stays_established_unless_all_members_are_outdated() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());

@@ -1,4 +1,4 @@
-//! Where to look for the fleet at first: names that are resolved again and again, since addresses move.
+//! Resolves the seed names periodically, because their addresses can change.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -9,60 +9,58 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// How often a name that has an address is resolved again.
+/// The interval between lookups once all seeds have addresses.
 const SETTLED: Duration = Duration::from_secs(60);
-/// How often a name that has none is complained of.
+/// The minimum interval between warnings about a seed that cannot be resolved.
 const COMPLAINED: Duration = Duration::from_secs(3_600);
-/// How often one that has none is.
+/// The interval between lookups while a seed has no address.
 const UNSETTLED: Duration = Duration::from_secs(2);
 
-/// The seeds and what they resolve to.
+/// The seed names and their most recent addresses.
 #[derive(Debug)]
 pub(crate) struct Seeds {
     names: Vec<String>,
     addresses: Mutex<HashMap<String, Vec<SocketAddr>>>,
 }
 
-/// What the seeds resolve to at one moment: each name, and its addresses if there are any.
+/// A snapshot of each seed's addresses. An unresolved seed has an empty list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResolvedSeeds {
     seeds: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 impl ResolvedSeeds {
-    /// These names and their addresses.
     pub fn new(seeds: impl IntoIterator<Item = (String, Vec<SocketAddr>)>) -> Self {
         Self {
             seeds: seeds.into_iter().collect(),
         }
     }
 
-    /// How many there are, by name.
+    /// Returns the number of seed names.
     pub(crate) fn len(&self) -> usize {
         self.seeds.len()
     }
 
-    /// All addresses that are known.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.seeds.values().flatten().copied()
     }
 
-    /// Whether `test` holds of at least one address of every seed.
-    pub(crate) fn each_has(&self, test: impl Fn(SocketAddr) -> bool) -> bool {
+    /// Returns whether every seed has an address that matches `predicate`.
+    pub(crate) fn each_has(&self, predicate: impl Fn(SocketAddr) -> bool) -> bool {
         let mut seeds = self.seeds.values();
-        seeds.all(|found| found.iter().any(|one| test(*one)))
+        seeds.all(|resolved| resolved.iter().any(|address| predicate(*address)))
     }
 
-    /// The seeds of which `test` holds of no address, those without an address included.
-    pub(crate) fn none_of(&self, test: impl Fn(SocketAddr) -> bool) -> Vec<String> {
-        let is_without = |found: &[SocketAddr]| !found.iter().any(|one| test(*one));
-        let without = self.seeds.iter().filter(|(_, found)| is_without(found));
-        without.map(|(name, _)| name.clone()).collect()
+    /// Returns the seeds that have no address that matches `predicate`, including unresolved seeds.
+    pub(crate) fn none_of(&self, predicate: impl Fn(SocketAddr) -> bool) -> Vec<String> {
+        let has_no_match = |resolved: &[SocketAddr]| !resolved.iter().any(|address| predicate(*address));
+        let unmatched = self.seeds.iter().filter(|(_, resolved)| has_no_match(resolved));
+        unmatched.map(|(name, _)| name.clone()).collect()
     }
 }
 
 impl Seeds {
-    /// Begins to resolve `names` (`host:port`), telling `changed` of each answer.
+    /// Spawns a task that resolves `names` (`host:port`) and notifies `changed` after each round.
     pub(crate) fn start(
         names: Vec<String>,
         changed: Arc<Notify>,
@@ -78,51 +76,50 @@ impl Seeds {
         seeds
     }
 
-    /// What the seeds resolve to at this moment.
     pub(crate) fn resolved(&self) -> ResolvedSeeds {
         let addresses = self.addresses.lock();
-        let of = |name: &String| addresses.get(name).cloned().unwrap_or_default();
+        let addresses_of = |name: &String| addresses.get(name).cloned().unwrap_or_default();
         ResolvedSeeds {
             seeds: self
                 .names
                 .iter()
-                .map(|name| (name.clone(), of(name)))
+                .map(|name| (name.clone(), addresses_of(name)))
                 .collect(),
         }
     }
 
     async fn resolve_for_ever(self: Arc<Self>, changed: Arc<Notify>, stop: CancellationToken) {
-        let mut told = HashMap::new();
+        let mut warned_at = HashMap::new();
         loop {
             for name in &self.names {
-                self.resolve(name, &mut told).await;
+                self.resolve(name, &mut warned_at).await;
             }
             changed.notify_one();
-            let pause = if self.resolved().each_has(|_| true) {
+            let interval = if self.resolved().each_has(|_| true) {
                 SETTLED
             } else {
                 UNSETTLED
             };
-            // Being stopped is the other way out of the pause.
-            if tokio::time::timeout(pause, stop.cancelled()).await.is_ok() {
+            // The timeout serves as a sleep that cancellation interrupts.
+            if tokio::time::timeout(interval, stop.cancelled()).await.is_ok() {
                 return;
             }
         }
     }
 
-    /// A failure leaves what was known: an address that was right is a better guess than none.
-    async fn resolve(&self, name: &str, told: &mut HashMap<String, Instant>) {
+    /// Resolves one seed. A failure keeps the previous addresses, which are a better guess than none.
+    async fn resolve(&self, name: &str, warned_at: &mut HashMap<String, Instant>) {
         match tokio::net::lookup_host(name).await {
-            Ok(found) => {
-                let found: Vec<_> = found.collect();
+            Ok(resolved) => {
+                let resolved: Vec<_> = resolved.collect();
                 let mut addresses = self.addresses.lock();
-                addresses.insert(name.to_owned(), found);
-                told.remove(name);
+                addresses.insert(name.to_owned(), resolved);
+                warned_at.remove(name);
             }
-            Err(_) if told.get(name).is_some_and(|at| at.elapsed() < COMPLAINED) => {}
+            Err(_) if warned_at.get(name).is_some_and(|time| time.elapsed() < COMPLAINED) => {}
             Err(error) => {
                 tracing::warn!(seed = name, %error, "failed to resolve a seed; will keep retrying");
-                told.insert(name.to_owned(), Instant::now());
+                warned_at.insert(name.to_owned(), Instant::now());
             }
         }
     }
@@ -133,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_without_an_address_is_none_that_was_met() {
+    fn unresolved_seed_never_matches() {
         let known: SocketAddr = "10.0.0.1:1".parse().unwrap();
         let other: SocketAddr = "10.0.0.2:1".parse().unwrap();
         let seeds = Seeds {

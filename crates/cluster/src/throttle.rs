@@ -1,27 +1,28 @@
-//! The pace of errors that come back several times a second: each is logged once, and again every half minute.
+//! Rate limiting for errors that recur several times per second.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long an error that was said is not said again.
+/// The minimum interval between two log entries for the same error.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// What was complained of, and when.
+/// The last logged error of each operation, and its time.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
     said: BTreeMap<&'static str, (Instant, String)>,
 }
 
 impl LogThrottle {
-    /// Whether `error` in doing `what` is to be said at `now`: it is another than before, or was not said for long.
-    pub(crate) fn is_due(&mut self, now: Instant, what: &'static str, error: &str) -> bool {
-        let is_known = |(at, said): &(Instant, String)| {
-            said == error && now.saturating_duration_since(*at) < SILENCE
+    /// Returns whether to log `error`, because it differs from the operation's previous error or that was logged long
+    /// ago.
+    pub(crate) fn is_due(&mut self, now: Instant, operation: &'static str, error: &str) -> bool {
+        let is_repeat = |(logged_at, message): &(Instant, String)| {
+            message == error && now.saturating_duration_since(*logged_at) < SILENCE
         };
-        if self.said.get(what).is_some_and(is_known) {
+        if self.said.get(operation).is_some_and(is_repeat) {
             return false;
         }
-        self.said.insert(what, (now, error.to_owned()));
+        self.said.insert(operation, (now, error.to_owned()));
         true
     }
 }
@@ -31,12 +32,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_that_stays_is_said_twice_a_minute_and_another_at_once() {
+    fn repeated_error_is_throttled_but_a_new_one_is_not() {
         let mut throttle = LogThrottle::default();
         let start = Instant::now();
         let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
-        let said = (0..600).filter(|tenths| throttle.is_due(at(*tenths), "term", "read-only"));
-        assert_eq!(said.collect::<Vec<_>>(), [0, 300]);
+        let logged = (0..600).filter(|tenths| throttle.is_due(at(*tenths), "term", "read-only"));
+        assert_eq!(logged.collect::<Vec<_>>(), [0, 300]);
         assert!(throttle.is_due(at(600), "members", "read-only"));
         assert!(throttle.is_due(at(600), "term", "full"));
         assert!(!throttle.is_due(at(601), "term", "full"));

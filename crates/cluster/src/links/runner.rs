@@ -1,4 +1,4 @@
-//! The task behind one link: it connects, carries gossip both ways, and tries again.
+//! The task behind one link, which connects, exchanges gossip and reconnects.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,13 +21,12 @@ use crate::gossip::Refused;
 use crate::proto;
 use crate::view::{LinkState, Side};
 
-/// Why a connection ended that its peer ended in good order.
+/// The disconnection reason if the peer closed the stream cleanly.
 const ENDED: &str = "the peer closed the gossip stream";
 
-/// Connections that last for less, one after the other, count as failures.
+/// Consecutive connections shorter than this count as failures.
 const SHORT_LIVED: Duration = Duration::from_secs(1);
 
-/// The task behind one link.
 pub(super) struct Runner {
     pub(super) links: Arc<Links>,
     pub(super) address: SocketAddr,
@@ -35,7 +34,7 @@ pub(super) struct Runner {
     pub(super) hurry: Arc<Notify>,
     pub(super) stop: CancellationToken,
     pub(super) pause: Duration,
-    /// The last refusal that was told, so that it is told once.
+    /// The last logged certificate error, so that it is logged only once.
     pub(super) told: Option<String>,
 }
 
@@ -57,12 +56,12 @@ impl Runner {
                         self.links.set_own(self.address);
                         return;
                     }
-                    let began = Instant::now();
+                    let connected_at = Instant::now();
                     self.be_connected(connection).await;
-                    let is_short = began.elapsed() < SHORT_LIVED;
-                    let fails = std::mem::replace(&mut was_short, is_short) && is_short;
-                    if !fails {
-                        // The peer's process may just have died, also right after its start. The next attempt tells.
+                    let is_short = connected_at.elapsed() < SHORT_LIVED;
+                    let is_flapping = std::mem::replace(&mut was_short, is_short) && is_short;
+                    if !is_flapping {
+                        // The peer may have just exited, even right after starting. An immediate retry detects that.
                         self.pause = FIRST_PAUSE;
                         continue;
                     }
@@ -78,19 +77,19 @@ impl Runner {
 
     async fn rest(&mut self) {
         let jitter = rand::rng().random_range(0.5..1.0);
-        let pause = self.pause.mul_f64(jitter);
+        let delay = self.pause.mul_f64(jitter);
         self.pause = (self.pause * 2).min(self.links.longest_pause.max(FIRST_PAUSE));
-        // Either way it is time to try again.
-        let _ = tokio::time::timeout(pause, self.hurry.notified()).await;
+        // Both the timeout and the notification mean that it is time to retry.
+        let _ = tokio::time::timeout(delay, self.hurry.notified()).await;
     }
 
-    /// Carries gossip until the connection ends.
+    /// Exchanges gossip until the connection closes.
     async fn be_connected(&mut self, connection: Connection) {
         let Connection { channel, peer } = connection;
         let peer = peer.node_id().cloned();
-        let caller = peer.clone();
-        // For the time after this connection: the same peer or none.
-        let again = peer
+        let peer_id = peer.clone();
+        // This channel is used after the connection closes, and accepts only the same peer.
+        let lazy_channel = peer
             .clone()
             .and_then(|peer| self.links.network.connect_lazy(self.address, &peer).ok());
         tracing::debug!(address = %self.address, ?peer, "connected");
@@ -102,10 +101,10 @@ impl Runner {
                 channel: Some(channel.clone()),
             };
         });
-        // What waited was meant for an earlier moment.
+        // Frames queued while disconnected are stale.
         while self.frames.try_recv().is_ok() {}
-        let carried = self.carry_both_ways(channel.clone(), caller).await;
-        let reason = match carried {
+        let result = self.carry_both_ways(channel.clone(), peer_id).await;
+        let reason = match result {
             Err(status) if status.code() == Code::Unimplemented => self.carry_gossip(channel).await,
             Err(status) => status.message().to_owned(),
             Ok(()) => ENDED.to_owned(),
@@ -118,23 +117,23 @@ impl Runner {
                 reason,
                 refused_by: None,
             };
-            // That gossip's stream ended does not mean that the peer takes no calls.
-            status.channel = again;
+            // The peer may still accept RPCs after the gossip stream has closed.
+            status.channel = lazy_channel;
         });
     }
 
-    /// A stream that begins with who we are, and its other end.
+    /// Creates the outgoing stream, starting with the opening frame, and its sender.
     fn open(&self) -> (mpsc::Sender<proto::Frame>, ReceiverStream<proto::Frame>) {
         let (outgoing, stream) = mpsc::channel(QUEUE_LEN);
-        // There is room in a channel that was just made.
+        // A new channel always has capacity.
         let _ = outgoing.try_send(wire::opening(self.links.own_address));
         (outgoing, ReceiverStream::new(stream))
     }
 
-    /// Carries gossip there, and takes what `peer` sends back, until either of us ends it.
+    /// Exchanges gossip in both directions until either side closes the stream.
     ///
     /// # Errors
-    /// Why it ended; `UNIMPLEMENTED` by agents that know one way only.
+    /// Returns the status that ended the stream. Agents that support only one-way gossip return `UNIMPLEMENTED`.
     async fn carry_both_ways(
         &mut self,
         channel: Channel,
@@ -143,34 +142,35 @@ impl Runner {
         let (outgoing, stream) = self.open();
         let mut client = peer_client(channel);
         let (links, address) = (Arc::clone(&self.links), self.address);
-        let talk = async {
-            let mut back = client.gossip_both_ways(stream).await?.into_inner();
+        let receive = async {
+            let mut incoming = client.gossip_both_ways(stream).await?.into_inner();
             let inbox = links.inbox.get().zip(peer);
             let Some((inbox, peer)) = inbox else {
-                while back.message().await?.is_some() {}
+                while incoming.message().await?.is_some() {}
                 return Ok(());
             };
-            let mut delivery = inbox.deliver_from(peer, address);
-            delivery
-                .run(&mut back)
+            let mut receiver = inbox.deliver_from(peer, address);
+            receiver
+                .run(&mut incoming)
                 .await
-                .map_err(|refused| match refused {
+                .map_err(|error| match error {
                     Refused::Broken(status) => *status,
                     other => Status::aborted(other.to_string()),
                 })
         };
-        tokio::pin!(talk);
+        tokio::pin!(receive);
         loop {
             tokio::select! {
-                ended = &mut talk => return ended,
+                ended = &mut receive => return ended,
                 Some(frame) = self.frames.recv() => {
-                    // No room: dropped, as gossip expects.
+                    // Gossip tolerates loss, so the frame is dropped if the queue is full.
                     let _ = outgoing.try_send(gossip_frame(frame));
                 }
             }
         }
     }
 
+    /// Sends one-way gossip to an older agent, and returns the reason why the stream ended.
     async fn carry_gossip(&mut self, channel: Channel) -> String {
         let (outgoing, stream) = self.open();
         let mut client = peer_client(channel);
@@ -183,7 +183,7 @@ impl Runner {
                     Err(status) => status.message().to_owned(),
                 },
                 Some(frame) = self.frames.recv() => {
-                    // No room: dropped, as gossip expects.
+                    // Gossip tolerates loss, so the frame is dropped if the queue is full.
                     let _ = outgoing.try_send(gossip_frame(frame));
                 }
             }
@@ -215,19 +215,18 @@ impl Runner {
         });
     }
 
-    /// Says why there is no connection: aloud, and once, when the two sides do not accept each other's certificates,
-    /// since that does not pass by itself.
+    /// Logs a connection failure. A rejected certificate does not resolve itself, so it is logged once as a warning.
     fn tell(&mut self, error: &ConnectError) {
-        let words = error.to_string();
+        let message = error.to_string();
         match error {
             ConnectError::RefusedByUs { refusal, .. }
             | ConnectError::RefusedByThem { refusal, .. }
-                if self.told.as_ref() != Some(&words) =>
+                if self.told.as_ref() != Some(&message) =>
             {
-                tracing::warn!(address = %self.address, "{words}; {}", refusal.remedy());
-                self.told = Some(words);
+                tracing::warn!(address = %self.address, "{message}; {}", refusal.remedy());
+                self.told = Some(message);
             }
-            _ => tracing::debug!(address = %self.address, "connection failed: {words}"),
+            _ => tracing::debug!(address = %self.address, "connection failed: {message}"),
         }
     }
 }

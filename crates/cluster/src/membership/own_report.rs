@@ -1,4 +1,4 @@
-//! What this node says of itself in gossip.
+//! The state that this node publishes about itself in gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use tokio::sync::Notify;
 
 use crate::facts::Facts;
 
-/// What this node says of itself: changed by the agent and the rules of membership.
+/// This node's gossip state, which both the agent and `Membership` update.
 #[derive(Debug)]
 pub struct OwnReport {
     facts: Mutex<Facts>,
-    /// Why it leads no more, whatever else it says of its fitness.
+    /// The reason why this node has resigned, which overrides the eligibility in its report.
     resigned: Mutex<Option<String>>,
-    /// Whether it is about to stop, and leaves leading to another.
+    /// Whether this node is stopping and wants to hand over leadership.
     is_handing_over: AtomicBool,
     wake: Arc<Notify>,
 }
 
 impl OwnReport {
-    /// Begins with `report`; `wake` is told of each change.
+    /// Creates the state from `report`. `wake` is notified of each change.
     pub fn new(report: NodeReport, wake: Arc<Notify>) -> Arc<Self> {
         Arc::new(Self {
             facts: Mutex::new(Facts {
@@ -40,24 +40,24 @@ impl OwnReport {
         })
     }
 
-    /// Changes it and has it published at once.
+    /// Applies `change` and wakes the driver to publish it.
     pub fn change(&self, change: impl FnOnce(&mut Facts)) {
         change(&mut self.facts.lock());
         self.wake.notify_one();
     }
 
-    /// Has it claim to lead in a term, or in none.
+    /// Sets or withdraws the leadership claim.
     pub fn claim(&self, term: Option<Term>) {
         self.change(|facts| Arc::make_mut(&mut facts.report).claim = term);
     }
 
-    /// Has it lead no more for this reason, or takes that back.
+    /// Makes this node ineligible to lead for `reason`, or eligible again with `None`.
     pub fn resign(&self, reason: Option<String>) {
         *self.resigned.lock() = reason;
         self.wake.notify_one();
     }
 
-    /// Has it name a successor for as long as it leads.
+    /// Makes this node name a successor for as long as it is the leader.
     pub fn hand_over(&self) {
         self.is_handing_over.store(true, Ordering::Relaxed);
         self.wake.notify_one();
@@ -71,7 +71,7 @@ impl OwnReport {
         self.resigned.lock().clone()
     }
 
-    /// What it is now.
+    /// Returns a copy of the current state.
     pub fn read(&self) -> Facts {
         self.facts.lock().clone()
     }

@@ -1,4 +1,4 @@
-//! What the others said of a leader that this node did not hear.
+//! The peers' evidence about a leader that this node could not reach.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -7,40 +7,41 @@ use hafleet_model::NodeId;
 
 use crate::view::PeerObservation;
 
-/// The others' last word.
+/// The result of the last succession attempt, as it affects the leader's liveness.
 #[derive(Debug, Default)]
 pub(super) enum Word {
-    /// They were not asked, or had nothing to say.
+    /// There was no attempt, or it was inconclusive.
     #[default]
     None,
-    /// One of them hears this node: that its port refuses us says something of the way there alone, until then.
+    /// A peer can reach this node. Until the deadline, a refused connection indicates only a network problem.
     Heard(NodeId, Instant),
-    /// A majority does not hear this node: whoever counts on it waits in vain.
+    /// A quorum cannot reach this node, so it should be treated as dead.
     Unheard(NodeId),
 }
 
 impl Word {
-    /// Adds it to what is seen here. It is over when the node is heard again.
+    /// Applies the evidence to `observations`. The evidence expires at its deadline, or when the unreachable node
+    /// responds again.
     pub(super) fn add_to(
         &mut self,
         observations: &mut BTreeMap<NodeId, PeerObservation>,
         now: Instant,
     ) {
-        let is_over = match self {
+        let has_expired = match self {
             Self::None => return,
             Self::Heard(id, until) => {
-                if let Some(seen) = observations.get_mut(id) {
-                    seen.is_refusal_outweighed = true;
+                if let Some(observation) = observations.get_mut(id) {
+                    observation.is_refusal_outweighed = true;
                 }
                 *until <= now
             }
-            Self::Unheard(id) => observations.get_mut(id).is_none_or(|seen| {
-                let is_heard = seen.is_heard();
-                seen.is_alive_in_gossip &= is_heard;
-                is_heard
+            Self::Unheard(id) => observations.get_mut(id).is_none_or(|observation| {
+                let is_responsive = observation.is_heard();
+                observation.is_alive_in_gossip &= is_responsive;
+                is_responsive
             }),
         };
-        if is_over {
+        if has_expired {
             *self = Self::None;
         }
     }

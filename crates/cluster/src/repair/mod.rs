@@ -1,8 +1,8 @@
-//! Catching up: fetching what peers hold and this node does not. The rules are in [`rules`], pure; [`Repairer`] drives
-//! them.
+//! Anti-entropy repair, which fetches the revisions that peers have and this node lacks.
 //!
-//! Pushes are fast and may miss a node; what peers say they hold never does. Bodies come from whoever has them, with
-//! their digests verified.
+//! A push is fast but can miss a node, whereas the heads that peers gossip reach every node eventually. Bodies are
+//! fetched from any peer that has them, and verified against their digests. [`rules`] contains the logic, and
+//! [`Repairer`] performs the I/O.
 
 pub mod rules;
 
@@ -21,35 +21,29 @@ use crate::store::StoreError;
 use crate::view::View;
 use rules::{Course, Fetch, Next, take_in};
 
-/// How long one fetch may take: the largest document over a slow line.
+/// The timeout per fetch, long enough for the largest document on a slow network.
 const FETCH_DEADLINE: Duration = Duration::from_secs(60);
-/// How many revisions of a document are fetched before the others have their turn.
+/// The number of revisions fetched for one document before the next document is served.
 const BATCH: usize = 64;
 
-/// Why a repair did not succeed.
+/// An error from fetching or adopting a revision.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
-    /// Nobody could be asked.
     #[error("no peer that has the revision is connected")]
     NoHolder,
-    /// The answer is of no use.
     #[error(transparent)]
     Ask(#[from] AskError),
-    /// What came cannot be taken in.
     #[error("cannot adopt the fetched revision: {0}")]
     Adopt(AdoptError),
-    /// What came is of another fleet.
     #[error("the revision belongs to another fleet and was kept as a conflict")]
     OtherFleet,
-    /// The disk refused.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The agent is stopping.
     #[error("this agent is stopping")]
     Stopping,
 }
 
-/// Fetches the newest revision that `peer` holds and takes it in, with its ancestry.
+/// Fetches and adopts the newest revision that `peer` has.
 pub(crate) async fn fetch_newest(
     documents: &Arc<Documents>,
     peer: Peer,
@@ -62,16 +56,16 @@ async fn fetch(
     documents: &Arc<Documents>,
     mut peer: Peer,
     kind: DocumentKind,
-    stamp: Option<Stamp>,
+    revision_id: Option<Stamp>,
 ) -> Result<(), RepairError> {
-    let (document, ancestry) = peer.fetch(kind, stamp).await?;
+    let (document, ancestry) = peer.fetch(kind, revision_id).await?;
     let document = complete(documents, &mut peer, document).await?;
     let documents = Arc::clone(documents);
-    let taken = offload(move || take_in(&documents, document, &ancestry)).await;
-    taken.ok_or(RepairError::Stopping)?
+    let result = offload(move || take_in(&documents, document, &ancestry)).await;
+    result.ok_or(RepairError::Stopping)?
 }
 
-/// `document` with the texts beside its body: those that are not here come from `peer`, who has it.
+/// Adds the attached files to `document`, fetching from `peer` those that are not stored locally.
 pub(crate) async fn complete(
     documents: &Arc<Documents>,
     peer: &mut Peer,
@@ -87,14 +81,14 @@ pub(crate) async fn complete(
     Ok(document.with(&texts))
 }
 
-/// The task that keeps this node's documents up to its peers'.
+/// The task that keeps this node's documents up to date with its peers'.
 pub(crate) struct Repairer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    /// How long a push gets before it is taken for missed.
+    /// How long to wait for a push before fetching the revision.
     pub(crate) grace: Duration,
-    /// How often to look without being told of a change.
+    /// The polling interval when the view does not change.
     pub(crate) interval: Duration,
     pub(crate) stop: CancellationToken,
 }
@@ -105,14 +99,14 @@ impl Repairer {
             () = self.stop.cancelled() => return,
             () = self.documents.revocation_check().over() => {}
         }
-        let mut courses =
+        let mut states =
             DocumentKind::ALL.map(|kind| Course::new(kind, self.grace, self.interval));
         loop {
             let mut wait = self.interval;
             let view = Arc::clone(&self.view.borrow_and_update());
-            for course in &mut courses {
-                if let Some(again) = self.attend(course, &view).await {
-                    wait = wait.min(again);
+            for state in &mut states {
+                if let Some(delay) = self.attend(state, &view).await {
+                    wait = wait.min(delay);
                 }
             }
             tokio::select! {
@@ -123,14 +117,15 @@ impl Repairer {
         }
     }
 
-    /// Does what is due for a document. Returns when to look again, if sooner than usual.
-    async fn attend(&self, course: &mut Course, view: &View) -> Option<Duration> {
+    /// Performs the fetches that are due for one document. Returns the delay until the next attempt, if one is
+    /// scheduled.
+    async fn attend(&self, state: &mut Course, view: &View) -> Option<Duration> {
         for _ in 0..BATCH {
-            match course.next(view, &self.documents, Instant::now()) {
-                Next::Wait(again) => return again,
+            match state.next(view, &self.documents, Instant::now()) {
+                Next::Wait(delay) => return delay,
                 Next::Fetch(mut fetch) => {
                     let is_fetched = self.carry_out(&mut fetch).await;
-                    course.ended(fetch, is_fetched, Instant::now());
+                    state.ended(fetch, is_fetched, Instant::now());
                 }
             }
             if self.stop.is_cancelled() {
@@ -143,10 +138,10 @@ impl Repairer {
     async fn carry_out(&self, fetch: &mut Fetch) -> bool {
         while let Some(channel) = fetch.next_holder(|holder| self.links.channel(holder)) {
             let peer = Peer::new(channel, FETCH_DEADLINE);
-            let (kind, stamp) = (fetch.kind(), fetch.stamp());
+            let (kind, revision_id) = (fetch.kind(), fetch.stamp());
             let fetched = tokio::select! {
                 () = self.stop.cancelled() => Err(RepairError::Stopping),
-                fetched = self::fetch(&self.documents, peer, kind, Some(stamp)) => fetched,
+                fetched = self::fetch(&self.documents, peer, kind, Some(revision_id)) => fetched,
             };
             match fetched {
                 Ok(()) => return true,

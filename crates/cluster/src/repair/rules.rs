@@ -1,4 +1,4 @@
-//! The rules of catching up, without the wire: what to fetch, from whom, and when to try again.
+//! The repair state machine, which decides what to fetch, from which peers, and when to retry.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -12,20 +12,19 @@ use crate::exchange::client::AskError;
 use crate::view::{View, held_by_peers};
 use crate::write::rules::live_peers;
 
-/// The longest pause after failures.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// What to do next for a document.
+/// The caller's next action for a document.
 #[derive(Debug)]
 pub enum Next {
-    /// Fetch this; then [`Course::ended`].
+    /// Perform this fetch, then call [`RepairState::on_fetch_finished`].
     Fetch(Fetch),
-    /// Nothing, until something changes or so much time has passed.
+    /// Wait until the view changes or the duration elapses.
     Wait(Option<Duration>),
 }
 
-/// One revision to be fetched, from the first of some peers that has it. "Not found" is the answer only when all were asked
-/// and say so.
+/// An attempt to fetch one revision from a list of peers in turn. The result is "not found" only if every peer responds
+/// with that.
 #[derive(Debug)]
 pub struct Fetch {
     kind: DocumentKind,
@@ -36,43 +35,43 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    /// Of which document.
     pub fn kind(&self) -> DocumentKind {
         self.kind
     }
 
-    /// Which revision.
     pub fn stamp(&self) -> Stamp {
         self.stamp
     }
 
-    /// The way to whom to ask next, as `way` has it; none when all were asked that can be, and [`Fetch::failure`] says how
-    /// it ended. Who cannot be asked may have it.
-    pub fn next_holder<W>(&mut self, way: impl Fn(&NodeId) -> Option<W>) -> Option<W> {
+    /// Returns a connection to the next peer for which `connect` succeeds. After `None`, [`RevisionFetch::into_error`]
+    /// gives the result.
+    ///
+    /// A peer without a connection counts as a failure, because it may have the revision.
+    pub fn next_holder<W>(&mut self, connect: impl Fn(&NodeId) -> Option<W>) -> Option<W> {
         while let Some(holder) = self.holders.pop_front() {
-            match way(&holder) {
-                Some(way) => return Some(way),
+            match connect(&holder) {
+                Some(connection) => return Some(connection),
                 None => self.failed(RepairError::NoHolder),
             }
         }
         None
     }
 
-    /// The peer that was to be asked did not help.
+    /// Records the current peer's failure, keeping the most informative error.
     pub fn failed(&mut self, error: RepairError) {
-        let says_enough = |failure: &RepairError| says(failure) <= says(&error);
-        if self.failure.as_ref().is_none_or(says_enough) {
+        let is_superseded = |failure: &RepairError| says(failure) <= says(&error);
+        if self.failure.as_ref().is_none_or(is_superseded) {
             self.failure = Some(error);
         }
     }
 
-    /// Why it failed.
+    /// Returns the most informative error.
     pub fn failure(self) -> RepairError {
         self.failure.unwrap_or(RepairError::NoHolder)
     }
 }
 
-/// How much a failure says: that a peer does not have the revision says nothing of the others.
+/// Ranks an error by how informative it is. "Not found" ranks lowest, because it says nothing about the other peers.
 fn says(failure: &RepairError) -> u8 {
     match failure {
         RepairError::Ask(AskError::NotFound) => 0,
@@ -81,24 +80,24 @@ fn says(failure: &RepairError) -> u8 {
     }
 }
 
-/// Where one document's repair stands.
+/// The repair progress of one document.
 #[derive(Debug)]
 pub struct Course {
     kind: DocumentKind,
-    /// How long a push gets before it is taken for missed.
+    /// How long to wait for a push before fetching the revision.
     grace: Duration,
-    /// What is wanted, and since when.
+    /// The revision to fetch, and the time when it was first seen.
     wanted: Option<(Stamp, Instant)>,
-    /// Not before then, after a failure.
+    /// The earliest retry time after a failure.
     pause: Option<Instant>,
     backoff: Backoff,
-    /// Missing revisions that none of these peers has any more.
+    /// A set of peers, and the missing revisions that none of them has any more.
     unobtainable: (Vec<NodeId>, HashSet<Stamp>),
 }
 
 impl Course {
-    /// The repair of `kind`. A push gets `grace` before it is taken for missed; `interval` is how often the caller looks
-    /// without being told of a change.
+    /// Creates the state for `kind`. A push has `grace` to arrive before the revision is fetched, and `interval` is the
+    /// caller's polling interval.
     pub fn new(kind: DocumentKind, grace: Duration, interval: Duration) -> Self {
         Self {
             kind,
@@ -110,52 +109,54 @@ impl Course {
         }
     }
 
-    /// What is due.
+    /// Returns the next action.
     pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> Next {
-        let paused = self.pause;
-        let Some((stamp, holders)) = self.wanted(view, documents) else {
+        let retry_at = self.pause;
+        let Some((revision_id, holders)) = self.wanted(view, documents) else {
             self.wanted = None;
-            if let Some(until) = paused.filter(|until| now < *until) {
+            if let Some(until) = retry_at.filter(|until| now < *until) {
                 return Next::Wait(Some(until - now));
             }
             return self.backfill(view, documents);
         };
         let since = self
             .wanted
-            .filter(|(wanted, _)| *wanted == stamp)
+            .filter(|(target, _)| *target == revision_id)
             .map_or(now, |(_, since)| since);
-        self.wanted = Some((stamp, since));
-        let due = (since + self.grace).max(paused.unwrap_or(since));
+        self.wanted = Some((revision_id, since));
+        let due = (since + self.grace).max(retry_at.unwrap_or(since));
         if now < due {
             return Next::Wait(Some(due - now));
         }
-        Next::Fetch(self.fetch(stamp, holders, false))
+        Next::Fetch(self.fetch(revision_id, holders, false))
     }
 
-    /// What peers hold that is newer than ours, or bears our revision with another digest.
+    /// Returns the highest peer revision that is newer than the local head or diverges from it, and the peers that have
+    /// it.
     fn wanted(&self, view: &View, documents: &Documents) -> Option<(Stamp, Vec<NodeId>)> {
         let kind = self.kind;
-        let own = documents.newest(kind).map(|document| document.stamp());
+        let local_head = documents.newest(kind).map(|document| document.stamp());
         let held = held_by_peers(view, documents).remove(&kind)?;
-        let newer = |stamp: &Stamp| match own {
+        let is_needed = |revision_id: &Stamp| match local_head {
             None => true,
-            // The lesser of two bodies that bear our revision is a conflict, where conflicts are kept.
-            Some(own) if own.revision == stamp.revision && own > *stamp => {
-                !kind.is_observed() && !documents.is_conflict(kind, *stamp)
+            // A lower digest under the same revision number must be fetched as a conflict, unless the document retains
+            // no conflicts.
+            Some(local_head) if local_head.revision == revision_id.revision && local_head > *revision_id => {
+                !kind.is_observed() && !documents.is_conflict(kind, *revision_id)
             }
-            Some(own) => *stamp > own,
+            Some(local_head) => *revision_id > local_head,
         };
-        held.into_iter().rev().find(|(stamp, _)| newer(stamp))
+        held.into_iter().rev().find(|(revision_id, _)| is_needed(revision_id))
     }
 
-    /// Revisions in the history of which only the stamp is known.
+    /// Returns a fetch for the newest revision of which only the ID is known.
     fn backfill(&mut self, view: &View, documents: &Documents) -> Next {
         let holders = live_peers(view);
         if self.unobtainable.0 != holders {
             self.unobtainable = (holders.clone(), HashSet::new());
         }
         let mut missing = documents.missing(self.kind).unwrap_or_default();
-        missing.retain(|stamp| !self.unobtainable.1.contains(stamp));
+        missing.retain(|revision_id| !self.unobtainable.1.contains(revision_id));
         match missing.pop() {
             Some(newest) if !holders.is_empty() => Next::Fetch(self.fetch(newest, holders, true)),
             _ => {
@@ -166,47 +167,47 @@ impl Course {
         }
     }
 
-    fn fetch(&self, stamp: Stamp, holders: Vec<NodeId>, is_backfill: bool) -> Fetch {
+    fn fetch(&self, revision_id: Stamp, holders: Vec<NodeId>, is_backfill: bool) -> Fetch {
         Fetch {
             kind: self.kind,
-            stamp,
+            stamp: revision_id,
             holders: holders.into(),
             failure: None,
             is_backfill,
         }
     }
 
-    /// What became of a fetch: success, or all peers that were to be asked did not help.
+    /// Records the result of a fetch. `is_fetched` is `false` if all peers failed.
     pub fn ended(&mut self, fetch: Fetch, is_fetched: bool, now: Instant) {
         if is_fetched {
             self.pause = None;
             self.backoff.reset();
             return;
         }
-        let (kind, stamp) = (self.kind, fetch.stamp);
+        let (kind, revision_id) = (self.kind, fetch.stamp);
         let is_backfill = fetch.is_backfill;
         let error = fetch.failure();
         if is_backfill && matches!(error, RepairError::Ask(AskError::NotFound)) {
-            tracing::info!(%kind, %stamp, "no peer has this revision any more");
-            self.unobtainable.1.insert(stamp);
+            tracing::info!(%kind, stamp = %revision_id, "no peer has this revision any more");
+            self.unobtainable.1.insert(revision_id);
             return;
         }
-        let pause = self.backoff.failed();
-        self.pause = Some(now + pause);
-        tracing::warn!(%kind, %error, ?pause, "failed to catch up; will retry");
+        let delay = self.backoff.failed();
+        self.pause = Some(now + delay);
+        tracing::warn!(%kind, %error, pause = ?delay, "failed to catch up; will retry");
     }
 }
 
-/// Takes in a revision that was fetched, with all that its holder knows to come before it.
+/// Adopts a fetched revision. `ancestry` must be the peer's full known ancestry.
 ///
 /// # Errors
-/// When it does not fit, or the disk refuses.
+/// Fails if the revision is invalid or foreign, or if the store fails.
 pub fn take_in(
     documents: &Documents,
     document: Document,
     ancestry: &[Stamp],
 ) -> Result<(), RepairError> {
-    let (kind, stamp) = (document.kind(), document.stamp());
+    let (kind, revision_id) = (document.kind(), document.stamp());
     let outcome = documents
         .adopt(document, ancestry, true)
         .map_err(|error| match error {
@@ -214,12 +215,12 @@ pub fn take_in(
             other => RepairError::Adopt(other),
         })?;
     match outcome {
-        Outcome::Adopted { lost: 0 } => tracing::info!(%kind, %stamp, "caught up"),
+        Outcome::Adopted { lost: 0 } => tracing::info!(%kind, stamp = %revision_id, "caught up"),
         Outcome::Adopted { lost } => {
-            tracing::warn!(%kind, %stamp, lost, "caught up; local revisions became conflicts");
+            tracing::warn!(%kind, stamp = %revision_id, lost, "caught up; local revisions became conflicts");
         }
         Outcome::OtherFleet => return Err(RepairError::OtherFleet),
-        outcome => tracing::debug!(%kind, %stamp, ?outcome, "fetched"),
+        outcome => tracing::debug!(%kind, stamp = %revision_id, ?outcome, "fetched"),
     }
     Ok(())
 }

@@ -1,3 +1,5 @@
+//! Tests of backfilling and error selection in the repair state machine.
+//!
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,8 +19,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// The fleet as `me` sees it: all are live.
-fn view(me: &str, others: &[&str]) -> View {
+/// Returns the view of `local_id`, in which all nodes are live.
+fn view(local_id: &str, peers: &[&str]) -> View {
     let member = |name: &str, is_self| Member {
         report: blank_report(id(name), 1, "192.0.2.1:7400".parse().unwrap()).into(),
         liveness: Liveness::Live,
@@ -28,24 +30,24 @@ fn view(me: &str, others: &[&str]) -> View {
         lost: BTreeMap::new(),
         is_counted: true,
     };
-    let others = others.iter().map(|name| member(name, false));
+    let peers = peers.iter().map(|name| member(name, false));
     View {
-        members: others.chain([member(me, true)]).collect(),
+        members: peers.chain([member(local_id, true)]).collect(),
         unmet_seeds: Vec::new(),
         seeds_short: None,
-        leadership: Standing::of(&Role::Leader(Term(1)), &id(me), Term(1)),
+        leadership: Standing::of(&Role::Leader(Term(1)), &id(local_id), Term(1)),
     }
 }
 
 fn document(sequence: u64, parent: Option<Stamp>) -> Document {
     let body = format!("body {sequence}");
-    let stamp = Stamp {
+    let revision_id = Stamp {
         revision: Revision::new(Term(1), sequence),
         digest: Digest::of(body.as_bytes()),
     };
     let header = Header {
         kind: KIND,
-        stamp,
+        stamp: revision_id,
         parent,
         author: "ada".into(),
         comment: String::new(),
@@ -56,7 +58,7 @@ fn document(sequence: u64, parent: Option<Stamp>) -> Document {
     Document::new(header, body).unwrap()
 }
 
-/// Documents that have the second revision, and know the first by its stamp only.
+/// Returns documents that store the second revision and know only the ID of the first.
 fn with_a_gap(directory: &TempDir) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let documents = Documents::load(store, Clock::of_machine(), 10, Arc::default()).unwrap();
@@ -71,8 +73,8 @@ fn course() -> Course {
     Course::new(KIND, Duration::ZERO, Duration::from_secs(1))
 }
 
-fn due(course: &mut Course, view: &View, documents: &Documents, now: Instant) -> Fetch {
-    match course.next(view, documents, now) {
+fn due(state: &mut Course, view: &View, documents: &Documents, now: Instant) -> Fetch {
+    match state.next(view, documents, now) {
         Next::Fetch(fetch) => fetch,
         Next::Wait(wait) => panic!("expected a fetch, got a wait of {wait:?}"),
     }
@@ -83,46 +85,46 @@ fn not_found() -> RepairError {
 }
 
 #[test]
-fn what_all_say_they_do_not_have_is_not_asked_for_again() {
+fn revision_missing_on_all_peers_is_not_retried() {
     let directory = tempfile::tempdir().unwrap();
     let documents = with_a_gap(&directory);
-    let (mut course, now) = (course(), Instant::now());
-    let both = view("a", &["b", "c"]);
-    let mut fetch = due(&mut course, &both, &documents, now);
+    let (mut state, now) = (course(), Instant::now());
+    let initial_view = view("a", &["b", "c"]);
+    let mut fetch = due(&mut state, &initial_view, &documents, now);
     while fetch.next_holder(|holder| Some(holder.clone())).is_some() {
         fetch.failed(not_found());
     }
-    course.ended(fetch, false, now);
+    state.ended(fetch, false, now);
     let later = now + LONGEST_PAUSE;
-    let next = course.next(&both, &documents, later);
-    assert!(matches!(next, Next::Wait(None)), "{next:?}");
-    // Somebody else may have it.
-    let others = view("a", &["b", "d"]);
-    due(&mut course, &others, &documents, later);
+    let action = state.next(&initial_view, &documents, later);
+    assert!(matches!(action, Next::Wait(None)), "{action:?}");
+    // A new peer may have the revision.
+    let changed_view = view("a", &["b", "d"]);
+    due(&mut state, &changed_view, &documents, later);
 }
 
 #[test]
-fn one_that_could_not_be_asked_may_have_it() {
+fn fetch_is_retried_if_a_peer_was_unreachable() {
     let directory = tempfile::tempdir().unwrap();
     let documents = with_a_gap(&directory);
     let view = view("a", &["b", "c"]);
     for connected in ["b", "c"] {
-        let (mut course, now) = (course(), Instant::now());
-        let mut fetch = due(&mut course, &view, &documents, now);
-        let way = |holder: &NodeId| (holder.as_str() == connected).then_some(());
-        while fetch.next_holder(way).is_some() {
+        let (mut state, now) = (course(), Instant::now());
+        let mut fetch = due(&mut state, &view, &documents, now);
+        let connect = |holder: &NodeId| (holder.as_str() == connected).then_some(());
+        while fetch.next_holder(connect).is_some() {
             fetch.failed(not_found());
         }
-        course.ended(fetch, false, now);
-        let next = course.next(&view, &documents, now);
-        assert!(matches!(next, Next::Wait(Some(_))), "{next:?}");
-        let fetch = due(&mut course, &view, &documents, now + LONGEST_PAUSE);
+        state.ended(fetch, false, now);
+        let action = state.next(&view, &documents, now);
+        assert!(matches!(action, Next::Wait(Some(_))), "{action:?}");
+        let fetch = due(&mut state, &view, &documents, now + LONGEST_PAUSE);
         assert_eq!(fetch.stamp(), document(1, None).stamp());
     }
 }
 
 #[test]
-fn the_failure_that_says_most_is_told() {
+fn most_informative_error_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let documents = with_a_gap(&directory);
     let timed_out = || RepairError::Ask(AskError::TimedOut(Duration::from_secs(1)));
