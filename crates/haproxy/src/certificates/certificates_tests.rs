@@ -97,14 +97,14 @@ fn files_are_the_agents_alone_and_go_when_nothing_needs_them() {
     certificates.sweep(&before);
     assert!(
         dir.join("a").exists(),
-        "HAProxy's configuration names it still"
+        "the running configuration still uses the file"
     );
     certificates.sweep(&rendered(&certificates, &spec("x")));
     assert!(!dir.join("a").exists() && dir.join("b").exists());
 
     fs::write(dir.join(".candidate-x.pem"), "one").unwrap();
     Certificates::open(&home.path().join("certificates")).unwrap();
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "b alone");
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "only b remains");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn keys_do_not_stay_where_they_were_before() {
     let certificates = Certificates::open_instead_of(former.clone(), &dir).unwrap();
     certificates.hold(vec![certificate("a", "one")]).unwrap();
     certificates.sweep(&runs);
-    assert!(former.join("a").exists(), "what runs names it");
+    assert!(former.join("a").exists(), "the running configuration still uses the file");
     certificates.sweep(&rendered(&certificates, &spec("a")));
     assert!(!former.exists() && dir.join("a").exists());
 }

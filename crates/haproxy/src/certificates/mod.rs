@@ -91,7 +91,7 @@ impl Certificates {
     pub(crate) fn open(dir: &Path) -> Result<Self, FileError> {
         let dir = dir.to_owned();
         let private = file::make_private_directory(&dir);
-        private.map_err(FileError::io("making private", &dir))?;
+        private.map_err(FileError::io("restricting access to", &dir))?;
         remove_candidates(&dir);
         let shared = Shared {
             held: RwLock::new(Arc::new(Held::nothing_in(&dir))),
@@ -196,7 +196,7 @@ impl Certificates {
             let path = certificate.path().to_owned();
             written.awaited.insert(path, Instant::now());
             if let Err(error) = written.put(certificate) {
-                tracing::error!(certificate = %certificate.name(), error = %with_causes(&error), "nothing stands in for a certificate that is ordered");
+                tracing::error!(certificate = %certificate.name(), error = %with_causes(&error), "failed to write the placeholder for an ordered certificate");
             }
         }
         Arc::new(held)
@@ -255,9 +255,9 @@ impl Certificates {
                 continue;
             }
             match file::remove(&path) {
-                Ok(()) => tracing::info!(path = %path.display(), "unused certificate removed"),
+                Ok(()) => tracing::info!(path = %path.display(), "removed unused certificate"),
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "unused certificate not removed");
+                    tracing::warn!(path = %path.display(), %error, "failed to remove unused certificate");
                 }
             }
         }
@@ -272,10 +272,10 @@ fn remove_former(former: &Path, applied: &Rendered) {
     }
     match file::remove_all(former) {
         Ok(()) => {
-            tracing::info!(path = %former.display(), "certificates lie elsewhere now: directory removed");
+            tracing::info!(path = %former.display(), "removed the previous certificate directory");
         }
         Err(error) => {
-            tracing::warn!(path = %former.display(), %error, "unused certificates not removed");
+            tracing::warn!(path = %former.display(), %error, "failed to remove the previous certificate directory");
         }
     }
 }

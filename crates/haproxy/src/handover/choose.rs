@@ -70,7 +70,7 @@ pub(crate) fn choose(
     if let Some(asked) = asked.strategy() {
         return match situation.obstacle(asked) {
             Some(reason) => Err(HandoverError::Unavailable { asked, reason }),
-            None => Ok(with(asked, "the settings ask for it".to_owned())),
+            None => Ok(with(asked, "set in the agent configuration".to_owned())),
         };
     }
     let mut reasons = Vec::new();
@@ -90,18 +90,20 @@ pub(crate) fn choose(
 fn merit(strategy: Strategy, situation: &Situation) -> String {
     match (strategy, &situation.migrating) {
         (Strategy::PassFds, None) => {
-            "the running HAProxy passes its listening sockets on, and the kernel moves what waits in those that the new one does not take"
+            "the running HAProxy passes its listening sockets, and the kernel moves pending \
+             connections from any socket that is not reused"
                 .to_owned()
         }
         (Strategy::PassFds, Some(why)) => format!(
-            "the running HAProxy passes its listening sockets on; what waits in those that the new one does not take is lost ({why})"
+            "the running HAProxy passes its listening sockets; pending connections on any socket \
+             that is not reused are lost ({why})"
         ),
         (Strategy::Migrate, _) => {
-            "the kernel moves what waits in closing sockets to the new process".to_owned()
+            "the kernel moves pending connections from closing sockets to the new process".to_owned()
         }
-        (Strategy::HoldSyn, _) => "new connections wait in the kernel meanwhile".to_owned(),
-        (Strategy::DropSyn, _) => "new connections are put off by 1 s meanwhile".to_owned(),
-        (Strategy::None, _) => "what waits in the old process's sockets is lost".to_owned(),
+        (Strategy::HoldSyn, _) => "new connections are queued in the kernel during the reload".to_owned(),
+        (Strategy::DropSyn, _) => "new connections are delayed by 1 s during the reload".to_owned(),
+        (Strategy::None, _) => "pending connections on the old process's sockets are lost".to_owned(),
     }
 }
 
@@ -140,7 +142,7 @@ mod tests {
         let none = choose(HandoverChoice::None, &situation).unwrap();
         assert_eq!((none.strategy, none.migrates), (Strategy::None, false));
         let passing = choose(HandoverChoice::PassFds, &situation).unwrap();
-        assert!(!passing.migrates, "nothing but what was asked for");
+        assert!(!passing.migrates, "only the configured strategy is used");
         let refused = choose(HandoverChoice::DropSyn, &situation).unwrap_err();
         let words = refused.to_string();
         assert!(

@@ -20,9 +20,9 @@ pub(crate) fn obstacle() -> Option<String> {
         // Asked by opening it: access(2) leaves capabilities out, which an agent that is not root has instead.
         Ok(_) => file::open(Path::new(SETTING))
             .err()
-            .map(|error| format!("net.ipv4.tcp_migrate_req is 0 and may not be set: {error}")),
+            .map(|error| format!("net.ipv4.tcp_migrate_req is 0 and cannot be set: {error}")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Some(
-            "the kernel has no net.ipv4.tcp_migrate_req (Linux 5.14 and later have)".to_owned(),
+            "the kernel does not support net.ipv4.tcp_migrate_req (requires Linux 5.14)".to_owned(),
         ),
         Err(error) => Some(format!("net.ipv4.tcp_migrate_req cannot be read: {error}")),
     }

@@ -140,7 +140,7 @@ impl fmt::Display for Choice {
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
     /// The settings ask for a strategy that cannot be had. Permanent until the machine or the settings change.
-    #[error("handover = {asked} was asked for and cannot be had: {reason}")]
+    #[error("handover = {asked} is configured but unavailable: {reason}")]
     Unavailable {
         /// What was asked for.
         asked: Strategy,
@@ -151,13 +151,13 @@ pub enum HandoverError {
     #[error("the firewall could not be prepared")]
     Firewall(#[from] FirewallError),
     /// It could not be noted that the firewall may hold rules of ours.
-    #[error("the firewall was not touched")]
+    #[error("the firewall was not changed because its marker file could not be written")]
     Mark(#[source] FileError),
     /// The kernel's setting could not be made.
     #[error("net.ipv4.tcp_migrate_req could not be set")]
     Migrate(#[source] io::Error),
     /// The old process could not be told to finish. Both listen.
-    #[error("process {pid} could not be told to finish")]
+    #[error("failed to send the soft-stop signal to process {pid}")]
     Signal {
         /// The old process.
         pid: u32,

@@ -85,7 +85,7 @@ impl SynQueue {
         let verdict = [1_u32.to_be_bytes(), 0x7fff_ffff_u32.to_be_bytes()].concat();
         let message = message(VERDICT_BATCH, REQUEST, self.number, &[(2, &verdict)]);
         if let Err(error) = rustix::net::send(&self.socket, &message, SendFlags::empty()) {
-            tracing::warn!(%error, "held packets could not be let go; clients send them again");
+            tracing::warn!(%error, "failed to release held SYNs; clients will retransmit them");
         }
         self.drain();
     }

@@ -70,11 +70,11 @@ const FORBIDDEN_OF_OLD: &[c_long] = &[];
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FilterError {
     /// There is no filter for this architecture.
-    #[error("the filter of system calls cannot be made: {0}")]
+    #[error("failed to build the seccomp filter: {0}")]
     Make(#[from] BackendError),
     /// The kernel does not take it.
     #[error(
-        "system calls cannot be filtered: {0}; where a unit of systemd bounds the agent, it needs SystemCallFilter=seccomp"
+        "failed to install the seccomp filter: {0}; if a systemd unit restricts the agent, add SystemCallFilter=seccomp"
     )]
     Apply(#[from] seccompiler::Error),
 }

@@ -126,18 +126,18 @@ fn expand(template: Template) -> Result<String, TemplateError> {
         .spawn(move || tell.send(template.expand_here()));
     if let Err(error) = started {
         return Err(TemplateError::plain(format!(
-            "it could not be expanded: {error}"
+            "failed to start template expansion: {error}"
         )));
     }
     // The process ends with its first thread, and the other one with it.
     match told.recv_timeout(Duration::from_secs(TEMPLATE.time)) {
         Ok(expanded) => expanded,
         Err(RecvTimeoutError::Timeout) => Err(TemplateError::plain(format!(
-            "it takes longer than {} s, which is the limit, and was ended",
+            "expansion exceeded the limit of {} s and was terminated",
             TEMPLATE.time
         ))),
         Err(RecvTimeoutError::Disconnected) => Err(TemplateError::plain(
-            "the template engine has a fault that this template finds".to_owned(),
+            "the template triggered a bug in the template engine".to_owned(),
         )),
     }
 }

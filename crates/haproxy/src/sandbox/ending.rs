@@ -42,20 +42,21 @@ impl Ending {
         if is(&[Signal::XCPU, Signal::KILL]) {
             let time = limits.time;
             return Self::Limit(format!(
-                "it takes longer than {time} s of processor time, which is the limit, and was ended"
+                "exceeded the limit of {time} s of CPU time and was terminated"
             ));
         }
         let memory = limits.memory >> 20;
         Self::Limit(match words {
             words if words.contains("memory allocation of") => format!(
-                "it needs more than {memory} MiB of memory, which is the limit, and was ended"
+                "exceeded the limit of {memory} MiB of memory and was terminated"
             ),
             words if words.contains("overflowed its stack") => format!(
-                "it nests too deeply: {} MiB of stack is the limit, and it was ended",
+                "nested too deeply: exceeded the limit of {} MiB of stack and was terminated",
                 super::STACK >> 20
             ),
             _ => format!(
-                "it nests too deeply, or needs more than {memory} MiB of memory, which is the limit, and was ended (signal {signal})"
+                "nested too deeply or exceeded the limit of {memory} MiB of memory, and was \
+                 terminated (signal {signal})"
             ),
         })
     }
@@ -64,7 +65,7 @@ impl Ending {
 impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ByItself => f.write_str("it ended without an answer"),
+            Self::ByItself => f.write_str("the sandbox process exited without a response"),
             Self::NotDone(words) | Self::Limit(words) => f.write_str(words),
         }
     }
@@ -83,14 +84,14 @@ mod tests {
         let ended = |status, words| Ending::of(ExitStatus::from_raw(status), words, limits);
         let (xcpu, abort) = (Signal::XCPU.as_raw(), Signal::ABORT.as_raw());
         let cases = [
-            (xcpu, "", "longer than 30 s"),
+            (xcpu, "", "30 s of CPU time"),
             (
                 abort,
                 "memory allocation of 9 bytes failed",
-                "more than 1024 MiB",
+                "1024 MiB of memory and was",
             ),
             (abort, "thread has overflowed its stack", "256 MiB of stack"),
-            (Signal::SEGV.as_raw(), "", "nests too deeply, or needs more"),
+            (Signal::SEGV.as_raw(), "", "nested too deeply or exceeded"),
         ];
         for (status, words, expected) in cases {
             let Ending::Limit(limit) = ended(status, words) else {

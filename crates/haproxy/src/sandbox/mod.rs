@@ -166,11 +166,11 @@ impl Sandbox {
     /// What starts a child, which has no environment.
     pub(crate) fn command(&self) -> io::Result<Command> {
         let program = match &self.0 {
-            Program::Absent => return Err(io::Error::other("there is no sandbox")),
+            Program::Absent => return Err(io::Error::other("the sandbox is disabled")),
             Program::Other(program) => program,
             Program::This if !IS_SERVED.load(Ordering::Relaxed) => {
                 return Err(io::Error::other(
-                    "this program cannot give up its rights: its main does not begin with sandbox::serve",
+                    "this binary cannot run as a sandbox: its main does not start with sandbox::serve",
                 ));
             }
             // The path of the program may lead to a newer one by now, or to none.
@@ -236,7 +236,7 @@ impl TemplateEngine for Sandbox {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unasked {
     /// It could not be started, or does not speak as it should.
-    #[error("hafleet could not start itself to read it: {0}")]
+    #[error("failed to run the sandbox process: {0}")]
     NotStarted(#[from] io::Error),
     /// It ended before.
     #[error("{0}")]

@@ -112,13 +112,13 @@ pub enum FirewallError {
         source: io::Error,
     },
     /// The program took too long.
-    #[error("{program} did not end within {} s", DEADLINE.as_secs())]
+    #[error("{program} timed out after {} s", DEADLINE.as_secs())]
     TimedOut {
         /// Such as `iptables`.
         program: &'static str,
     },
     /// The program refused, in its own words.
-    #[error("{program} {arguments} was refused: {words}")]
+    #[error("{program} {arguments} failed: {words}")]
     Refused {
         /// Such as `iptables`.
         program: &'static str,
@@ -138,7 +138,7 @@ pub enum FirewallError {
         source: io::Error,
     },
     /// The kernel gave no queue in which to hold packets.
-    #[error("the kernel gave no queue for held packets")]
+    #[error("failed to bind an NFQUEUE for holding SYNs")]
     Queue(#[source] io::Error),
 }
 
