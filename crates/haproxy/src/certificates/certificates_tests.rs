@@ -41,7 +41,7 @@ fn names_used(rendered: &Rendered) -> Vec<&str> {
 }
 
 #[test]
-fn binds_mean_the_fleets_certificate_where_there_is_one() {
+fn binds_prefer_fleet_certificates() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
     certificates
@@ -50,39 +50,39 @@ fn binds_mean_the_fleets_certificate_where_there_is_one() {
             certificate("www", "two"),
         ])
         .unwrap();
-    let found = rendered(&certificates, &spec("www.pem, other.pem"));
+    let rendered = rendered(&certificates, &spec("www.pem, other.pem"));
     let dir = home.path().join("certificates");
     let line = format!("crt {}/www.pem crt /certs/other.pem", dir.display());
-    assert!(found.body().contains(&line), "{}", found.body());
-    assert_eq!(names_used(&found), ["www.pem"]);
+    assert!(rendered.body().contains(&line), "{}", rendered.body());
+    assert_eq!(names_used(&rendered), ["www.pem"]);
 }
 
 #[test]
-fn a_directory_that_has_to_be_quoted_is_recognised() {
+fn certificate_dir_that_needs_quoting_is_recognised() {
     let home = tempfile::tempdir().unwrap();
-    let odd = home.path().join("it's a dir");
-    let certificates = Certificates::open(&odd.join("certificates")).unwrap();
+    let awkward_dir = home.path().join("it's a dir");
+    let certificates = Certificates::open(&awkward_dir.join("certificates")).unwrap();
     certificates.hold(vec![certificate("a", "one")]).unwrap();
     assert_eq!(names_used(&rendered(&certificates, &spec("a"))), ["a"]);
 }
 
 #[test]
-fn a_template_can_name_them() {
+fn templates_can_refer_to_fleet_certificates() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
     certificates.hold(vec![certificate("a", "one")]).unwrap();
     let text = "version: 1\ntemplate: |\n  bind :1 ssl crt {{ certificate('a') }} crt {{ certificate('b') }}\n";
-    let found = rendered(&certificates, text);
+    let rendered = rendered(&certificates, text);
     assert!(
-        found.body().contains("/certificates/a crt /certs/b"),
+        rendered.body().contains("/certificates/a crt /certs/b"),
         "{}",
-        found.body()
+        rendered.body()
     );
-    assert_eq!(names_used(&found), ["a"]);
+    assert_eq!(names_used(&rendered), ["a"]);
 }
 
 #[test]
-fn files_are_the_agents_alone_and_go_when_nothing_needs_them() {
+fn certificate_files_are_private_and_removed_when_unused() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
     let both = vec![certificate("a", "one"), certificate("b", "two")];
@@ -108,33 +108,33 @@ fn files_are_the_agents_alone_and_go_when_nothing_needs_them() {
 }
 
 #[test]
-fn a_file_that_was_changed_or_removed_is_put_back() {
+fn modified_or_removed_certificate_file_is_restored() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
     let path = home.path().join("certificates/a");
-    for spoil in [
+    for tamper in [
         |path: &Path| fs::write(path, "x"),
         |path: &Path| fs::remove_file(path),
     ] {
         certificates.hold(vec![certificate("a", "one")]).unwrap();
-        spoil(&path).unwrap();
+        tamper(&path).unwrap();
         certificates.hold(vec![certificate("a", "one")]).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "one");
     }
 }
 
 #[test]
-fn keys_do_not_stay_where_they_were_before() {
+fn previous_certificate_dir_is_removed_when_unused() {
     let home = tempfile::tempdir().unwrap();
-    let (former, dir) = (home.path().join("disk"), home.path().join("memory"));
-    let before = Certificates::open(&former).unwrap();
+    let (previous_dir, dir) = (home.path().join("disk"), home.path().join("memory"));
+    let before = Certificates::open(&previous_dir).unwrap();
     before.hold(vec![certificate("a", "one")]).unwrap();
-    let runs = rendered(&before, &spec("a"));
+    let running = rendered(&before, &spec("a"));
 
-    let certificates = Certificates::open_instead_of(former.clone(), &dir).unwrap();
+    let certificates = Certificates::open_instead_of(previous_dir.clone(), &dir).unwrap();
     certificates.hold(vec![certificate("a", "one")]).unwrap();
-    certificates.sweep(&runs);
-    assert!(former.join("a").exists(), "the running configuration still uses the file");
+    certificates.sweep(&running);
+    assert!(previous_dir.join("a").exists(), "the running configuration still uses the file");
     certificates.sweep(&rendered(&certificates, &spec("a")));
-    assert!(!former.exists() && dir.join("a").exists());
+    assert!(!previous_dir.exists() && dir.join("a").exists());
 }

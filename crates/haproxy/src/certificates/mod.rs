@@ -1,8 +1,9 @@
-//! The fleet's certificates on this node: the files that HAProxy reads, and which bind means which.
+//! Stores the fleet's certificates on this node as files that HAProxy reads.
 //!
-//! A bind names a certificate. If the fleet has one of that name, it is a file of hafleet's own, below the data
-//! directory, which HAProxy reads when it starts; else it is a file of the node's certificate directory, as it always
-//! was. What a running process serves is asked of it ([`crate::runtime`]) and replaced in it ([`crate::plan`]).
+//! A bind refers to a certificate by name. If the fleet has a certificate with that name, the name resolves to a file
+//! that hafleet manages below the data directory. Otherwise it resolves to a file in the node's certificate directory.
+//! HAProxy reads the files at startup; [`crate::runtime`] queries the certificates of a running process, and
+//! [`crate::plan`] replaces them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,10 +24,10 @@ use crate::render::Rendered;
 pub(crate) use hafleet_haproxy_config::certificates::Held;
 pub use hafleet_haproxy_config::certificates::{FleetCertificate, HeldCertificate};
 
-/// For so long a file stays that a proposed spec wants: whoever has it checked needs it.
+/// How long a placeholder file is kept after a proposed spec last needed it, so that the spec can be checked.
 const AWAITED: Duration = Duration::from_secs(60);
 
-/// The certificates that a node holds for its fleet. Cheap to clone; all clones are one.
+/// The fleet certificates stored on a node. Clones are cheap and share their state.
 #[derive(Debug, Clone)]
 pub struct Certificates {
     shared: Arc<Shared>,
@@ -35,24 +36,23 @@ pub struct Certificates {
 #[derive(Debug)]
 struct Shared {
     dir: PathBuf,
-    /// Where they were before the agent was told another directory, if that is there still.
+    /// The previously configured directory, if it still exists.
     former: Option<PathBuf>,
     held: RwLock<Arc<Held>>,
-    /// What is in the files of those that are ordered and not there yet.
+    /// The PEM and SHA-1 of the placeholder for certificates that are ordered but not yet issued.
     stand_in: OnceLock<(Confidential, String)>,
-    /// Taken by whoever changes files, so that one at a time does.
+    /// Serializes changes to the files.
     writing: Mutex<Written>,
 }
 
-/// What is known of the files.
+/// The cached state of the certificate files.
 #[derive(Debug)]
 struct Written {
-    /// What was found or put in each, by its path, and what told that content from others: a file that is as it was is not read
-    /// again.
+    /// The content digest and metadata of each file, by path. A file with unchanged metadata is not read again.
     files: BTreeMap<String, (Digest, Stamp)>,
-    /// Whether there may be files of certificates that are not held.
+    /// Whether the directory may contain files that no current certificate uses.
     has_others: bool,
-    /// When files were last wanted of certificates that are not there yet.
+    /// When each placeholder file was last needed, by path.
     awaited: BTreeMap<String, Instant>,
 }
 
@@ -65,12 +65,12 @@ impl Written {
         })
     }
 
-    /// Has the file of `certificate` hold it.
+    /// Writes the file of `certificate` unless it already has the right content.
     fn put(&mut self, certificate: &HeldCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
-        let stamp = || fs::metadata(path).ok().map(|found| Stamp::of(&found));
-        let known = self.files.get(certificate.path());
-        if stamp().is_some_and(|stamp| known == Some(&(certificate.digest(), stamp))) {
+        let stamp = || fs::metadata(path).ok().map(|metadata| Stamp::of(&metadata));
+        let cached = self.files.get(certificate.path());
+        if stamp().is_some_and(|stamp| cached == Some(&(certificate.digest(), stamp))) {
             return Ok(());
         }
         let text = files::read(path).ok().flatten();
@@ -78,20 +78,19 @@ impl Written {
             files::write(path, certificate.pem().expose())?;
         }
         if let Some(stamp) = stamp() {
-            let found = (certificate.digest(), stamp);
-            self.files.insert(certificate.path().to_owned(), found);
+            let entry = (certificate.digest(), stamp);
+            self.files.insert(certificate.path().to_owned(), entry);
         }
         Ok(())
     }
 }
 
 impl Certificates {
-    /// Takes the directory `dir`, makes it if it is not there, and has nobody but the agent's user enter it. Nothing is
-    /// held yet.
+    /// Opens `dir`, creating it if necessary, and makes it accessible only to the agent's user. The store starts empty.
     pub(crate) fn open(dir: &Path) -> Result<Self, FileError> {
         let dir = dir.to_owned();
-        let private = file::make_private_directory(&dir);
-        private.map_err(FileError::io("restricting access to", &dir))?;
+        let result = file::make_private_directory(&dir);
+        result.map_err(FileError::io("restricting access to", &dir))?;
         remove_candidates(&dir);
         let shared = Shared {
             held: RwLock::new(Arc::new(Held::nothing_in(&dir))),
@@ -105,15 +104,15 @@ impl Certificates {
         })
     }
 
-    /// As [`Self::open`]; what lies in the directory `former` is removed when HAProxy needs it no more.
-    pub(crate) fn open_instead_of(former: PathBuf, dir: &Path) -> Result<Self, FileError> {
+    /// Like [`Self::open`], but also removes `previous_dir` once HAProxy no longer needs it.
+    pub(crate) fn open_instead_of(previous_dir: PathBuf, dir: &Path) -> Result<Self, FileError> {
         let opened = Self::open(dir)?;
-        if former == dir || !former.is_dir() {
+        if previous_dir == dir || !previous_dir.is_dir() {
             return Ok(opened);
         }
         let shared = Shared {
             dir: opened.shared.dir.clone(),
-            former: Some(former),
+            former: Some(previous_dir),
             held: RwLock::new(opened.held()),
             stand_in: OnceLock::new(),
             writing: Written::nothing(),
@@ -123,36 +122,38 @@ impl Certificates {
         })
     }
 
-    /// Writes `certificates` to their files where those are not there yet, readable by the agent's user alone, and has
-    /// binds mean them from now on. Files of certificates that are not among them stay until a configuration without
-    /// them was applied, since HAProxy may be started anew until then. Returns whether anything is different.
+    /// Replaces the stored certificates and returns whether anything changed.
+    ///
+    /// New files are readable only by the agent's user. Files of removed certificates stay until a configuration
+    /// without them has been applied, because HAProxy may be restarted until then.
     ///
     /// # Errors
-    /// When a file cannot be written; binds mean what they did before.
+    /// Fails if a file cannot be written. Binds then still resolve to the previous certificates.
     pub fn hold(&self, certificates: Vec<FleetCertificate>) -> Result<bool, FileError> {
-        let mut written = self.shared.writing.lock();
+        let mut file_state = self.shared.writing.lock();
         let before = self.held();
         let held = before.with(certificates);
         let is_new = |certificate: &&HeldCertificate| !before.has(certificate);
         if held == *before {
-            // Nothing else is to be done: this is when files that somebody changed are put back.
-            held.iter().try_for_each(|held| written.put(held))?;
+            // Use the idle case to restore files that were modified or removed externally.
+            held.iter().try_for_each(|held| file_state.put(held))?;
             return Ok(false);
         }
         held.iter()
             .filter(is_new)
-            .try_for_each(|held| written.put(held))?;
+            .try_for_each(|held| file_state.put(held))?;
         if before.iter().any(|before| !held.has_file(before.path())) {
-            written.files.retain(|path, _| held.has_file(path));
-            written.has_others = true;
+            file_state.files.retain(|path, _| held.has_file(path));
+            file_state.has_others = true;
         }
         *self.shared.held.write() = Arc::new(held);
         Ok(true)
     }
 
-    /// Has HAProxy answer issuers of certificates by the key that has `thumbprint`, from the next configuration on.
+    /// Sets the ACME account key thumbprint with which HAProxy responds to HTTP-01 challenges. It takes effect with the
+    /// next configuration.
     pub fn prove_by(&self, thumbprint: Option<&str>) {
-        let _writing = self.shared.writing.lock();
+        let _guard = self.shared.writing.lock();
         let held = self.held();
         if held.thumbprint() != thumbprint {
             let held = Held::clone(&held).proving_by(thumbprint);
@@ -160,14 +161,16 @@ impl Certificates {
         }
     }
 
-    /// Has `pem`, whose certificate has the SHA-1 `sha1`, stand in for certificates that are ordered and not there yet.
+    /// Sets the placeholder for certificates that are ordered but not yet issued. `sha1` is the fingerprint of `pem`.
     pub fn stand_in(&self, pem: Confidential, sha1: String) {
-        // The first stays: all are as good.
+        // Any placeholder will do, so the first one is kept.
         let _ = self.shared.stand_in.set((pem, sha1));
     }
 
-    /// What is held for a spec with these `orders`: also a stand-in, in the file of its own, for each that neither the fleet has yet nor
-    /// the directory `node_dir`. So HAProxy can load it, and gets the real one without a reload.
+    /// Returns the certificates for a spec with `orders`.
+    ///
+    /// Each ordered certificate that is neither in the fleet nor in `node_dir` gets a placeholder at its final path.
+    /// HAProxy can thus load the configuration, and later receives the real certificate without a reload.
     pub(crate) fn held_for(&self, orders: &[CertificateOrder], node_dir: &str) -> Arc<Held> {
         let held = self.held();
         let Some((pem, sha1)) = self.shared.stand_in.get() else {
@@ -188,21 +191,21 @@ impl Certificates {
         if missing.is_empty() {
             return held;
         }
-        let names: Vec<_> = missing.iter().map(|one| one.name.clone()).collect();
+        let names: Vec<_> = missing.iter().map(|certificate| certificate.name.clone()).collect();
         let held = held.and(missing);
-        let mut written = self.shared.writing.lock();
-        written.has_others = true;
+        let mut file_state = self.shared.writing.lock();
+        file_state.has_others = true;
         for certificate in names.iter().filter_map(|name| held.get(name)) {
             let path = certificate.path().to_owned();
-            written.awaited.insert(path, Instant::now());
-            if let Err(error) = written.put(certificate) {
+            file_state.awaited.insert(path, Instant::now());
+            if let Err(error) = file_state.put(certificate) {
                 tracing::error!(certificate = %certificate.name(), error = %with_causes(&error), "failed to write the placeholder for an ordered certificate");
             }
         }
         Arc::new(held)
     }
 
-    /// Writes `pem` to a file that goes when what is returned is dropped, for a check before anybody holds it.
+    /// Writes `pem` to a temporary file, so that HAProxy can check it before it is stored.
     pub(crate) fn lay_out(&self, pem: &Confidential) -> io::Result<tempfile::NamedTempFile> {
         let mut file = tempfile::Builder::new()
             .prefix(CANDIDATE)
@@ -212,36 +215,35 @@ impl Certificates {
         Ok(file)
     }
 
-    /// Where the files are.
     pub(crate) fn dir(&self) -> &Path {
         &self.shared.dir
     }
 
-    /// Where a file of the fleet's certificates is now that was at `path` before.
+    /// Maps the `path` of a certificate file in an earlier directory to its path in the current one.
     pub(crate) fn place_of(&self, path: &Path) -> Option<PathBuf> {
         Some(self.shared.dir.join(path.file_name()?))
     }
 
-    /// What is held now.
+    /// Returns a snapshot of the stored certificates.
     pub(crate) fn held(&self) -> Arc<Held> {
         Arc::clone(&self.shared.held.read())
     }
 
-    /// Removes files of certificates that are neither held nor in `applied`, the configuration that HAProxy runs. That
-    /// one of them cannot be removed is a remark: nothing reads it.
+    /// Removes the files of certificates that are neither stored nor used by `applied`, the running configuration. A
+    /// failed removal is only logged, because nothing reads the file.
     pub(crate) fn sweep(&self, applied: &Rendered) {
-        let mut written = self.shared.writing.lock();
-        if let Some(former) = &self.shared.former {
-            remove_former(former, applied);
+        let mut file_state = self.shared.writing.lock();
+        if let Some(previous_dir) = &self.shared.former {
+            remove_former(previous_dir, applied);
         }
-        if !written.has_others {
+        if !file_state.has_others {
             return;
         }
         let held = self.held();
-        written.awaited.retain(|_, at| at.elapsed() < AWAITED);
+        file_state.awaited.retain(|_, at| at.elapsed() < AWAITED);
         let mut used = applied.certificates().iter();
-        written.has_others =
-            !written.awaited.is_empty() || used.any(|used| !held.has_file(used.path()));
+        file_state.has_others =
+            !file_state.awaited.is_empty() || used.any(|used| !held.has_file(used.path()));
         let used = applied.certificates().iter();
         let kept: BTreeSet<_> = held.iter().chain(used).map(HeldCertificate::path).collect();
         let Ok(entries) = fs::read_dir(&self.shared.dir) else {
@@ -250,7 +252,7 @@ impl Certificates {
         for path in entries.flatten().map(|entry| entry.path()) {
             let is_kept = path
                 .to_str()
-                .is_some_and(|path| kept.contains(path) || written.awaited.contains_key(path));
+                .is_some_and(|path| kept.contains(path) || file_state.awaited.contains_key(path));
             if is_kept || is_candidate(&path) {
                 continue;
             }
@@ -264,23 +266,23 @@ impl Certificates {
     }
 }
 
-/// Removes the directory `former` with the keys in it, unless the configuration that HAProxy runs names it.
-fn remove_former(former: &Path, applied: &Rendered) {
-    let is_named = applied.body().contains(&*former.to_string_lossy());
-    if is_named || !former.is_dir() {
+/// Removes `previous_dir` and its keys, unless the running configuration still refers to it.
+fn remove_former(previous_dir: &Path, applied: &Rendered) {
+    let is_referenced = applied.body().contains(&*previous_dir.to_string_lossy());
+    if is_referenced || !previous_dir.is_dir() {
         return;
     }
-    match file::remove_all(former) {
+    match file::remove_all(previous_dir) {
         Ok(()) => {
-            tracing::info!(path = %former.display(), "removed the previous certificate directory");
+            tracing::info!(path = %previous_dir.display(), "removed the previous certificate directory");
         }
         Err(error) => {
-            tracing::warn!(path = %former.display(), %error, "failed to remove the previous certificate directory");
+            tracing::warn!(path = %previous_dir.display(), %error, "failed to remove the previous certificate directory");
         }
     }
 }
 
-/// Removes what an agent that was killed during a check has left.
+/// Removes candidate files left by an agent that was killed during a check.
 fn remove_candidates(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if is_candidate(&entry.path()) {
@@ -294,7 +296,7 @@ fn is_candidate(path: &Path) -> bool {
     name.is_some_and(|name| name.starts_with(CANDIDATE))
 }
 
-/// What names of files that are only laid out for a check begin with. No certificate's name begins with a dot.
+/// The prefix of temporary files written for a check. Certificate names never start with a dot.
 const CANDIDATE: &str = ".candidate-";
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
-//! Whether this agent may change the firewall.
+//! Detects whether the agent can change the firewall.
 
 use std::fs;
 
 use super::FirewallChoice;
 
-/// The bit of `CAP_NET_ADMIN` in the kernel's masks (capabilities(7)).
+/// The bit of `CAP_NET_ADMIN` in the kernel's capability masks (capabilities(7)).
 const CAP_NET_ADMIN: u32 = 12;
 
-/// Why first packets can be neither dropped nor held here; none when they can, as far as can be told without touching the
-/// firewall.
+/// Returns the reason why SYNs can be neither dropped nor queued on this machine, if any. It does not touch the
+/// firewall, so installing rules can still fail.
 pub(crate) fn firewall_obstacle(choice: FirewallChoice) -> Option<String> {
     if !has_net_admin() {
         return Some("the agent lacks CAP_NET_ADMIN".to_owned());

@@ -1,20 +1,18 @@
-//! Which strategy: what was asked for, or else the best of what can be had at this reload. Pure; the obstacles are found
-//! by others.
+//! Selects the handover strategy: the configured one, or else the best one available. The selection is pure; callers
+//! detect the obstacles.
 
 use super::{Choice, HandoverChoice, HandoverError, Strategy};
 
-/// What stands in the way of each strategy at this reload; nothing where it can be had.
+/// The reason why each mechanism is unavailable for this reload, or `None` if it is available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Situation {
-    /// Why the old process cannot pass its sockets.
+    /// Prevents the old process from passing its sockets.
     pub(crate) passing: Option<String>,
-    /// Why the two processes cannot listen on the same ports at once.
+    /// Prevents both processes from listening on the same ports (`SO_REUSEPORT`).
     pub(crate) sharing: Option<String>,
-    /// Why the kernel cannot move connections.
+    /// Prevents the kernel from migrating connections.
     pub(crate) migrating: Option<String>,
-    /// Why first packets cannot be held.
     pub(crate) holding: Option<String>,
-    /// Why first packets cannot be dropped.
     pub(crate) dropping: Option<String>,
 }
 
@@ -29,7 +27,7 @@ impl Situation {
         }
     }
 
-    /// Takes a strategy out that was tried and could not be had.
+    /// Marks a strategy as unavailable after an attempt to use it has failed.
     pub(crate) fn rule_out(&mut self, strategy: Strategy, reason: String) {
         let obstacle = match strategy {
             Strategy::PassFds => &mut self.passing,
@@ -41,7 +39,7 @@ impl Situation {
     }
 }
 
-/// Best first.
+/// All strategies, best first.
 const BY_MERIT: [Strategy; 5] = [
     Strategy::PassFds,
     Strategy::Migrate,
@@ -50,53 +48,53 @@ const BY_MERIT: [Strategy; 5] = [
     Strategy::None,
 ];
 
-/// Chooses by what is asked for, and what can be had.
+/// Selects the strategy for one reload.
 ///
 /// # Errors
-/// When one is asked for that cannot be had.
+/// Fails if a specific strategy is configured and is unavailable.
 pub(crate) fn choose(
-    asked: HandoverChoice,
-    situation: &Situation,
+    requested: HandoverChoice,
+    obstacles: &Situation,
 ) -> Result<Choice, HandoverError> {
-    let with = |strategy, reason| Choice {
+    let select = |strategy, reason| Choice {
         strategy,
         reason,
-        stops_first: strategy != Strategy::PassFds && situation.sharing.is_some(),
+        stops_first: strategy != Strategy::PassFds && obstacles.sharing.is_some(),
         migrates: strategy == Strategy::Migrate
-            || (asked == HandoverChoice::Auto
+            || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds
-                && situation.migrating.is_none()),
+                && obstacles.migrating.is_none()),
     };
-    if let Some(asked) = asked.strategy() {
-        return match situation.obstacle(asked) {
-            Some(reason) => Err(HandoverError::Unavailable { asked, reason }),
-            None => Ok(with(asked, "set in the agent configuration".to_owned())),
+    if let Some(requested) = requested.strategy() {
+        return match obstacles.obstacle(requested) {
+            Some(reason) => Err(HandoverError::Unavailable { asked: requested, reason }),
+            None => Ok(select(requested, "set in the agent configuration".to_owned())),
         };
     }
     let mut reasons = Vec::new();
     for strategy in BY_MERIT {
-        match situation.obstacle(strategy) {
-            Some(why) => reasons.push(format!("not {strategy} ({why})")),
+        match obstacles.obstacle(strategy) {
+            Some(obstacle) => reasons.push(format!("not {strategy} ({obstacle})")),
             None => {
-                let reason = merit(strategy, situation);
+                let reason = merit(strategy, obstacles);
                 reasons.insert(0, reason);
-                return Ok(with(strategy, reasons.join("; ")));
+                return Ok(select(strategy, reasons.join("; ")));
             }
         }
     }
-    Ok(with(Strategy::None, reasons.join("; ")))
+    Ok(select(Strategy::None, reasons.join("; ")))
 }
 
-fn merit(strategy: Strategy, situation: &Situation) -> String {
-    match (strategy, &situation.migrating) {
+fn merit(strategy: Strategy, obstacles: &Situation) -> String {
+    match (strategy, &obstacles.migrating) {
         (Strategy::PassFds, None) => {
             "the running HAProxy passes its listening sockets, and the kernel moves pending \
              connections from any socket that is not reused"
                 .to_owned()
         }
-        (Strategy::PassFds, Some(why)) => format!(
+        (Strategy::PassFds, Some(obstacle)) => format!(
             "the running HAProxy passes its listening sockets; pending connections on any socket \
-             that is not reused are lost ({why})"
+             that is not reused are lost ({obstacle})"
         ),
         (Strategy::Migrate, _) => {
             "the kernel moves pending connections from closing sockets to the new process".to_owned()
@@ -111,19 +109,19 @@ fn merit(strategy: Strategy, situation: &Situation) -> String {
 mod tests {
     use super::*;
 
-    fn best(situation: &Situation) -> Choice {
-        choose(HandoverChoice::Auto, situation).unwrap()
+    fn best(obstacles: &Situation) -> Choice {
+        choose(HandoverChoice::Auto, obstacles).unwrap()
     }
 
     #[test]
-    fn auto_takes_the_best_that_can_be_had_and_says_why() {
-        let mut situation = Situation::default();
-        let first = best(&situation);
+    fn auto_selects_best_available_strategy_with_reason() {
+        let mut obstacles = Situation::default();
+        let first = best(&obstacles);
         assert_eq!(first.strategy, Strategy::PassFds);
         assert!(first.migrates);
         for (ruled_out, next) in BY_MERIT.iter().zip(&BY_MERIT[1..]) {
-            situation.rule_out(*ruled_out, format!("no {ruled_out} today"));
-            let choice = best(&situation);
+            obstacles.rule_out(*ruled_out, format!("no {ruled_out} today"));
+            let choice = best(&obstacles);
             assert_eq!(choice.strategy, *next);
             assert!(
                 choice
@@ -134,32 +132,32 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_is_had_or_refused() {
-        let situation = Situation {
+    fn configured_strategy_is_used_or_rejected() {
+        let obstacles = Situation {
             dropping: Some("iptables is missing".into()),
             ..Situation::default()
         };
-        let none = choose(HandoverChoice::None, &situation).unwrap();
+        let none = choose(HandoverChoice::None, &obstacles).unwrap();
         assert_eq!((none.strategy, none.migrates), (Strategy::None, false));
-        let passing = choose(HandoverChoice::PassFds, &situation).unwrap();
-        assert!(!passing.migrates, "only the configured strategy is used");
-        let refused = choose(HandoverChoice::DropSyn, &situation).unwrap_err();
-        let words = refused.to_string();
+        let pass_fds = choose(HandoverChoice::PassFds, &obstacles).unwrap();
+        assert!(!pass_fds.migrates, "only the configured strategy is used");
+        let error = choose(HandoverChoice::DropSyn, &obstacles).unwrap_err();
+        let message = error.to_string();
         assert!(
-            words.contains("drop-syn") && words.contains("iptables"),
-            "{words}"
+            message.contains("drop-syn") && message.contains("iptables"),
+            "{message}"
         );
     }
 
     #[test]
-    fn where_ports_cannot_be_shared_the_old_process_stops_first_or_passes_its_sockets() {
-        let mut situation = Situation {
+    fn without_reuseport_old_process_passes_sockets_or_stops_first() {
+        let mut obstacles = Situation {
             sharing: Some("noreuseport".into()),
             ..Situation::default()
         };
-        assert!(!best(&situation).stops_first);
-        situation.rule_out(Strategy::PassFds, "gone".into());
-        let choice = best(&situation);
+        assert!(!best(&obstacles).stops_first);
+        obstacles.rule_out(Strategy::PassFds, "gone".into());
+        let choice = best(&obstacles);
         assert_eq!(
             (choice.strategy, choice.stops_first),
             (Strategy::HoldSyn, true)

@@ -1,4 +1,5 @@
-//! The second half of `-sf`, under our control: the old process is told to finish and watched while it closes.
+//! Soft-stops the old process and waits for it to close its listeners. This is the second half of `-sf`, done by the
+//! agent.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,68 +10,71 @@ use rustix::process::Signal;
 use super::{HandoverError, Window};
 use crate::process::{ListeningSocket, ProcessId, listening, round_trip, still_open};
 
-/// Tells `old` to finish, and waits until it has closed its listening sockets; whether it did within `deadline`. A
-/// `window` is opened first and handshakes under way get at least `settle`; it is **left open**, for
-/// [`Window::close`], at most for `longest`.
+/// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
+///
+/// If there is a `window`, it is opened first, and handshakes in progress get at least `settle` to complete. The window
+/// is **left open** until [`Window::close`], but for at most `max_window`.
 ///
 /// # Errors
-/// When the process cannot be signalled, or the window could not be opened; the process was told to finish even so, since
-/// two that listen would part the connections between them.
+/// Fails if the process cannot be signalled or the window cannot be opened. In the latter case the process is still
+/// signalled, because two listening processes would split the connections between them.
 pub(crate) async fn close_sockets(
     old: ProcessId,
     window: Option<&mut Window>,
     settle: Duration,
-    deadline: Duration,
-    longest: Duration,
+    timeout: Duration,
+    max_window: Duration,
 ) -> Result<bool, HandoverError> {
     let sockets = listening(old).unwrap_or_default();
-    let mut opened = Ok(());
+    let mut open_result = Ok(());
     if let Some(window) = window {
-        let places: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
-        // Asking the kernel for its estimates takes tens of milliseconds on a busy machine, so it comes before the window.
-        let settle = settle_time(&places, settle);
-        opened = window.open(longest).await;
-        if opened.is_ok() {
+        let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
+        // Querying the RTT estimates takes tens of milliseconds on a busy machine, so it is done before the window
+        // opens.
+        let settle = settle_time(&addresses, settle);
+        open_result = window.open(max_window).await;
+        if open_result.is_ok() {
             tokio::time::sleep(settle).await;
         }
     }
-    let is_told = old
+    let is_signalled = old
         .signal(Signal::USR1)
         .map_err(|source| HandoverError::Signal {
             pid: old.pid,
             source,
         })?;
-    let is_closed = !is_told || closed_within(old, &sockets, deadline).await;
-    opened?;
+    let is_closed = !is_signalled || closed_within(old, &sockets, timeout).await;
+    open_result?;
     Ok(is_closed)
 }
 
-async fn closed_within(old: ProcessId, sockets: &[ListeningSocket], deadline: Duration) -> bool {
+async fn closed_within(old: ProcessId, sockets: &[ListeningSocket], timeout: Duration) -> bool {
     let closed = async {
-        let mut pause = tokio::time::interval(Duration::from_millis(1));
+        let mut poll = tokio::time::interval(Duration::from_millis(1));
         while still_open(old, sockets) {
-            pause.tick().await;
+            poll.tick().await;
         }
     };
-    tokio::time::timeout(deadline, closed).await.is_ok()
+    tokio::time::timeout(timeout, closed).await.is_ok()
 }
 
-/// The longest that is settled for unless the settings ask for more: one client behind a bad line shall not make all
-/// others wait.
+/// The cap on the RTT-based settle time, so that one client on a slow link does not delay all others. A configured
+/// settle time may exceed it.
 const LONGEST: Duration = Duration::from_millis(500);
 
-/// How much longer than the longest estimate handshakes get: scheduling on both sides.
+/// Added to the longest RTT estimate to allow for scheduling delays on both sides.
 const SLACK: Duration = Duration::from_millis(5);
 
-/// The time to settle before sockets at `places` close: the longest round trip of their connections, at least `least`.
-pub(crate) fn settle_time(places: &[SocketAddr], least: Duration) -> Duration {
-    let ports: BTreeSet<_> = places.iter().map(SocketAddr::port).collect();
-    bounded(ports.into_iter().filter_map(round_trip).max(), least)
+/// Returns how long handshakes get to complete before the sockets at `addresses` close: the longest RTT of their
+/// connections, but at least `minimum`.
+pub(crate) fn settle_time(addresses: &[SocketAddr], minimum: Duration) -> Duration {
+    let ports: BTreeSet<_> = addresses.iter().map(SocketAddr::port).collect();
+    bounded(ports.into_iter().filter_map(round_trip).max(), minimum)
 }
 
-fn bounded(longest: Option<Duration>, least: Duration) -> Duration {
-    let wanted = longest.map_or(Duration::ZERO, |longest| longest + SLACK);
-    wanted.min(LONGEST).max(least)
+fn bounded(max_rtt: Option<Duration>, minimum: Duration) -> Duration {
+    let estimate = max_rtt.map_or(Duration::ZERO, |max_rtt| max_rtt + SLACK);
+    estimate.min(LONGEST).max(minimum)
 }
 
 #[cfg(test)]
@@ -78,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_round_trip_counts_within_bounds() {
+    fn settle_time_follows_longest_rtt_within_bounds() {
         let ms = Duration::from_millis;
         assert_eq!(bounded(None, ms(50)), ms(50));
         assert_eq!(bounded(Some(ms(20)), ms(50)), ms(50));

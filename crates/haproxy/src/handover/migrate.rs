@@ -1,9 +1,10 @@
-//! The kernel's own remedy: `net.ipv4.tcp_migrate_req`, by which what waits in a closing listener goes to another one of
-//! the same `SO_REUSEPORT` group (Linux 5.14 and later; `Documentation/networking/ip-sysctl.rst`). It is for IPv6 too.
+//! Enables `net.ipv4.tcp_migrate_req`, with which the kernel moves the pending connections of a closing listener to
+//! another listener in the same `SO_REUSEPORT` group (Linux 5.14 and later; `Documentation/networking/ip-sysctl.rst`).
+//! The sysctl also applies to IPv6.
 //!
-//! It is set and left set. A handshake that is under way when the old process closes is moved when its last packet comes,
-//! which can be a minute later; whoever took the setting back would lose it. It belongs to the network namespace, and to
-//! other programs there it makes a difference only where they share ports, and the same one.
+//! The agent never resets it. A handshake in progress when the old process closes is migrated only when its final ACK
+//! arrives, which can be a minute later, and resetting the sysctl would lose that connection. The sysctl applies to the
+//! whole network namespace, but affects other programs only if they share ports, and then in the same way.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -13,11 +14,11 @@ use hafleet_kit::file;
 
 const SETTING: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
 
-/// Why the kernel cannot be made to move what closing listeners hold; none when it can, or does so already.
+/// Returns the reason why migration cannot be enabled, or `None` if it can be or already is.
 pub(crate) fn obstacle() -> Option<String> {
     match fs::read_to_string(SETTING) {
         Ok(value) if value.trim() != "0" => None,
-        // Asked by opening it: access(2) leaves capabilities out, which an agent that is not root has instead.
+        // Test by opening the file, because access(2) ignores the capabilities that a non-root agent relies on.
         Ok(_) => file::open(Path::new(SETTING))
             .err()
             .map(|error| format!("net.ipv4.tcp_migrate_req is 0 and cannot be set: {error}")),
@@ -28,10 +29,10 @@ pub(crate) fn obstacle() -> Option<String> {
     }
 }
 
-/// Sees to it that the kernel does.
+/// Sets the sysctl to 1 unless it is already enabled.
 ///
 /// # Errors
-/// When it may not be set.
+/// Fails if the sysctl cannot be read or written.
 pub(crate) fn enable() -> io::Result<()> {
     if fs::read_to_string(SETTING)?.trim() != "0" {
         return Ok(());

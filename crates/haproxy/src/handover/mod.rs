@@ -1,17 +1,19 @@
-//! From the old process to the new one without losing a connection.
+//! Hitless reloads: moves traffic from the old HAProxy process to the new one without losing connections.
 //!
-//! The new process starts beside the old one; when it is seen to serve, the old one is told to finish (SIGUSR1,
-//! Management Guide, section 4). How the connections that arrive meanwhile get to the new one is the [`Strategy`]; what
-//! each needs and costs is in `docs/src/how-it-works.md`. `choose` decides, `capability` and `migrate` know what the
-//! machine can do, `window` stops first packets for a moment with `firewall` and `queue`, `finish` ends the old one.
+//! The new process starts while the old one still runs. Once it is verified to serve, the old one is soft-stopped
+//! (SIGUSR1, Management Guide, section 4). The [`Strategy`] determines how connections that arrive in between reach the
+//! new process; `docs/src/how-it-works.md` lists the requirements and cost of each.
 //!
-//! | strategy | what happens to a connection that arrives meanwhile |
+//! `choose` selects the strategy, `capability` and `migrate` detect what the machine supports, `window` briefly blocks
+//! SYNs with `firewall` and `queue`, and `soft_stop` stops the old process.
+//!
+//! | strategy | effect on a connection that arrives during the reload |
 //! |---|---|
-//! | `pass-fds` | nothing: both processes hold the very same sockets |
-//! | `migrate` | the kernel moves it from the socket that closes to the new process's |
-//! | `hold-syn` | its first packet waits in the kernel for some milliseconds |
-//! | `drop-syn` | its first packet is dropped in a short window; the client's kernel sends it again after 1 s |
-//! | `none` | it may be reset, if it sat in the old process's queue |
+//! | `pass-fds` | none: both processes share the same sockets |
+//! | `migrate` | the kernel moves it from the closing socket to the new process's socket |
+//! | `hold-syn` | its SYN is queued in the kernel for some milliseconds |
+//! | `drop-syn` | its SYN is dropped during a short window, and the client retransmits it after 1 s |
+//! | `none` | it may be reset if it was in the old process's accept queue |
 
 mod capability;
 mod choose;
@@ -37,27 +39,27 @@ pub use firewall::{FirewallChoice, FirewallError};
 pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obstacle};
 pub(crate) use window::{Manner, Window};
 
-/// The longest settle time that may be asked for: it leaves room in the window for the rest.
+/// The upper bound of the configured settle time. It leaves room in the window for the remaining steps.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
 
-/// How the old process hands over to the new one.
+/// The method by which the old process hands its listeners over to the new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {
-    /// The new process gets the listening sockets from the old one over its runtime socket (`-x`).
+    /// The new process receives the listening sockets from the old one over its runtime socket (`-x`).
     PassFds,
-    /// The kernel moves what closing sockets hold to the new process's (`net.ipv4.tcp_migrate_req`).
+    /// The kernel moves pending connections from the closing sockets to the new process (`net.ipv4.tcp_migrate_req`).
     Migrate,
-    /// New connections' first packets wait in the kernel while the old process closes its sockets (NFQUEUE).
+    /// SYNs are queued in the kernel (NFQUEUE) while the old process closes its sockets.
     HoldSyn,
-    /// New connections' first packets are dropped while the old process closes its sockets.
+    /// SYNs are dropped while the old process closes its sockets.
     DropSyn,
-    /// The old process closes its sockets, and what waits in them is lost.
+    /// The old process closes its sockets, and their pending connections are lost.
     None,
 }
 
 impl Strategy {
-    /// Its name in settings and status.
+    /// Returns the name used in the agent configuration and in status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::PassFds => "pass-fds",
@@ -68,7 +70,7 @@ impl Strategy {
         }
     }
 
-    /// What it does with first packets; none where it lets them be.
+    /// Returns what the strategy does with SYNs, or `None` if it does not use the firewall.
     pub(crate) fn manner(self) -> Option<Manner> {
         match self {
             Self::HoldSyn => Some(Manner::Hold),
@@ -84,11 +86,11 @@ impl fmt::Display for Strategy {
     }
 }
 
-/// What people ask for.
+/// The configured handover: a specific strategy, or automatic selection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum HandoverChoice {
-    /// The best that the machine and the running process can do at each reload.
+    /// Selects, at each reload, the best strategy that the machine and the running process support.
     #[default]
     Auto,
     /// Only [`Strategy::PassFds`].
@@ -99,12 +101,12 @@ pub enum HandoverChoice {
     HoldSyn,
     /// Only [`Strategy::DropSyn`].
     DropSyn,
-    /// [`Strategy::None`], whatever else could be done.
+    /// [`Strategy::None`], even if a better strategy is available.
     None,
 }
 
 impl HandoverChoice {
-    /// The one that is asked for by name.
+    /// Returns the explicitly configured strategy, or `None` for `Auto`.
     pub(crate) fn strategy(self) -> Option<Strategy> {
         match self {
             Self::Auto => None,
@@ -117,16 +119,15 @@ impl HandoverChoice {
     }
 }
 
-/// A strategy and why it was taken.
+/// The strategy selected for one reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
-    /// How.
     pub strategy: Strategy,
-    /// Why, in words for status.
+    /// The reason for the selection, as shown in status output.
     pub reason: String,
-    /// Whether the old process has to close its sockets before the new one can open its own.
+    /// Whether the old process must close its sockets before the new one can bind.
     pub stops_first: bool,
-    /// Whether the kernel is to move what closing sockets hold.
+    /// Whether the kernel should migrate pending connections from closing sockets.
     pub migrates: bool,
 }
 
@@ -136,32 +137,28 @@ impl fmt::Display for Choice {
     }
 }
 
-/// Why a reload cannot hand over as it was asked to. Nothing was touched.
+/// A failure to prepare or perform a handover.
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
-    /// The settings ask for a strategy that cannot be had. Permanent until the machine or the settings change.
+    /// The configured strategy is unavailable, and nothing was changed. Permanent until the machine or the
+    /// configuration changes.
     #[error("handover = {asked} is configured but unavailable: {reason}")]
     Unavailable {
-        /// What was asked for.
         asked: Strategy,
-        /// Why not.
         reason: String,
     },
-    /// The firewall refused. Transient, since another program may hold it.
+    /// The firewall rejected the rules. Transient, because another program may hold its lock.
     #[error("the firewall could not be prepared")]
     Firewall(#[from] FirewallError),
-    /// It could not be noted that the firewall may hold rules of ours.
+    /// The marker file that records possible leftover firewall rules could not be written.
     #[error("the firewall was not changed because its marker file could not be written")]
     Mark(#[source] FileError),
-    /// The kernel's setting could not be made.
     #[error("net.ipv4.tcp_migrate_req could not be set")]
     Migrate(#[source] io::Error),
-    /// The old process could not be told to finish. Both listen.
+    /// The old process could not be signalled, so both processes are listening.
     #[error("failed to send the soft-stop signal to process {pid}")]
     Signal {
-        /// The old process.
         pid: u32,
-        /// What the system said.
         source: io::Error,
     },
 }

@@ -1,8 +1,8 @@
-//! A queue of the kernel in which first packets wait for our word (NFQUEUE; `linux/netfilter/nfnetlink_queue.h`).
+//! An NFQUEUE that holds SYNs until the agent accepts them (`linux/netfilter/nfnetlink_queue.h`).
 //!
-//! The packets themselves stay in the kernel; we read only that they came, so that the socket does not fill up, and let
-//! all of them go with one message. When this program ends, the kernel drops what is held (clients send it again after 1 s)
-//! and lets pass what comes.
+//! The packets stay in the kernel. The agent reads their notifications only to keep the socket from filling up, and
+//! accepts all packets with one batch verdict. If the agent exits, the kernel drops the held packets (clients
+//! retransmit them after 1 s) and lets new ones pass.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,27 +11,27 @@ use std::time::Duration;
 use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
-/// `NFNL_SUBSYS_QUEUE << 8`, to which a message's number is added.
+/// `NFNL_SUBSYS_QUEUE << 8`, the high byte of each message type.
 const QUEUE: u16 = 3 << 8;
 /// `NFQNL_MSG_CONFIG`.
 const CONFIG: u16 = QUEUE | 2;
-/// `NFQNL_MSG_VERDICT_BATCH`: a verdict for all packets up to one.
+/// `NFQNL_MSG_VERDICT_BATCH`: a verdict for all packets up to a given ID.
 const VERDICT_BATCH: u16 = QUEUE | 3;
-/// `NLM_F_REQUEST`, and with `NLM_F_ACK`.
+/// `NLM_F_REQUEST`.
 const REQUEST: u16 = 1;
+/// `NLM_F_REQUEST | NLM_F_ACK`.
 const ACKNOWLEDGED: u16 = 5;
 /// `NLMSG_ERROR`, which also carries the acknowledgement.
 const ERROR: u16 = 2;
-/// How many packets may wait; beyond that they pass.
+/// The queue length. Further packets pass without being held.
 const MOST_HELD: u32 = 65_536;
-/// Room for the notices of that many packets as far as the kernel grants it, in bytes.
+/// Space for the notifications of a full queue, in bytes. The kernel may grant less.
 const RECEIVE_BUFFER: usize = 64 * 1024 * 1024;
-/// How often the notices are read.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
-/// How many queue numbers are tried, should another program have the first.
+/// How many consecutive queue numbers are tried if other programs have bound the first ones.
 const ATTEMPTS: u16 = 16;
 
-/// A queue that is ours. Dropping it lets go what it holds.
+/// A bound NFQUEUE. Dropping it releases the held packets.
 #[derive(Debug)]
 pub(super) struct SynQueue {
     socket: OwnedFd,
@@ -39,38 +39,38 @@ pub(super) struct SynQueue {
 }
 
 impl SynQueue {
-    /// Takes the queue `first`, or one of the next if another program has it.
+    /// Binds the queue number `first`, or the next free one.
     ///
     /// # Errors
-    /// When the kernel has no such queues, or forbids them.
+    /// Fails if the kernel does not support NFQUEUE or denies access.
     pub(super) fn open(first: u16) -> io::Result<Self> {
-        let mut refused = io::Error::from(io::ErrorKind::AddrInUse);
+        let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
         for number in first..first.saturating_add(ATTEMPTS) {
             match bind(number) {
                 Ok(socket) => return Ok(Self { socket, number }),
-                Err(error) => refused = error,
+                Err(error) => last_error = error,
             }
-            let is_taken = [
+            let in_use_codes = [
                 rustix::io::Errno::BUSY.raw_os_error(),
                 rustix::io::Errno::PERM.raw_os_error(),
             ];
-            if !refused
+            if !last_error
                 .raw_os_error()
-                .is_some_and(|code| is_taken.contains(&code))
+                .is_some_and(|code| in_use_codes.contains(&code))
             {
                 break;
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
-    /// Its number, for the rules that lead into it.
+    /// Returns the queue number that firewall rules must target.
     pub(super) fn number(&self) -> u16 {
         self.number
     }
 
-    /// Reads the notices of packets that were held, for as long as it is awaited. Cancel-safe. The receive buffer has room
-    /// for far more than come between two looks.
+    /// Drains packet notifications periodically and never completes. The receive buffer holds far more than arrive in
+    /// one interval. Cancel-safe.
     pub(super) async fn watch(&self) {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -78,10 +78,11 @@ impl SynQueue {
         }
     }
 
-    /// Lets go all that is held.
+    /// Accepts all held packets.
     pub(super) fn release(&self) {
         self.drain();
-        // `struct nfqnl_msg_verdict_hdr`: NF_ACCEPT, and an id above all that a queue of this age has given out.
+        // `struct nfqnl_msg_verdict_hdr`: NF_ACCEPT, and a packet ID above any that this short-lived queue has
+        // assigned.
         let verdict = [1_u32.to_be_bytes(), 0x7fff_ffff_u32.to_be_bytes()].concat();
         let message = message(VERDICT_BATCH, REQUEST, self.number, &[(2, &verdict)]);
         if let Err(error) = rustix::net::send(&self.socket, &message, SendFlags::empty()) {
@@ -92,7 +93,7 @@ impl SynQueue {
 
     fn drain(&self) {
         let mut buffer = [0_u8; 4096];
-        // An overrun (ENOBUFS) is an error once and ends nothing: the packets are held all the same.
+        // An overrun (ENOBUFS) is reported once and is harmless: the packets are still held.
         loop {
             match rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT) {
                 Ok(_) | Err(rustix::io::Errno::NOBUFS | rustix::io::Errno::INTR) => {}
@@ -119,31 +120,31 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
     let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER);
     // `struct nfqnl_msg_config_cmd`: NFQNL_CFG_CMD_BIND.
     configure(&socket, number, &[(1, &[1, 0, 0, 0])])?;
-    // `struct nfqnl_msg_config_params`: no bytes of the packet, NFQNL_COPY_META. The longest queue; and beyond it
-    // packets pass (mask and flags: NFQA_CFG_F_FAIL_OPEN).
-    let open = 1_u32.to_be_bytes();
+    // `struct nfqnl_msg_config_params`: NFQNL_COPY_META, without payload. Then the maximum queue length, and the mask
+    // and flags for NFQA_CFG_F_FAIL_OPEN, which lets packets pass when the queue is full.
+    let fail_open = 1_u32.to_be_bytes();
     let attributes: [(u16, &[u8]); 4] = [
         (2, &[0, 0, 0, 0, 1]),
         (3, &MOST_HELD.to_be_bytes()),
-        (4, &open),
-        (5, &open),
+        (4, &fail_open),
+        (5, &fail_open),
     ];
     configure(&socket, number, &attributes)?;
     Ok(socket)
 }
 
-/// Sends a configuration message and waits for the kernel's word on it.
+/// Sends a configuration message and waits for the kernel's acknowledgement.
 fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::Result<()> {
     let message = message(CONFIG, ACKNOWLEDGED, number, attributes);
     rustix::net::send(socket, &message, SendFlags::empty())?;
     let mut buffer = [0_u8; 4096];
     loop {
         let (_, length) = rustix::net::recv(socket, &mut buffer[..], RecvFlags::empty())?;
-        let answer = buffer.get(..length).unwrap_or_default();
-        if answer.get(4..6) != Some(&ERROR.to_ne_bytes()) {
+        let response = buffer.get(..length).unwrap_or_default();
+        if response.get(4..6) != Some(&ERROR.to_ne_bytes()) {
             continue;
         }
-        let code = answer.get(16..20).and_then(|word| word.try_into().ok());
+        let code = response.get(16..20).and_then(|word| word.try_into().ok());
         return match code.map(i32::from_ne_bytes) {
             Some(0) => Ok(()),
             Some(code) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
@@ -152,7 +153,7 @@ fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::
     }
 }
 
-/// A `struct nlmsghdr`, a `struct nfgenmsg` for queue `number`, and attributes.
+/// Encodes a `struct nlmsghdr`, a `struct nfgenmsg` for the queue `number`, and `attributes`.
 fn message(kind: u16, flags: u16, number: u16, attributes: &[(u16, &[u8])]) -> Vec<u8> {
     let mut bytes = vec![0_u8; 20];
     bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_as_long_as_it_says() {
+    fn length_fields_match_encoded_message() {
         let bytes = message(CONFIG, REQUEST, 7, &[(2, &[0, 0, 0, 0, 1])]);
         assert_eq!(bytes.len(), 32);
         assert_eq!(bytes[..4], 32_u32.to_ne_bytes());

@@ -1,4 +1,5 @@
-//! The window in which first packets are dropped or held: prepared without effect, opened, closed, taken away.
+//! The time window during which SYNs are dropped or held. It is prepared with unarmed rules, opened, closed, and then
+//! removed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,22 +10,20 @@ use tokio::task::JoinHandle;
 use super::firewall::{Firewall, FirewallChoice, FirewallError, Target, first_queue};
 use super::queue::SynQueue;
 
-/// How long after arming rules they are armed again while the window is open.
+/// How often the rules are re-armed while the window is open.
 const ARM_AGAIN: Duration = Duration::from_millis(500);
 
-/// How long a packet may be between the rule and the queue.
+/// How long a packet may take from matching a rule to reaching the queue.
 const ON_THE_WAY: Duration = Duration::from_millis(3);
 
-/// What happens to the packets.
+/// The treatment of SYNs while the window is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Manner {
-    /// They are dropped.
     Drop,
-    /// They wait.
     Hold,
 }
 
-/// A window. While nobody opens it, its rules stop nothing.
+/// Firewall rules that block SYNs only between [`Self::open`] and [`Self::close`].
 #[derive(Debug)]
 pub(crate) struct Window {
     firewall: Firewall,
@@ -33,17 +32,17 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Puts rules for `sockets` in place. `kind` is a single firewall.
+    /// Installs unarmed rules for `sockets`. `kind` must be a specific firewall, not `Auto`.
     ///
     /// # Errors
-    /// When the firewall or the kernel refuses. Parts of it may be left, for [`Firewall::remove`].
+    /// Fails if the queue or the rules cannot be set up. The caller cleans up partial rules with [`Firewall::remove`].
     pub(crate) async fn prepare(
-        manner: Manner,
+        action: Manner,
         kind: FirewallChoice,
         chain: &str,
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
-        let queue = match manner {
+        let queue = match action {
             Manner::Drop => None,
             Manner::Hold => {
                 let queue = SynQueue::open(first_queue(chain)).map_err(FirewallError::Queue)?;
@@ -61,63 +60,63 @@ impl Window {
         })
     }
 
-    /// Arms the rules, and keeps them armed until the window is closed, for `longest` at most: a starved machine can take
-    /// longer than rules stay armed.
+    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`. On an overloaded
+    /// machine, a handover can take longer than one arming lasts.
     ///
     /// # Errors
-    /// When the firewall refuses. Everything passes then.
-    pub(crate) async fn open(&mut self, longest: Duration) -> Result<(), FirewallError> {
+    /// Fails if the rules cannot be armed. All packets pass in that case.
+    pub(crate) async fn open(&mut self, max_duration: Duration) -> Result<(), FirewallError> {
         self.firewall.arm().await?;
         let firewall = self.firewall.clone();
         let queue = self.queue.clone();
         self.keeper = Some(tokio::spawn(async move {
-            let kept = async {
-                let watched = async {
+            let keep_open = async {
+                let drain = async {
                     match &queue {
                         Some(queue) => queue.watch().await,
                         None => std::future::pending().await,
                     }
                 };
-                let armed = async {
+                let rearm = async {
                     loop {
                         tokio::time::sleep(ARM_AGAIN).await;
                         let _ = firewall.arm().await;
                     }
                 };
-                tokio::join!(watched, armed);
+                tokio::join!(drain, rearm);
             };
-            let _ = tokio::time::timeout(longest, kept).await;
+            let _ = tokio::time::timeout(max_duration, keep_open).await;
         }));
         Ok(())
     }
 
-    /// Lets everything through, what was held first of all.
+    /// Releases the held packets and disarms the rules.
     ///
     /// # Errors
-    /// When the firewall refuses; the rules then match until the kernel ends them.
+    /// Fails if the rules cannot be disarmed. They then match until the kernel expires them.
     pub(crate) async fn close(&mut self) -> Result<(), FirewallError> {
-        if let Some(keeper) = self.keeper.take() {
-            keeper.abort();
-            // An arming that is under way would come after the disarming.
-            let _ = keeper.await;
+        if let Some(task) = self.keeper.take() {
+            task.abort();
+            // Wait for the task, or a re-arm in progress could take effect after the disarm.
+            let _ = task.await;
         }
         if let Some(queue) = &self.queue {
             queue.release();
         }
-        let disarmed = self.firewall.disarm().await;
+        let result = self.firewall.disarm().await;
         if let Some(queue) = &self.queue {
             queue.release();
             tokio::time::sleep(ON_THE_WAY).await;
             queue.release();
         }
-        disarmed
+        result
     }
 }
 
 impl Drop for Window {
     fn drop(&mut self) {
-        if let Some(keeper) = self.keeper.take() {
-            keeper.abort();
+        if let Some(task) = self.keeper.take() {
+            task.abort();
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Which system calls a child may not make (seccomp).
+//! The seccomp filter of a sandboxed child.
 //!
-//! What Landlock forbids is forbidden here as well, as far as numbers and flags tell it: kernels before 5.13 have no
-//! Landlock.
+//! Kernels before 5.13 lack Landlock, so the filter also denies what Landlock denies, as far as system call numbers and
+//! flags allow.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use seccompiler::{
     SeccompFilter, SeccompRule, apply_filter,
 };
 
-/// Calls that reach other processes or machines, start processes, or change files.
+/// System calls that reach other processes or machines, start processes, or modify files.
 const FORBIDDEN: &[c_long] = &[
     libc::SYS_connect,
     libc::SYS_sendto,
@@ -43,7 +43,7 @@ const FORBIDDEN: &[c_long] = &[
     libc::SYS_mknodat,
 ];
 
-/// Those that only old architectures have.
+/// Legacy system calls that only some architectures have.
 #[cfg(target_arch = "x86_64")]
 const FORBIDDEN_OF_OLD: &[c_long] = &[
     libc::SYS_fork,
@@ -66,78 +66,77 @@ const FORBIDDEN_OF_OLD: &[c_long] = &[libc::SYS_renameat];
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 const FORBIDDEN_OF_OLD: &[c_long] = &[];
 
-/// Why calls cannot be filtered.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FilterError {
-    /// There is no filter for this architecture.
     #[error("failed to build the seccomp filter: {0}")]
     Make(#[from] BackendError),
-    /// The kernel does not take it.
     #[error(
         "failed to install the seccomp filter: {0}; if a systemd unit restricts the agent, add SystemCallFilter=seccomp"
     )]
     Apply(#[from] seccompiler::Error),
 }
 
-/// Has the kernel refuse these calls from now on, to this process and to what it becomes. It may answer on connections that it
-/// takes, if `answers`.
-pub(super) fn confine(answers: bool) -> Result<(), FilterError> {
-    for filter in filters(answers)? {
+/// Installs the filter for this process and the programs that it executes. If `serves_clients`, the process may still
+/// send on connections that it accepts.
+pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
+    for filter in filters(serves_clients)? {
         apply_filter(&filter)?;
     }
     Ok(())
 }
 
-fn filters(answers: bool) -> Result<[BpfProgram; 2], BackendError> {
+fn filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> {
     let mut forbidden: BTreeMap<i64, Vec<SeccompRule>> = FORBIDDEN
         .iter()
         .chain(FORBIDDEN_OF_OLD)
         .map(|call| (*call, Vec::new()))
         .collect();
-    // Threads are made by the same call as processes.
+    // `clone` creates both threads and processes. Only threads are allowed.
     let thread = flag(libc::CLONE_THREAD);
-    let no_thread = when(0, thread, 0)?;
-    forbidden.insert(libc::SYS_clone, vec![no_thread]);
+    let not_a_thread = when(0, thread, 0)?;
+    forbidden.insert(libc::SYS_clone, vec![not_a_thread]);
     // A process may signal itself, as it does when it aborts.
-    let own = u64::from(std::process::id());
-    let others = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, own)?;
-    forbidden.insert(libc::SYS_tgkill, vec![SeccompRule::new(vec![others])?]);
-    if answers {
-        let elsewhere = SeccompCondition::new(4, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?;
-        forbidden.insert(libc::SYS_sendto, vec![SeccompRule::new(vec![elsewhere])?]);
-        // HAProxy 3.3 and later answer by this. Whom it is for is in memory; what is asked in a dry run names nobody.
+    let own_pid = u64::from(std::process::id());
+    let other_process = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, own_pid)?;
+    forbidden.insert(libc::SYS_tgkill, vec![SeccompRule::new(vec![other_process])?]);
+    if serves_clients {
+        let has_destination = SeccompCondition::new(4, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?;
+        forbidden.insert(libc::SYS_sendto, vec![SeccompRule::new(vec![has_destination])?]);
+        // HAProxy 3.3 and later respond with `sendmsg`. The filter cannot inspect its destination, which is in memory,
+        // but a dry-run configuration names none.
         forbidden.remove(&libc::SYS_sendmsg);
     }
-    // Files may be opened for writing, since HAProxy opens /dev/null so; but neither made nor emptied.
-    let [made, emptied] = [flag(libc::O_CREAT), flag(libc::O_TRUNC)];
-    let opened = |argument| -> Result<_, BackendError> {
+    // Opening for writing is allowed because HAProxy opens /dev/null that way. Creating and truncating are not.
+    let [create, truncate] = [flag(libc::O_CREAT), flag(libc::O_TRUNC)];
+    let open_rules = |argument| -> Result<_, BackendError> {
         Ok(vec![
-            when(argument, made, made)?,
-            when(argument, emptied, emptied)?,
+            when(argument, create, create)?,
+            when(argument, truncate, truncate)?,
         ])
     };
-    forbidden.insert(libc::SYS_openat, opened(2)?);
+    forbidden.insert(libc::SYS_openat, open_rules(2)?);
     #[cfg(target_arch = "x86_64")]
-    forbidden.insert(libc::SYS_open, opened(1)?);
-    // Their arguments are in memory, where a filter does not see them: libc takes the older calls where these are missing.
-    let missing = [libc::SYS_clone3, libc::SYS_openat2];
-    let missing = missing.into_iter().map(|call| (call, Vec::new())).collect();
-    Ok([program(forbidden, EPERM)?, program(missing, ENOSYS)?])
+    forbidden.insert(libc::SYS_open, open_rules(1)?);
+    // These calls take their arguments in memory, which a filter cannot inspect. On ENOSYS, libc falls back to the
+    // older calls.
+    let unsupported = [libc::SYS_clone3, libc::SYS_openat2];
+    let unsupported = unsupported.into_iter().map(|call| (call, Vec::new())).collect();
+    Ok([program(forbidden, EPERM)?, program(unsupported, ENOSYS)?])
 }
 
 fn flag(flag: i32) -> u64 {
     u64::from(flag.unsigned_abs())
 }
 
-/// Calls whose `argument` has exactly `value` of the bits in `mask`.
+/// Builds a rule that matches if `argument & mask == value`.
 fn when(argument: u8, mask: u64, value: u64) -> Result<SeccompRule, BackendError> {
-    let of = SeccompCmpOp::MaskedEq(mask);
-    let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, of, value)?;
+    let operator = SeccompCmpOp::MaskedEq(mask);
+    let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value)?;
     SeccompRule::new(vec![condition])
 }
 
 fn program(rules: BTreeMap<i64, Vec<SeccompRule>>, error: i32) -> Result<BpfProgram, BackendError> {
-    let refuse = SeccompAction::Errno(error.unsigned_abs());
+    let deny = SeccompAction::Errno(error.unsigned_abs());
     let architecture = std::env::consts::ARCH.try_into()?;
-    SeccompFilter::new(rules, SeccompAction::Allow, refuse, architecture)?.try_into()
+    SeccompFilter::new(rules, SeccompAction::Allow, deny, architecture)?.try_into()
 }

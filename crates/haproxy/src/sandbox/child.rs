@@ -1,4 +1,4 @@
-//! What a child does: it takes its rights from itself, and then what it was told.
+//! The code that runs in a sandboxed child: it restricts itself and then performs the request.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -21,21 +21,22 @@ use super::{
 };
 use crate::template::{Template, TemplateError};
 
-/// The layers that the machine lets a child take from itself, besides those that every machine has.
+/// The optional sandbox layers that this machine supports. Resource limits and dropping privileges are always applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layers {
-    /// Files are held back by the kernel (Landlock, Linux 5.13), and not by the user's rights alone.
+    /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
-    /// System calls are filtered (seccomp). Where they are not, only text of those who may apply a spec is checked.
+    /// Whether seccomp filters system calls. Without it, only specs from users who may apply them are checked.
     pub calls: bool,
 }
 
-/// Does what standard input tells, and returns the status to end with. It comes back from a check only if that could not begin.
+/// Performs the request on standard input and returns the exit status. For requests that execute HAProxy, it returns
+/// only on failure.
 pub(super) fn run() -> ExitCode {
     match obey() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Nobody is left to tell if this fails.
+            // There is nowhere to report a failure of this write.
             let _ = writeln!(io::stderr(), "{error}");
             ExitCode::from(NOT_DONE)
         }
@@ -46,8 +47,8 @@ type Error = Box<dyn std::error::Error>;
 
 fn obey() -> Result<(), Error> {
     match serde_json::from_reader(io::stdin().lock())? {
-        Order::Check(checking) => Err(become_haproxy(&checking)?),
-        Order::Answer(answering) => Err(answer_clients(&answering)?),
+        Order::Check(check) => Err(become_haproxy(&check)?),
+        Order::Answer(dry_run) => Err(answer_clients(&dry_run)?),
         Order::Expand(template) => {
             confine(&Reach::Nothing, TEMPLATE, false, false)?;
             answer(&expand(template))
@@ -56,81 +57,81 @@ fn obey() -> Result<(), Error> {
     }
 }
 
-/// Takes all layers from this process that can be taken. The limits have to be, and the filter of system calls if
-/// `must_filter`. It may answer clients, if `answers`.
+/// Applies every supported restriction to this process. Resource limits and dropping privileges are mandatory, and so
+/// is seccomp if `requires_seccomp`. If `serves_clients`, the process may respond on accepted connections.
 fn confine(
-    reach: &Reach,
+    read_access: &Reach,
     limits: Limits,
-    must_filter: bool,
-    answers: bool,
+    requires_seccomp: bool,
+    serves_clients: bool,
 ) -> Result<Layers, Error> {
     rights::limit(limits)?;
     rights::give_up()?;
-    // Whatever keeps the kernel from it, the layers beside it hold.
-    let files = files::confine(reach).unwrap_or(false);
-    let filtered = calls::confine(answers);
-    let calls = filtered.is_ok();
-    if must_filter {
-        filtered?;
+    // If Landlock is unavailable for any reason, the other layers still apply.
+    let files = files::confine(read_access).unwrap_or(false);
+    let seccomp_result = calls::confine(serves_clients);
+    let calls = seccomp_result.is_ok();
+    if requires_seccomp {
+        seccomp_result?;
     }
     Ok(Layers { files, calls })
 }
 
-fn answer(answer: &impl Serialize) -> Result<(), Error> {
-    Ok(serde_json::to_writer(io::stdout().lock(), answer)?)
+fn answer(response: &impl Serialize) -> Result<(), Error> {
+    Ok(serde_json::to_writer(io::stdout().lock(), response)?)
 }
 
-/// Returns only if HAProxy cannot be run.
-fn become_haproxy(checking: &Checking) -> Result<Error, Error> {
+/// Executes `haproxy -c` in the sandbox. Returns only on failure.
+fn become_haproxy(check: &Checking) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    let mut haproxy = checking.haproxy();
+    let mut haproxy = check.haproxy();
     confine(
-        &checking.reach,
-        checking.limits,
-        checking.must_filter,
+        &check.reach,
+        check.limits,
+        check.must_filter,
         false,
     )?;
     let error = haproxy.exec();
-    Ok(not_run(checking, &error))
+    Ok(not_run(check, &error))
 }
 
-/// Listens for HAProxy, which may not, and becomes it. Returns only if it cannot be run.
-fn answer_clients(answering: &Answering) -> Result<Error, Error> {
+/// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns only on failure.
+fn answer_clients(dry_run: &Answering) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    let checking = &answering.checking;
-    let mut haproxy = answering.haproxy();
-    for (index, path) in answering.sockets.iter().enumerate() {
+    let check = &dry_run.checking;
+    let mut haproxy = dry_run.haproxy();
+    for (index, path) in dry_run.sockets.iter().enumerate() {
         let socket = UnixListener::bind(path)?;
         socket.set_nonblocking(true)?;
         fcntl_setfd(&socket, FdFlags::empty())?;
         haproxy.env(format!("{SOCKET}{index}"), socket.as_raw_fd().to_string());
-        // HAProxy has it from now on.
+        // Leak the descriptor so that HAProxy inherits it.
         let _ = socket.into_raw_fd();
     }
-    confine(&checking.reach, checking.limits, checking.must_filter, true)?;
-    // It would wait for clients for ever.
+    confine(&check.reach, check.limits, check.must_filter, true)?;
+    // Without this, HAProxy would wait for clients forever if the parent died.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     writeln!(io::stdout(), "{LISTENS}")?;
     let error = haproxy.exec();
-    Ok(not_run(checking, &error))
+    Ok(not_run(check, &error))
 }
 
-fn not_run(checking: &Checking, error: &io::Error) -> Error {
-    format!("{} could not be run: {error}", checking.binary.display()).into()
+fn not_run(check: &Checking, error: &io::Error) -> Error {
+    format!("{} could not be run: {error}", check.binary.display()).into()
 }
 
 fn expand(template: Template) -> Result<String, TemplateError> {
-    let (tell, told) = mpsc::channel();
-    let started = thread::Builder::new()
+    let (sender, receiver) = mpsc::channel();
+    let spawned = thread::Builder::new()
         .stack_size(STACK)
-        .spawn(move || tell.send(template.expand_here()));
-    if let Err(error) = started {
+        .spawn(move || sender.send(template.expand_here()));
+    if let Err(error) = spawned {
         return Err(TemplateError::plain(format!(
             "failed to start template expansion: {error}"
         )));
     }
-    // The process ends with its first thread, and the other one with it.
-    match told.recv_timeout(Duration::from_secs(TEMPLATE.time)) {
+    // On timeout the main thread returns, which exits the process and stops the expanding thread.
+    match receiver.recv_timeout(Duration::from_secs(TEMPLATE.time)) {
         Ok(expanded) => expanded,
         Err(RecvTimeoutError::Timeout) => Err(TemplateError::plain(format!(
             "expansion exceeded the limit of {} s and was terminated",

@@ -1,4 +1,4 @@
-//! What it means that a child ended before it was done.
+//! Resource limits of a sandboxed child, and the interpretation of its exit status.
 
 use std::fmt;
 use std::os::unix::process::ExitStatusExt as _;
@@ -9,48 +9,47 @@ use serde::{Deserialize, Serialize};
 
 use super::NOT_DONE;
 
-/// What a child may use.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Limits {
     /// Address space, in bytes.
     pub(crate) memory: u64,
-    /// Processor time, in seconds.
+    /// CPU time, in seconds.
     pub(crate) time: u64,
 }
 
-/// Why a child ended.
+/// The reason why a child exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// It ended by itself, as programs do.
+    /// The child exited normally, with any status of its own.
     ByItself,
-    /// It could not give up its rights, or not do what it was told, in its own words.
+    /// The child could not restrict itself or perform the request. Contains its error message.
     NotDone(String),
-    /// It reached a limit, which this names.
+    /// The child was killed at a resource limit. Contains a message that names the limit.
     Limit(String),
 }
 
 impl Ending {
-    /// What `status` means of a child that had `limits` and wrote `words`.
-    pub(crate) fn of(status: ExitStatus, words: &str, limits: Limits) -> Self {
+    /// Classifies the exit `status` of a child that ran under `limits` and wrote `stderr`.
+    pub(crate) fn of(status: ExitStatus, stderr: &str, limits: Limits) -> Self {
         if status.code() == Some(NOT_DONE.into()) {
-            return Self::NotDone(words.trim().to_owned());
+            return Self::NotDone(stderr.trim().to_owned());
         }
         let Some(signal) = status.signal() else {
             return Self::ByItself;
         };
-        let is = |all: &[Signal]| all.iter().any(|other| other.as_raw() == signal);
-        if is(&[Signal::XCPU, Signal::KILL]) {
+        let is_one_of = |signals: &[Signal]| signals.iter().any(|other| other.as_raw() == signal);
+        if is_one_of(&[Signal::XCPU, Signal::KILL]) {
             let time = limits.time;
             return Self::Limit(format!(
                 "exceeded the limit of {time} s of CPU time and was terminated"
             ));
         }
         let memory = limits.memory >> 20;
-        Self::Limit(match words {
-            words if words.contains("memory allocation of") => format!(
+        Self::Limit(match stderr {
+            stderr if stderr.contains("memory allocation of") => format!(
                 "exceeded the limit of {memory} MiB of memory and was terminated"
             ),
-            words if words.contains("overflowed its stack") => format!(
+            stderr if stderr.contains("overflowed its stack") => format!(
                 "nested too deeply: exceeded the limit of {} MiB of stack and was terminated",
                 super::STACK >> 20
             ),
@@ -66,7 +65,7 @@ impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ByItself => f.write_str("the sandbox process exited without a response"),
-            Self::NotDone(words) | Self::Limit(words) => f.write_str(words),
+            Self::NotDone(message) | Self::Limit(message) => f.write_str(message),
         }
     }
 }
@@ -76,12 +75,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_is_named() {
+    fn message_names_the_exceeded_limit() {
         let limits = Limits {
             memory: 1 << 30,
             time: 30,
         };
-        let ended = |status, words| Ending::of(ExitStatus::from_raw(status), words, limits);
+        let classify = |status, stderr| Ending::of(ExitStatus::from_raw(status), stderr, limits);
         let (xcpu, abort) = (Signal::XCPU.as_raw(), Signal::ABORT.as_raw());
         let cases = [
             (xcpu, "", "30 s of CPU time"),
@@ -93,8 +92,8 @@ mod tests {
             (abort, "thread has overflowed its stack", "256 MiB of stack"),
             (Signal::SEGV.as_raw(), "", "nested too deeply or exceeded"),
         ];
-        for (status, words, expected) in cases {
-            let Ending::Limit(limit) = ended(status, words) else {
+        for (status, stderr, expected) in cases {
+            let Ending::Limit(limit) = classify(status, stderr) else {
                 panic!("{expected}");
             };
             assert!(
@@ -102,8 +101,8 @@ mod tests {
                 "{limit}"
             );
         }
-        assert_eq!(ended(1 << 8, ""), Ending::ByItself);
+        assert_eq!(classify(1 << 8, ""), Ending::ByItself);
         let failed = i32::from(NOT_DONE) << 8;
-        assert_eq!(ended(failed, "no\n"), Ending::NotDone("no".to_owned()));
+        assert_eq!(classify(failed, "no\n"), Ending::NotDone("no".to_owned()));
     }
 }

@@ -1,4 +1,4 @@
-//! Which files a child may read (Landlock). It may write none.
+//! Restricts a sandboxed child's file access with Landlock. The child may read selected paths and write none.
 
 use std::path::PathBuf;
 
@@ -8,26 +8,25 @@ use landlock::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The kernel's interface for which this is written, of Linux 6.12. Of older ones it takes what they have.
+/// The Landlock ABI of Linux 6.12. Older kernels enforce the subset that they support.
 const INTERFACE: ABI = ABI::V6;
 
 /// The files that a child may read.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Reach {
-    /// None.
     Nothing,
-    /// Everything below some paths, with exceptions. All paths are canonical.
+    /// Everything below `roots`, with exceptions. All paths are canonical.
     Below {
         roots: Vec<PathBuf>,
-        /// The exceptions.
+        /// Paths that are excluded from `roots`.
         hidden: Vec<PathBuf>,
-        /// What is below one of them, and may be read all the same.
+        /// Paths that are readable even if they are below a hidden path.
         shown: Vec<PathBuf>,
     },
 }
 
 impl Reach {
-    /// The paths below which all may be read.
+    /// Returns the paths whose whole subtrees are readable.
     fn paths(&self) -> Vec<PathBuf> {
         match self {
             Self::Nothing => Vec::new(),
@@ -46,8 +45,9 @@ impl Reach {
     }
 }
 
-/// Adds `path` to `paths`, except for what is `hidden` in it. Landlock has no exceptions, so their siblings are listed instead.
-/// Links among those are skipped: their targets are below another path, or hidden.
+/// Adds `path` to `paths`, excluding the `hidden` paths below it. Landlock has no deny rules, so their siblings are
+/// listed instead. Symbolic links among the siblings are skipped, because their targets are either covered by another
+/// path or hidden.
 fn add_without(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     if hidden.contains(&path) {
         return;
@@ -62,21 +62,21 @@ fn add_without(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// Leaves this process the files in `reach` to read, and no TCP. Returns whether the kernel does so at all.
+/// Restricts this process to reading `read_access` and denies TCP. Returns whether the kernel enforces any of it.
 ///
-/// Programs may be executed where they may be read, so that an HAProxy that is a script starts as well: what they are
-/// matters less than that `calls` lets none run beside this process.
-pub(super) fn confine(reach: &Reach) -> Result<bool, RulesetError> {
-    let reading = AccessFs::ReadFile | AccessFs::ReadDir;
+/// Any readable file may be executed, so that an HAProxy wrapper script works. This is acceptable because the seccomp
+/// filter prevents additional processes.
+pub(super) fn confine(read_access: &Reach) -> Result<bool, RulesetError> {
+    let read = AccessFs::ReadFile | AccessFs::ReadDir;
     let status = Ruleset::default()
         .handle_access(AccessFs::from_all(INTERFACE) & !AccessFs::Execute)?
         .handle_access(AccessNet::from_all(INTERFACE))?
         .scope(Scope::from_all(INTERFACE))?
         .create()?
-        .add_rules(path_beneath_rules(reach.paths(), reading))?
+        .add_rules(path_beneath_rules(read_access.paths(), read))?
         .add_rules(path_beneath_rules(
             ["/dev/null"],
-            reading | AccessFs::WriteFile,
+            read | AccessFs::WriteFile,
         ))?
         .restrict_self()?;
     Ok(status.ruleset != RulesetStatus::NotEnforced)

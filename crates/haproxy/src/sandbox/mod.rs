@@ -1,18 +1,18 @@
-//! Children that give up their rights before they read what somebody wrote.
+//! Child processes that drop their privileges before they process untrusted input.
 //!
-//! The text of a spec is read by two programs: HAProxy, which loads, reads and runs what a configuration names while it
-//! checks it, and the template engine, which computes. Neither has the rights of the agent. The agent starts its own program
-//! with the word [`WORD`] and an [`Order`] on standard input; that program's `main` begins with [`serve`], which takes one
-//! layer after the other from the process and then has it become HAProxy, or expands the template:
+//! Two programs evaluate the text of a spec: HAProxy, which reads, loads and runs the files that a configuration names
+//! even during a check, and the template engine. Neither runs with the agent's privileges. The agent re-executes its
+//! own binary with the argument [`SUBCOMMAND`] and a [`SandboxRequest`] on standard input. That binary's `main` starts
+//! with [`serve`], which applies the following restrictions and then executes HAProxy or expands the template:
 //!
-//! - `rights`: limits on memory and processor time, another user where the agent is root, no capability but the one to read
-//!   root's keys, and none to be had;
-//! - `files`: no files but those in [`Reach`], none to write, no TCP (Landlock);
-//! - `calls`: no connection, no other process, no change of a file by any other way (seccomp).
+//! - `privileges`: memory and CPU limits, the user `nobody` if the agent is root, no capability except the one needed
+//!   to read root's keys, and no way to gain any;
+//! - `filesystem`: read access only to the [`ReadAccess`] paths, no write access, and no TCP (Landlock);
+//! - `seccomp`: no connections, no new processes, and no other way to modify files.
 //!
-//! An HAProxy that is asked which way requests take also answers those who connect to it.
+//! For a dry run, HAProxy may also respond to clients that connect to it.
 //!
-//! A process that ends for it is that child alone.
+//! Input that exceeds a limit or causes a crash kills only the child.
 
 mod calls;
 mod child;
@@ -34,74 +34,70 @@ pub use child::Layers;
 pub(crate) use ending::{Ending, Limits};
 pub(crate) use files::Reach;
 
-/// The first word on the command line of a child.
+/// The first command-line argument of a sandboxed child.
 const WORD: &str = "sandboxed";
-/// The status of a child that could not take a layer from itself, or could not do what it was told.
+/// The exit status of a child that could not restrict itself or could not perform the request.
 const NOT_DONE: u8 = 125;
-/// What a child says when its sockets are there, before it becomes an HAProxy that answers.
+/// The line that a dry-run child prints once its sockets are bound, before it executes HAProxy.
 pub(crate) const LISTENS: &str = "hafleet listens";
-/// What a check may use. HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
+/// HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
 pub(crate) const CHECK: Limits = Limits {
     memory: 1 << 30,
     time: 30,
 };
-/// What a template may use.
 const TEMPLATE: Limits = Limits {
     memory: 1 << 30,
     time: 10,
 };
-/// The stack on which templates are expanded, in bytes: the engine calls itself for each part of an expression.
+/// The stack size for template expansion. The engine recurses for each part of an expression.
 const STACK: usize = 256 << 20;
-/// The longest answer of a child, in bytes: the longest output of a template, with its escapes.
+/// Fits the largest template output with every byte JSON-escaped.
 const MAX_ANSWER: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
-/// How much of a child's errors is read, in bytes.
 const MAX_WORDS: u64 = 64 * 1024;
 
-/// Whether this program's `main` begins with [`serve`].
+/// Whether [`serve`] was called, which shows that this binary can act as a sandboxed child.
 static IS_SERVED: AtomicBool = AtomicBool::new(false);
 
-/// Does what a child is there for, if this process was started as one, and returns the status that it ends with. Every program
-/// that uses [`Sandbox::of_this_program`] calls it first of all, before there are other threads.
+/// Runs the sandboxed child and returns its exit status, if this process was started as one. Otherwise returns `None`.
+///
+/// Every binary that uses [`Sandbox::current_exe`] must call this at the start of `main`, before it spawns threads.
 pub fn serve() -> Option<ExitCode> {
-    if std::env::args_os().nth(1).is_some_and(|word| word == WORD) {
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == WORD) {
         return Some(child::run());
     }
     IS_SERVED.store(true, Ordering::Relaxed);
     None
 }
 
-/// What a child is to do.
+/// The task of a sandboxed child, sent as JSON on its standard input.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    /// To become `haproxy -c`.
+    /// Executes `haproxy -c`.
     Check(Checking),
-    /// To become an HAProxy that answers clients on UNIX sockets, and reaches nobody else.
+    /// Executes HAProxy for a dry run. It serves clients on UNIX sockets and cannot reach anything else.
     Answer(Answering),
-    /// To write what a template amounts to.
+    /// Expands a template and prints the result.
     Expand(Template),
-    /// To say which layers there are.
+    /// Reports which restrictions the machine supports.
     Try,
 }
 
-/// A configuration that HAProxy is to read.
+/// The parameters for running HAProxy on a configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Checking {
-    /// HAProxy's program.
     pub(crate) binary: PathBuf,
-    /// The configuration.
     pub(crate) config: PathBuf,
-    /// Whether servers whose names do not resolve are a fault.
+    /// Whether unresolvable server hostnames are errors.
     pub(crate) needs_names: bool,
-    /// What it may read.
+    /// The files that HAProxy may read.
     pub(crate) reach: Reach,
-    /// What it may use.
     pub(crate) limits: Limits,
-    /// Whether nothing is read where system calls cannot be filtered.
+    /// Whether the child must fail if the seccomp filter cannot be installed.
     pub(crate) must_filter: bool,
 }
 
 impl Checking {
-    /// What runs HAProxy.
+    /// Builds the `haproxy -c` command.
     pub(crate) fn haproxy(&self) -> Command {
         let mut haproxy = Command::new(&self.binary);
         haproxy.arg("-c").arg("-f").arg(&self.config);
@@ -112,16 +108,16 @@ impl Checking {
     }
 }
 
-/// A configuration by which HAProxy is to answer.
+/// The parameters for running HAProxy in a dry run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Answering {
     pub(crate) checking: Checking,
-    /// Where it listens. None of them is there yet.
+    /// The UNIX sockets to listen on. They must not exist yet.
     pub(crate) sockets: Vec<PathBuf>,
 }
 
 impl Answering {
-    /// What runs HAProxy.
+    /// Builds the command that runs HAProxy in the foreground.
     fn haproxy(&self) -> Command {
         let mut haproxy = Command::new(&self.checking.binary);
         haproxy
@@ -131,7 +127,7 @@ impl Answering {
     }
 }
 
-/// Which program has children that can do no more than they must.
+/// A launcher of sandboxed children.
 #[derive(Debug, Clone)]
 pub struct Sandbox(Program);
 
@@ -143,27 +139,27 @@ enum Program {
 }
 
 impl Sandbox {
-    /// This program, whose `main` begins with [`serve`]. One that does not has nothing read.
+    /// Returns a sandbox that re-executes the running binary. Requests fail unless its `main` starts with [`serve`].
     pub fn of_this_program() -> Self {
         Self(Program::This)
     }
 
-    /// The hafleet at `program`, for programs that measure or test.
+    /// Returns a sandbox that runs the hafleet binary at `program`, for benchmarks and tests.
     pub fn of(program: impl Into<PathBuf>) -> Self {
         Self(Program::Other(program.into()))
     }
 
-    /// None: HAProxy and templates have this process's rights. Only for text of the program's own, as tests have it.
+    /// Disables sandboxing: HAProxy and templates run with this process's privileges. Use it only for trusted input, as
+    /// in tests.
     pub fn none() -> Self {
         Self(Program::Absent)
     }
 
-    /// Whether there is none.
     pub(crate) fn is_absent(&self) -> bool {
         matches!(self.0, Program::Absent)
     }
 
-    /// What starts a child, which has no environment.
+    /// Builds the command that starts a child with an empty environment.
     pub(crate) fn command(&self) -> io::Result<Command> {
         let program = match &self.0 {
             Program::Absent => return Err(io::Error::other("the sandbox is disabled")),
@@ -173,7 +169,7 @@ impl Sandbox {
                     "this binary cannot run as a sandbox: its main does not start with sandbox::serve",
                 ));
             }
-            // The path of the program may lead to a newer one by now, or to none.
+            // The binary's path may have been replaced by an upgrade, or removed.
             Program::This => Path::new("/proc/self/exe"),
         };
         let mut command = Command::new(program);
@@ -186,59 +182,62 @@ impl Sandbox {
         Ok(command)
     }
 
-    /// Which layers a child can take from itself on this machine, as one that tried them says. It takes some milliseconds.
+    /// Starts a child to find out which restrictions this machine supports. This takes some milliseconds.
     ///
     /// # Errors
-    /// When no child can be started, or it cannot even be limited: nothing is checked on this machine then.
+    /// Fails if no child can be started or the mandatory restrictions cannot be applied. No spec can be checked on such
+    /// a machine.
     pub fn layers(&self) -> io::Result<Layers> {
         if self.is_absent() {
             return Ok(Layers::default());
         }
         let layers = self.ask(&Order::Try);
-        layers.map_err(|unasked| io::Error::other(unasked.to_string()))
+        layers.map_err(|error| io::Error::other(error.to_string()))
     }
 
-    /// Has a child do something other than to become HAProxy, and waits for its answer, for which it has a deadline of its own.
-    pub(crate) fn ask<T: DeserializeOwned>(&self, order: &Order) -> Result<T, Unasked> {
+    /// Runs a request that does not execute HAProxy, and blocks until the child responds. The child enforces its own
+    /// timeout.
+    pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Order) -> Result<T, Unasked> {
         let mut child = self.command()?.spawn()?;
-        // The child reads all of it before it writes anything. Of one that has ended already, the status says why.
+        // The child reads the whole request before it writes, so this cannot deadlock. If it has already exited, its
+        // status explains why.
         if let Some(input) = child.stdin.take() {
-            let _ = serde_json::to_writer(BufWriter::new(input), order);
+            let _ = serde_json::to_writer(BufWriter::new(input), request);
         }
-        let (mut answer, mut words) = (Vec::new(), Vec::new());
-        if let Some(output) = child.stdout.take() {
-            output.take(MAX_ANSWER).read_to_end(&mut answer)?;
+        let (mut response, mut stderr) = (Vec::new(), Vec::new());
+        if let Some(stdout_pipe) = child.stdout.take() {
+            stdout_pipe.take(MAX_ANSWER).read_to_end(&mut response)?;
         }
-        if let Some(errors) = child.stderr.take() {
-            errors.take(MAX_WORDS).read_to_end(&mut words)?;
+        if let Some(stderr_pipe) = child.stderr.take() {
+            stderr_pipe.take(MAX_WORDS).read_to_end(&mut stderr)?;
         }
         let status = child.wait()?;
         if !status.success() {
-            let words = String::from_utf8_lossy(&words);
-            return Err(Unasked::Ended(Ending::of(status, &words, TEMPLATE)));
+            let stderr = String::from_utf8_lossy(&stderr);
+            return Err(Unasked::Ended(Ending::of(status, &stderr, TEMPLATE)));
         }
-        Ok(serde_json::from_slice(&answer).map_err(io::Error::from)?)
+        Ok(serde_json::from_slice(&response).map_err(io::Error::from)?)
     }
 }
 
 impl TemplateEngine for Sandbox {
-    /// As a child finds out, which takes some milliseconds more than the template itself.
+    /// Expands the template in a child, which adds some milliseconds.
     fn expand(&self, template: Template) -> Result<String, TemplateError> {
         if self.is_absent() {
             return template.expand_here();
         }
-        let answer = self.ask(&Order::Expand(template));
-        answer.unwrap_or_else(|unasked| Err(TemplateError::plain(unasked.to_string())))
+        let response = self.ask(&Order::Expand(template));
+        response.unwrap_or_else(|error| Err(TemplateError::plain(error.to_string())))
     }
 }
 
-/// Why a child gave no answer.
+/// The reason why a child returned no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unasked {
-    /// It could not be started, or does not speak as it should.
+    /// The child could not be started, or its response was malformed.
     #[error("failed to run the sandbox process: {0}")]
     NotStarted(#[from] io::Error),
-    /// It ended before.
+    /// The child exited before it responded.
     #[error("{0}")]
     Ended(Ending),
 }

@@ -1,4 +1,4 @@
-//! Limits, the user, and capabilities.
+//! Sets resource limits and drops the user and capabilities of a sandboxed child.
 
 use std::io;
 
@@ -8,40 +8,41 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use super::Limits;
 
-/// Who owns nothing, by every distribution's habit.
+/// The conventional UID and GID of `nobody`, which owns no files.
 const NOBODY: u32 = 65_534;
 
-/// Limits memory and processor time, and has nothing written to files, not even a core.
+/// Limits memory and CPU time, and forbids writing to files, including core dumps.
 pub(super) fn limit(limits: Limits) -> io::Result<()> {
-    // The signal at the first of the two bounds can be held up, the one at the second cannot (setrlimit(2)).
-    let all = [
+    // The soft CPU limit sends SIGXCPU, which can be blocked. The hard limit sends SIGKILL, which cannot
+    // (setrlimit(2)).
+    let rlimits = [
         (Resource::As, limits.memory, limits.memory),
         (Resource::Cpu, limits.time, limits.time + 1),
         (Resource::Core, 0, 0),
         (Resource::Fsize, 0, 0),
     ];
-    for (resource, current, maximum) in all {
-        // Somebody may have set a lower one already.
-        let most = getrlimit(resource).maximum.unwrap_or(u64::MAX);
+    for (resource, current, maximum) in rlimits {
+        // An inherited hard limit may already be lower.
+        let inherited = getrlimit(resource).maximum.unwrap_or(u64::MAX);
         let limit = Rlimit {
-            current: Some(current.min(most)),
-            maximum: Some(maximum.min(most)),
+            current: Some(current.min(inherited)),
+            maximum: Some(maximum.min(inherited)),
         };
         setrlimit(resource, limit)?;
     }
     Ok(())
 }
 
-/// Leaves of root's rights the one to read what root may read, and of other rights none. No program that is started from
-/// now on has more.
+/// Drops all privileges, except that a child of root keeps `CAP_DAC_READ_SEARCH` to read root's files. Programs
+/// executed afterwards cannot gain privileges.
 pub(super) fn give_up() -> io::Result<()> {
-    let reading = CapabilitySet::DAC_READ_SEARCH;
-    let may_read = thread::capabilities(None)?.permitted.contains(reading);
-    // In a container, root may lack the capability, and other users may not exist. It then stays root, who still reads
-    // what is root's own.
-    let is_another = may_read && geteuid().is_root() && become_nobody().is_ok();
-    let kept = match is_another {
-        true => reading,
+    let read_capability = CapabilitySet::DAC_READ_SEARCH;
+    let may_read = thread::capabilities(None)?.permitted.contains(read_capability);
+    // In a container, root may lack the capability, or other UIDs may be unmapped. The process then stays root without
+    // capabilities, and can still read files that root owns.
+    let is_nobody = may_read && geteuid().is_root() && become_nobody().is_ok();
+    let kept = match is_nobody {
+        true => read_capability,
         false => CapabilitySet::empty(),
     };
     thread::clear_ambient_capability_set()?;
@@ -51,8 +52,8 @@ pub(super) fn give_up() -> io::Result<()> {
         inheritable: kept,
     };
     thread::set_capabilities(None, sets)?;
-    if is_another {
-        thread::configure_capability_in_ambient_set(reading, true)?;
+    if is_nobody {
+        thread::configure_capability_in_ambient_set(read_capability, true)?;
     }
     thread::set_no_new_privs(true)?;
     Ok(())

@@ -1,9 +1,9 @@
-//! The firewall for a moment: new connections' first packets are dropped or held on the sockets that change hands.
+//! Temporary firewall rules that drop or queue SYNs to the sockets being handed over.
 //!
-//! Invariant I7: no death or hang of the agent at any point leaves a rule that stops traffic. Rules match only while an
-//! entry of the kernel's own list is younger than [`ARMED`]; the rule alone does nothing, and the kernel itself lets the
-//! entry expire. Everything is in a chain or table of the node's own, which is swept when the agent starts; nothing else
-//! in the firewall is read or changed.
+//! Invariant I7: an agent that dies or hangs at any point never leaves a rule that blocks traffic. A rule matches only
+//! while it is *armed*, that is, while an entry in a kernel list is younger than [`ARM_TTL`], and the kernel expires
+//! that entry. All rules are in a per-node chain or table, which the agent removes at startup. Nothing else in the
+//! firewall is read or changed.
 
 mod nft;
 mod recent;
@@ -24,17 +24,17 @@ use crate::binary::in_path;
 pub(super) use nft::NftTable;
 pub(super) use recent::RecentRules;
 
-/// How long an armed rule matches, if nobody disarms it: the kernel's own limit on the window.
+/// How long armed rules match unless they are disarmed or re-armed. The kernel enforces this limit.
 pub(crate) const ARMED: Duration = Duration::from_secs(2);
 
-/// How long one call of a firewall's program may take.
+/// The time limit for one run of `iptables` or `nft`.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Which program puts rules into the firewall.
+/// The program that installs the firewall rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FirewallChoice {
-    /// `iptables` and `ip6tables`, and `nft` where they are not installed or refuse.
+    /// `iptables` and `ip6tables`, falling back to `nft` if they are missing or fail.
     #[default]
     Auto,
     /// `iptables` and `ip6tables`, whichever variant the machine has under these names.
@@ -48,7 +48,7 @@ pub enum FirewallChoice {
 }
 
 impl FirewallChoice {
-    /// Its name in settings.
+    /// Returns the name used in the agent configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -59,7 +59,7 @@ impl FirewallChoice {
         }
     }
 
-    /// The firewalls that may be tried, best first.
+    /// Returns the firewalls to try, in order of preference.
     pub(crate) fn candidates(self) -> &'static [Self] {
         match self {
             Self::Auto => &[Self::Iptables, Self::Nft],
@@ -70,7 +70,7 @@ impl FirewallChoice {
         }
     }
 
-    /// The programs for IPv4 and IPv6; both the same where one program serves both.
+    /// Returns the programs for IPv4 and IPv6. They are the same for `nft`.
     fn programs(self) -> [&'static str; 2] {
         match self {
             Self::Auto | Self::Iptables => ["iptables", "ip6tables"],
@@ -80,74 +80,65 @@ impl FirewallChoice {
         }
     }
 
-    /// The first program that this choice needs and the machine lacks, if one is missing for every candidate.
+    /// Returns a missing program of the first candidate, unless some candidate is fully installed.
     pub(crate) fn missing(self) -> Option<&'static str> {
-        let mut missing = self.candidates().iter().map(|one| {
-            let is_here = |name: &&str| in_path(name).iter().any(|path| path.is_file());
-            one.programs().into_iter().find(|name| !is_here(name))
+        let mut missing = self.candidates().iter().map(|candidate| {
+            let is_installed = |name: &&str| in_path(name).iter().any(|path| path.is_file());
+            candidate.programs().into_iter().find(|name| !is_installed(name))
         });
         let first = missing.next()??;
         missing.all(|name| name.is_some()).then_some(first)
     }
 }
 
-/// What rules do with the packets that they match.
+/// The action of a rule on matching packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// The kernel forgets them; clients send them again after 1 s.
+    /// Drops the packet. The client retransmits it after 1 s.
     Drop,
-    /// They wait in this queue to userspace; where nobody listens to it, they pass.
+    /// Holds the packet in the NFQUEUE with this number. Packets pass if no process is bound to the queue.
     Queue(u16),
 }
 
-/// Why the firewall does not do what it should.
+/// A failure to install, arm or disarm firewall rules.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
-    /// The program could not be run.
     #[error("{program} could not be run")]
     Run {
-        /// Such as `iptables`.
         program: &'static str,
-        /// What the system said.
         source: io::Error,
     },
-    /// The program took too long.
     #[error("{program} timed out after {} s", DEADLINE.as_secs())]
     TimedOut {
-        /// Such as `iptables`.
         program: &'static str,
     },
-    /// The program refused, in its own words.
+    /// The program exited with an error.
     #[error("{program} {arguments} failed: {words}")]
     Refused {
-        /// Such as `iptables`.
         program: &'static str,
-        /// What it was asked.
         arguments: String,
-        /// Its words.
+        /// The start of the program's standard error.
         words: String,
-        /// How it ended.
+        /// The exit code, or `None` if a signal killed the program.
         status: Option<i32>,
     },
     /// The rules could not be armed or disarmed.
     #[error("{} could not be written", path.display())]
     Arm {
-        /// The kernel's file of the list.
+        /// The list's file in `/proc/net/xt_recent`.
         path: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// The kernel gave no queue in which to hold packets.
     #[error("failed to bind an NFQUEUE for holding SYNs")]
     Queue(#[source] io::Error),
 }
 
-/// The chain of a node: at most 28 characters, as iptables demands, and unlike that of any other node on the machine.
+/// Returns the node's chain name. It fits iptables' limit of 28 characters and differs between nodes on one machine.
 pub(crate) fn chain_name(node: &NodeId) -> String {
     format!("HAFLEET-{}", &fingerprint(node)[..12])
 }
 
-/// The queue of a node: the first of a few that it may try, in a range that few others use.
+/// Returns the first NFQUEUE number that the node tries, in a range that other programs rarely use.
 pub(crate) fn first_queue(chain: &str) -> u16 {
     let digits = chain.rsplit('-').next().and_then(|text| text.get(..3));
     let number = digits.and_then(|text| u16::from_str_radix(text, 16).ok());
@@ -158,7 +149,8 @@ fn fingerprint(node: &NodeId) -> String {
     Digest::of(node.as_str().as_bytes()).to_string()
 }
 
-/// The rules of one handover. They are there from [`Firewall::install`] to [`Firewall::remove`] and do nothing unless armed.
+/// The rules of one handover. They exist from [`Firewall::install`] to [`Firewall::remove`] and have no effect unless
+/// armed.
 #[derive(Debug, Clone)]
 pub(crate) enum Firewall {
     Recent(RecentRules),
@@ -166,7 +158,7 @@ pub(crate) enum Firewall {
 }
 
 impl Firewall {
-    /// Puts the rules for `sockets` in place, unarmed. `kind` is a single firewall, one of [`FirewallChoice::candidates`].
+    /// Installs unarmed rules for `sockets`. `kind` must be one of [`FirewallChoice::candidates`].
     pub(crate) async fn install(
         kind: FirewallChoice,
         chain: &str,
@@ -181,7 +173,7 @@ impl Firewall {
         Ok(Self::Recent(rules))
     }
 
-    /// Lets the rules match for [`ARMED`] at most; again, if they match already.
+    /// Makes the rules match for at most [`ARM_TTL`]. Arming them again restarts that timer.
     pub(crate) async fn arm(&self) -> Result<(), FirewallError> {
         match self {
             Self::Recent(rules) => rules.arm(),
@@ -189,7 +181,7 @@ impl Firewall {
         }
     }
 
-    /// Lets everything through again.
+    /// Stops the rules from matching.
     pub(crate) async fn disarm(&self) -> Result<(), FirewallError> {
         match self {
             Self::Recent(rules) => rules.disarm(),
@@ -197,8 +189,11 @@ impl Firewall {
         }
     }
 
-    /// Removes what a node has in the firewall `kind`, whoever put it there; whether nothing is left. What is not there is
-    /// no error. What stays for a moment, such as while another program holds the lock, is not armed and stops nothing.
+    /// Removes the node's rules from the firewall `kind`, including those of earlier runs, and returns whether none are
+    /// left.
+    ///
+    /// Missing rules are not an error. Rules that remain, for example while another program holds the lock, are unarmed
+    /// and block nothing.
     pub(crate) async fn remove(kind: FirewallChoice, chain: &str) -> bool {
         match kind {
             FirewallChoice::Nft => NftTable::remove(chain).await,
@@ -207,14 +202,14 @@ impl Firewall {
     }
 }
 
-/// Runs a program with a deadline and `input` on its standard input.
+/// Runs `program` with a timeout, writing `input` to its standard input.
 async fn call(
     program: &'static str,
     arguments: &[&str],
     input: &str,
 ) -> Result<Output, FirewallError> {
-    let run = |source| FirewallError::Run { program, source };
-    let ran = async {
+    let run_error = |source| FirewallError::Run { program, source };
+    let execution = async {
         let mut child = Command::new(program)
             .args(arguments)
             .stdin(Stdio::piped())
@@ -222,24 +217,24 @@ async fn call(
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .map_err(run)?;
+            .map_err(run_error)?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A program that does not read what it is given says why in its own words.
+            // If the program exits without reading its input, its standard error explains why.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
-        child.wait_with_output().await.map_err(run)
+        child.wait_with_output().await.map_err(run_error)
     };
-    let output = tokio::time::timeout(DEADLINE, ran)
+    let output = tokio::time::timeout(DEADLINE, execution)
         .await
         .map_err(|_| FirewallError::TimedOut { program })??;
     if output.status.success() {
         return Ok(output);
     }
-    let words = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     Err(FirewallError::Refused {
         program,
         arguments: arguments.join(" "),
-        words: words.trim().chars().take(500).collect(),
+        words: stderr.trim().chars().take(500).collect(),
         status: output.status.code(),
     })
 }
@@ -249,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_has_a_legal_name() {
+    fn chain_name_is_valid_and_unique_per_node() {
         let long = NodeId::new("x".repeat(63)).unwrap();
         let other = NodeId::new("y").unwrap();
         assert!(chain_name(&long).len() <= 28);

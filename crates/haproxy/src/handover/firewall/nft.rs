@@ -1,11 +1,12 @@
-//! A table of nftables whose rules match while a port is in a set; its elements have a timeout (nft(8), "Sets").
+//! The nftables implementation. Rules match while their port is in a set whose elements have a timeout (nft(8),
+//! "Sets").
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{ARMED, FirewallError, Target, call};
 
-/// A table of the node's own, in the family `inet`, which sees IPv4 and IPv6.
+/// A per-node table in the `inet` family, which covers IPv4 and IPv6.
 #[derive(Debug, Clone)]
 pub(crate) struct NftTable {
     name: String,
@@ -13,7 +14,7 @@ pub(crate) struct NftTable {
 }
 
 impl NftTable {
-    /// Puts the table with the rules for `sockets` in place, unarmed: in one transaction, as a whole or not at all.
+    /// Installs the table with unarmed rules for `sockets` in one atomic transaction.
     pub(super) async fn install(
         chain: &str,
         target: Target,
@@ -22,21 +23,21 @@ impl NftTable {
         let name = table_name(chain);
         let rules: BTreeSet<_> = sockets.iter().map(|socket| rule(*socket, target)).collect();
         let rules: Vec<_> = rules.into_iter().collect();
-        // A table of that name that is there already, from a former run, is replaced.
-        let text = format!(
+        // The leading `add` and `delete` replace a table left by an earlier run.
+        let script = format!(
             "add table inet {name}\ndelete table inet {name}\ntable inet {name} {{\n\
              set armed {{ type inet_service; flags timeout;\n }}\n\
              chain input {{\ntype filter hook input priority -10; policy accept;\n{}\n}}\n}}\n",
             rules.join("\n")
         );
-        run(&text).await?;
+        run(&script).await?;
         Ok(Self {
             name,
             ports: sockets.iter().map(SocketAddr::port).collect(),
         })
     }
 
-    /// Lets the rules match for [`ARMED`] at most. One transaction: ports that match go on matching.
+    /// Makes the rules match for at most [`ARM_TTL`]. Re-arming is a single transaction, so it leaves no gap.
     pub(super) async fn arm(&self) -> Result<(), FirewallError> {
         let name = &self.name;
         let elements = self.ports.iter();
@@ -45,20 +46,20 @@ impl NftTable {
             .collect();
         let add = match elements.as_slice() {
             [] => String::new(),
-            some => format!(
+            elements => format!(
                 "add element inet {name} armed {{ {}\n}}\n",
-                some.join(",\n")
+                elements.join(",\n")
             ),
         };
         run(&format!("flush set inet {name} armed\n{add}")).await
     }
 
-    /// Lets everything through again.
+    /// Stops the rules from matching.
     pub(super) async fn disarm(&self) -> Result<(), FirewallError> {
         run(&format!("flush set inet {} armed\n", self.name)).await
     }
 
-    /// Removes the table of a node; whether nothing is left.
+    /// Removes the node's table and returns whether it is gone.
     pub(super) async fn remove(chain: &str) -> bool {
         let name = table_name(chain);
         match run(&format!(
@@ -82,8 +83,8 @@ fn rule(socket: SocketAddr, target: Target) -> String {
     let destination = match socket {
         _ if socket.ip().is_unspecified() && socket.is_ipv6() => String::new(),
         SocketAddr::V4(_) if socket.ip().is_unspecified() => "meta nfproto ipv4 ".to_owned(),
-        SocketAddr::V4(at) => format!("ip daddr {} ", at.ip()),
-        SocketAddr::V6(at) => format!("ip6 daddr {} ", at.ip()),
+        SocketAddr::V4(address) => format!("ip daddr {} ", address.ip()),
+        SocketAddr::V6(address) => format!("ip6 daddr {} ", address.ip()),
     };
     let verdict = match target {
         Target::Drop => "drop".to_owned(),
@@ -94,8 +95,8 @@ fn rule(socket: SocketAddr, target: Target) -> String {
     )
 }
 
-async fn run(text: &str) -> Result<(), FirewallError> {
-    call("nft", &["-f", "-"], text).await.map(|_| ())
+async fn run(script: &str) -> Result<(), FirewallError> {
+    call("nft", &["-f", "-"], script).await.map(|_| ())
 }
 
 #[cfg(test)]
@@ -103,12 +104,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_socket_is_covered_in_its_families() {
-        let of = |text: &str| rule(text.parse().unwrap(), Target::Drop);
-        assert!(of("[::]:80").starts_with("tcp dport 80 tcp dport @armed"));
-        assert!(of("0.0.0.0:80").starts_with("meta nfproto ipv4 tcp dport 80"));
-        assert!(of("192.0.2.1:80").starts_with("ip daddr 192.0.2.1 "));
-        assert!(of("[::1]:80").starts_with("ip6 daddr ::1 "));
+    fn rule_matches_address_families_of_socket() {
+        let rule_for = |text: &str| rule(text.parse().unwrap(), Target::Drop);
+        assert!(rule_for("[::]:80").starts_with("tcp dport 80 tcp dport @armed"));
+        assert!(rule_for("0.0.0.0:80").starts_with("meta nfproto ipv4 tcp dport 80"));
+        assert!(rule_for("192.0.2.1:80").starts_with("ip daddr 192.0.2.1 "));
+        assert!(rule_for("[::1]:80").starts_with("ip6 daddr ::1 "));
         assert!(
             rule("[::1]:80".parse().unwrap(), Target::Queue(3)).ends_with("queue num 3 bypass")
         );

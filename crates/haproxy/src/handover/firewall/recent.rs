@@ -1,5 +1,5 @@
-//! Rules of iptables that match while an entry of the kernel's `recent` list is young (iptables-extensions(8), `recent`).
-//! Arming is one write to `/proc/net/xt_recent`, which takes some microseconds.
+//! The iptables implementation. Rules match while the kernel's `recent` list has a fresh entry (iptables-extensions(8),
+//! `recent`). Arming is a single write to `/proc/net/xt_recent`, which takes microseconds.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -10,10 +10,10 @@ use hafleet_kit::file;
 
 use super::{ARMED, FirewallError, Target, call};
 
-/// How long a call waits for the firewall's lock, should another program hold it.
+/// How long iptables waits for the xtables lock if another program holds it.
 const LOCK_SECS: &str = "3";
 
-/// The rules of both families.
+/// The installed IPv4 and IPv6 rules.
 #[derive(Debug, Clone)]
 pub(crate) struct RecentRules {
     chain: String,
@@ -23,21 +23,21 @@ pub(crate) struct RecentRules {
 #[derive(Debug, Clone, Copy)]
 struct Family {
     program: &'static str,
-    /// Distinguishes the lists of the two, which share a directory.
+    /// Distinguishes the IPv4 and IPv6 lists, which share a directory.
     suffix: &'static str,
     unspecified: &'static str,
 }
 
 fn both(programs: [&'static str; 2]) -> [Family; 2] {
-    let [four, six] = programs;
+    let [ipv4, ipv6] = programs;
     [
         Family {
-            program: four,
+            program: ipv4,
             suffix: "-4",
             unspecified: "0.0.0.0",
         },
         Family {
-            program: six,
+            program: ipv6,
             suffix: "-6",
             unspecified: "::",
         },
@@ -45,7 +45,7 @@ fn both(programs: [&'static str; 2]) -> [Family; 2] {
 }
 
 impl RecentRules {
-    /// Puts the rules for `sockets` into `chain`, unarmed.
+    /// Installs unarmed rules for `sockets` in `chain`.
     pub(super) async fn install(
         programs: [&'static str; 2],
         chain: &str,
@@ -53,25 +53,25 @@ impl RecentRules {
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
-            // Said in the program's own words by the first call that changes something.
+            // `remove` does not report why it failed. This call fails for the same reason, with iptables' own message.
             let [first, _] = both(programs);
             first.call(&["-N", chain]).await?;
         }
         let mut families = Vec::new();
         for family in both(programs) {
-            let places: BTreeSet<_> = sockets
+            let destinations: BTreeSet<_> = sockets
                 .iter()
                 .filter_map(|socket| family.destination(*socket))
                 .collect();
-            if places.is_empty() {
+            if destinations.is_empty() {
                 continue;
             }
             families.push(family);
             family.call(&["-N", chain]).await?;
-            for (address, port) in places {
-                let words = family.rule(chain, address, port, target);
-                let words: Vec<_> = words.iter().map(String::as_str).collect();
-                family.call(&words).await?;
+            for (address, port) in destinations {
+                let arguments = family.rule(chain, address, port, target);
+                let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+                family.call(&arguments).await?;
             }
             family
                 .call(&["-I", "INPUT", "-p", "tcp", "--syn", "-j", chain])
@@ -81,7 +81,7 @@ impl RecentRules {
             chain: chain.to_owned(),
             families,
         };
-        // An agent that may change the firewall need not be allowed to write the kernel's lists, which are root's.
+        // The lists belong to root, so an agent that may change the firewall may still be unable to write them.
         if let Err(error) = rules.may_be_armed() {
             Self::remove(programs, chain).await;
             return Err(error);
@@ -99,27 +99,27 @@ impl RecentRules {
         })
     }
 
-    /// Lets the rules match for [`ARMED`] at most.
+    /// Makes the rules match for at most [`ARM_TTL`].
     pub(super) fn arm(&self) -> Result<(), FirewallError> {
         self.write(|family| format!("+{}\n", family.unspecified))
     }
 
-    /// Lets everything through again.
+    /// Stops the rules from matching.
     pub(super) fn disarm(&self) -> Result<(), FirewallError> {
         self.write(|_| "/\n".to_owned())
     }
 
-    fn write(&self, words: impl Fn(&Family) -> String) -> Result<(), FirewallError> {
+    fn write(&self, command_for: impl Fn(&Family) -> String) -> Result<(), FirewallError> {
         for family in &self.families {
             let path = family.list_file(&self.chain);
             let opened = file::open(&path);
-            let written = opened.and_then(|mut list| list.write_all(words(family).as_bytes()));
-            written.map_err(|source| FirewallError::Arm { path, source })?;
+            let result = opened.and_then(|mut list| list.write_all(command_for(family).as_bytes()));
+            result.map_err(|source| FirewallError::Arm { path, source })?;
         }
         Ok(())
     }
 
-    /// Removes the rules and the chain of a node; whether nothing is left.
+    /// Removes the node's rules and chain, and returns whether nothing is left.
     pub(super) async fn remove(programs: [&'static str; 2], chain: &str) -> bool {
         for family in both(programs) {
             if !family.remove(chain).await {
@@ -139,35 +139,36 @@ impl Family {
         PathBuf::from("/proc/net/xt_recent").join(self.list(chain))
     }
 
-    /// What a rule of this family has to match to cover `socket`; none when it is the other family's. A wildcard
-    /// IPv6 socket takes IPv4 too, unless it is told not to, and a rule too many does no harm.
+    /// Returns the address and port that a rule of this family must match to cover `socket`, or `None` if the socket
+    /// belongs to the other family. A wildcard IPv6 socket gets rules in both families: it accepts IPv4 by default, and
+    /// a superfluous rule is harmless.
     fn destination(self, socket: SocketAddr) -> Option<(Option<IpAddr>, u16)> {
         let address = socket.ip();
-        let is_any = address.is_unspecified();
-        let is_four = self.suffix == "-4";
-        let is_mine = match address {
-            IpAddr::V4(_) => is_four,
-            IpAddr::V6(_) => is_any || !is_four,
+        let is_wildcard = address.is_unspecified();
+        let is_ipv4 = self.suffix == "-4";
+        let is_in_family = match address {
+            IpAddr::V4(_) => is_ipv4,
+            IpAddr::V6(_) => is_wildcard || !is_ipv4,
         };
-        is_mine.then(|| (Some(address).filter(|_| !is_any), socket.port()))
+        is_in_family.then(|| (Some(address).filter(|_| !is_wildcard), socket.port()))
     }
 
     fn rule(self, chain: &str, address: Option<IpAddr>, port: u16, target: Target) -> Vec<String> {
         let list = self.list(chain);
         let seconds = ARMED.as_secs();
-        let mut words = format!("-A {chain} -p tcp --syn --dport {port}");
+        let mut rule = format!("-A {chain} -p tcp --syn --dport {port}");
         if let Some(address) = address {
-            words.push_str(&format!(" -d {address}"));
+            rule.push_str(&format!(" -d {address}"));
         }
         let mask = self.unspecified;
-        words.push_str(&format!(
+        rule.push_str(&format!(
             " -m recent --name {list} --rcheck --seconds {seconds} --rdest --mask {mask}"
         ));
-        words.push_str(&match target {
+        rule.push_str(&match target {
             Target::Drop => " -j DROP".to_owned(),
             Target::Queue(number) => format!(" -j NFQUEUE --queue-num {number} --queue-bypass"),
         });
-        words.split(' ').map(str::to_owned).collect()
+        rule.split(' ').map(str::to_owned).collect()
     }
 
     async fn remove(self, chain: &str) -> bool {
@@ -179,8 +180,8 @@ impl Family {
                 Err(_) => return false,
             }
         }
-        for words in [["-F", chain], ["-X", chain]] {
-            match self.call(&words).await {
+        for arguments in [["-F", chain], ["-X", chain]] {
+            match self.call(&arguments).await {
                 Err(error) if !is_absence(&error) => return false,
                 _ => {}
             }
@@ -189,14 +190,14 @@ impl Family {
     }
 
     async fn call(self, arguments: &[&str]) -> Result<(), FirewallError> {
-        // The one program that has a lock waits for it; the other takes the words and does not mind.
-        let words: Vec<_> = ["-w", LOCK_SECS].iter().chain(arguments).copied().collect();
-        call(self.program, &words, "").await.map(|_| ())
+        // iptables-legacy waits for its lock; iptables-nft has none and ignores `-w`.
+        let all_arguments: Vec<_> = ["-w", LOCK_SECS].iter().chain(arguments).copied().collect();
+        call(self.program, &all_arguments, "").await.map(|_| ())
     }
 }
 
-/// Whether iptables says that there is no such rule or chain, rather than that it could not look (status 3 and above) or
-/// could not be run. A program that is not installed has left nothing either.
+/// Returns whether the error means that the rule or chain does not exist. Exit status 3 and above means that iptables
+/// could not check. A program that is not installed cannot have left rules.
 fn is_absence(error: &FirewallError) -> bool {
     match error {
         FirewallError::Refused { status, .. } => matches!(status, Some(1 | 2)),
@@ -210,23 +211,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_socket_is_covered_in_its_families() {
-        let [four, six] = both(["iptables", "ip6tables"]);
-        let any6: SocketAddr = "[::]:80".parse().unwrap();
-        let one4: SocketAddr = "192.0.2.1:81".parse().unwrap();
-        assert_eq!(four.destination(any6), Some((None, 80)));
-        assert_eq!(six.destination(any6), Some((None, 80)));
-        assert_eq!(four.destination(one4), Some((Some(one4.ip()), 81)));
-        assert_eq!(six.destination(one4), None);
+    fn destination_matches_address_families_of_socket() {
+        let [ipv4, ipv6] = both(["iptables", "ip6tables"]);
+        let wildcard_v6: SocketAddr = "[::]:80".parse().unwrap();
+        let specific_v4: SocketAddr = "192.0.2.1:81".parse().unwrap();
+        assert_eq!(ipv4.destination(wildcard_v6), Some((None, 80)));
+        assert_eq!(ipv6.destination(wildcard_v6), Some((None, 80)));
+        assert_eq!(ipv4.destination(specific_v4), Some((Some(specific_v4.ip()), 81)));
+        assert_eq!(ipv6.destination(specific_v4), None);
     }
 
     #[test]
-    fn every_rule_expires_by_itself() {
+    fn every_rule_expires_automatically() {
         for target in [Target::Drop, Target::Queue(7)] {
             for family in both(["iptables", "ip6tables"]) {
-                let words = family.rule("C", None, 80, target).join(" ");
-                assert!(words.contains("--rcheck --seconds 2"), "{words}");
-                assert!(!words.contains("NFQUEUE") || words.contains("--queue-bypass"));
+                let rule = family.rule("C", None, 80, target).join(" ");
+                assert!(rule.contains("--rcheck --seconds 2"), "{rule}");
+                assert!(!rule.contains("NFQUEUE") || rule.contains("--queue-bypass"));
             }
         }
     }
