@@ -38,7 +38,7 @@ fn issuers_are_answered_before_anything_decides_and_without_a_reload() {
         let (_home, mut proxy) = Home::opened().await;
         let text = format!("{NAMES}{SPEC}");
         apply(&mut proxy, &text, 1).await;
-        assert_eq!(asked("www.example.com").0, 403, "the fleet has no key yet");
+        assert_eq!(asked("www.example.com").0, 403, "the fleet has no account key yet");
         proxy.inspector().certificates().prove_by(Some("THUMB-1"));
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, Change::Runtime, "{applied:?}");
@@ -46,7 +46,7 @@ fn issuers_are_answered_before_anything_decides_and_without_a_reload() {
         for host in ["WWW.example.com.:8080", "[2001:db8::1]"] {
             assert_eq!(asked(host), proof, "{host}");
         }
-        assert_eq!(asked("blog.example.com").0, 403, "left to applications");
+        assert_eq!(asked("blog.example.com").0, 403, "challenges for other hosts are not intercepted");
         assert_eq!(curl(&["http://127.0.0.1:8080/alive"]).status, 200);
     });
 }

@@ -37,7 +37,7 @@ fn the_next_agent_goes_on_where_the_last_one_ended() {
         assert_eq!(
             who(web(), "x", "/").await,
             "a",
-            "it serves without an agent"
+            "HAProxy serves without an agent"
         );
 
         let mut proxy = home.open().await;
@@ -55,7 +55,7 @@ fn the_next_agent_goes_on_where_the_last_one_ended() {
             apply(&mut proxy, &spec(a, 11), 8).await.change,
             Change::Reload
         );
-        until("the old process ends", async || !is_running(first.pid)).await;
+        until("the old process exits", async || !is_running(first.pid)).await;
         proxy.stop(Duration::from_secs(2)).await;
         assert!(!home.path().join("applied.json").exists());
     });
@@ -83,7 +83,7 @@ fn it_is_found_without_the_notes() {
                 (applied.change, applied.plan.reason.as_str()),
                 (Change::Reload, "what HAProxy runs is not known")
             );
-            until("the old process ends", async || !is_running(pid)).await;
+            until("the old process exits", async || !is_running(pid)).await;
             pid = applied.pid;
         }
     });
@@ -112,7 +112,7 @@ fn a_start_that_was_never_noted_is_told_to_finish() {
         assert!(status.unwrap().success());
         let proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
-        assert_eq!(home.config(), kept, "the file is what runs");
+        assert_eq!(home.config(), kept, "the file matches the running process");
         let mut proxy = proxy;
         until_alone(&mut proxy).await;
         assert_eq!(proxy.observe().await.pid, Some(first.pid));
@@ -147,7 +147,7 @@ fn a_containers_haproxy_is_a_stranger() {
                 .await
                 .is_ok()
         };
-        until("it listens", listens).await;
+        until("the container's HAProxy listens", listens).await;
         let mut proxy = home.open().await;
         let seen = proxy.observe().await;
         assert_eq!(
@@ -156,7 +156,7 @@ fn a_containers_haproxy_is_a_stranger() {
         );
         let a = application("a").await;
         apply(&mut proxy, &spec(a, 10), 1).await;
-        assert!(listens().await, "it was not told to finish");
+        assert!(listens().await, "the container's HAProxy was not stopped");
         container.kill().unwrap();
         container.wait().unwrap();
     });
@@ -211,7 +211,7 @@ fn a_strangers_process_is_never_touched() {
             Change::Start
         );
         proxy.stop(Duration::from_secs(2)).await;
-        assert!(stranger.try_wait().unwrap().is_none(), "it still runs");
+        assert!(stranger.try_wait().unwrap().is_none(), "the foreign process still runs");
         stranger.kill().unwrap();
         stranger.wait().unwrap();
     });

@@ -61,7 +61,7 @@ fn a_new_service_comes_and_goes_while_others_are_served() {
         expect(&apply(&mut proxy, &both, 2).await, &proxy);
         assert_eq!(who(web(), "new.com", "/").await, "b");
         assert!(home.config().contains("\nbackend new\n"));
-        until("nothing is left to do", async || {
+        until("the plan is empty", async || {
             apply(&mut proxy, &both, 2).await.change == Change::Nothing
         })
         .await;
@@ -69,7 +69,7 @@ fn a_new_service_comes_and_goes_while_others_are_served() {
         expect(&apply(&mut proxy, &spec(&[app]), 3).await, &proxy);
         assert_eq!(who(web(), "new.com", "/").await, "a");
         if comes_at_run_time(&proxy) {
-            until("it is gone", async || {
+            until("the backend is deleted", async || {
                 apply(&mut proxy, &spec(&[app]), 3).await;
                 !socket(&home, 1).backends().await.unwrap().contains("new")
             })
@@ -161,7 +161,7 @@ fn a_server_with_a_name_comes_and_stays_at_its_address_over_a_reload() {
         assert_eq!(
             applied.change,
             Change::Reload,
-            "HAProxy knows what to do without an address"
+            "an unresolvable hostname is left to HAProxy"
         );
     });
 }

@@ -83,7 +83,7 @@ fn blocked_clients_are_refused_at_once_over_reloads_and_restarts() {
         blocker.block(&blocked).await.unwrap();
         assert_eq!(status(&mut kept).await, 403, "on an open connection");
         assert_eq!(asked(BLOCKED, 8080).await, 403);
-        assert_eq!(asked(BLOCKED, 8081).await, 0, "cut off");
+        assert_eq!(asked(BLOCKED, 8081).await, 0, "the TCP connection is closed");
         assert_eq!(asked("127.0.0.6", 8080).await, 200);
         assert_eq!(asked("127.0.0.6", 8081).await, 200);
         let count = async || {
@@ -99,7 +99,7 @@ fn blocked_clients_are_refused_at_once_over_reloads_and_restarts() {
         assert_eq!(count().await, Some(5));
         // Whoever starts HAProxy from the file gets the same.
         kill(reloaded.pid, Signal::KILL);
-        until("it is dead", async || !is_running(reloaded.pid)).await;
+        until("HAProxy exits", async || !is_running(reloaded.pid)).await;
         let started = std::process::Command::new("haproxy")
             .args(["-D", "-f"])
             .arg(home.path().join("haproxy.cfg"))
@@ -131,7 +131,7 @@ fn unblocked_clients_are_served_and_own_text_without_the_line_is_told() {
         let vain = blocker.block(&networks(&[BLOCKED])).await;
         let rule = hafleet_haproxy::render::REFUSAL_OF_BLOCKED[0];
         let BlockError::NotAsked = vain.unwrap_err() else {
-            panic!("the map is nowhere");
+            panic!("expected an error, because no rule uses the blocklist map");
         };
         apply(&mut proxy, &own(rule), 3).await;
         blocker.block(&networks(&[BLOCKED])).await.unwrap();

@@ -54,7 +54,7 @@ async fn shown_for(port: u16, host: &str) -> String {
         .unwrap();
     let words = String::from_utf8_lossy(&output.stdout).into_owned();
     let line = words.lines().find_map(|line| line.strip_prefix("subject="));
-    let subject = line.unwrap_or("nobody").replace(' ', "");
+    let subject = line.unwrap_or("none").replace(' ', "");
     subject.trim_start_matches("CN=").to_owned()
 }
 
@@ -112,7 +112,7 @@ fn a_certificate_is_replaced_in_the_running_process() {
         .await;
         assert_eq!(reloaded.change, Change::Reload);
         assert_eq!(shown(8443).await, "two.example.com");
-        until("the old process ends", async || !is_running(first.pid)).await;
+        until("the old process exits", async || !is_running(first.pid)).await;
     });
 }
 
@@ -201,7 +201,7 @@ fn a_certificate_that_is_missing_in_a_list_keeps_no_other_bind_from_serving() {
         assert_eq!(
             proxy.complete_last().await.unwrap(),
             None,
-            "it is still missing"
+            "the certificate is still missing"
         );
     });
 }
@@ -268,7 +268,7 @@ fn files_of_the_node_go_on_working_and_the_fleets_take_their_place() {
         let fleets = certificate(&home, "www.pem", "fleet.example.com");
         hold(&proxy, &[&fleets]);
         let taken = apply(&mut proxy, &text, 1).await;
-        assert_eq!(taken.change, Change::Reload, "it was never loaded");
+        assert_eq!(taken.change, Change::Reload, "the fleet's file was never loaded");
         assert_eq!(shown(8443).await, "fleet.example.com");
 
         hold(&proxy, &[]);
@@ -276,7 +276,7 @@ fn files_of_the_node_go_on_working_and_the_fleets_take_their_place() {
         assert_eq!(returned.change, Change::Reload);
         assert_eq!(shown(8443).await, "file.example.com");
         let left = std::fs::read_dir(home.path().join("certificates")).unwrap();
-        assert_eq!(left.count(), 0, "nothing is left of the fleet's");
+        assert_eq!(left.count(), 0, "the fleet's files are removed");
         assert!(on_node.exists());
     });
 }

@@ -94,7 +94,7 @@ fn servers_come_and_go_in_the_running_process() {
             stat.server("app", "b").unwrap().number("stot") > Some(0)
         })
         .await;
-        assert!(home.config().contains("server b "), "the file is what runs");
+        assert!(home.config().contains("server b "), "the file matches the running process");
 
         let left = apply(&mut proxy, &spec("", &server("b", b)), 3).await;
         assert_eq!(
@@ -109,7 +109,7 @@ fn servers_come_and_go_in_the_running_process() {
         let end = tokio::time::Instant::now() + Duration::from_secs(20);
         let wanted = spec("", &server("b", b));
         while apply(&mut proxy, &wanted, 3).await.change != Change::Nothing {
-            assert!(tokio::time::Instant::now() < end, "a never left");
+            assert!(tokio::time::Instant::now() < end, "server a was never deleted");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let state = socket.servers_state().await.unwrap();
@@ -130,7 +130,7 @@ fn a_server_with_requests_under_way_leaves_when_they_have_ended() {
             .map(|_| tokio::spawn(async { ask(web(), "x", "/", "").await }))
             .collect();
         let socket = socket(&home, 1);
-        until("all are under way", async || {
+        until("all requests are in flight", async || {
             let stat = socket.stat().await.unwrap();
             stat.server("app", "slow").unwrap().number("scur") == Some(500)
         })
@@ -138,11 +138,11 @@ fn a_server_with_requests_under_way_leaves_when_they_have_ended() {
         let wanted = spec("", &server("b", b));
         let begun = apply(&mut proxy, &wanted, 2).await;
         assert_eq!((begun.change, begun.pid), (Change::Runtime, first.pid));
-        assert_eq!(who(web(), "x", "/").await, "b", "nothing new goes there");
+        assert_eq!(who(web(), "x", "/").await, "b", "the draining server gets no new requests");
         for request in requests {
             assert_eq!(request.await.unwrap().unwrap().body, "slow");
         }
-        until("it is gone", async || {
+        until("the server is deleted", async || {
             apply(&mut proxy, &wanted, 2).await.change == Change::Nothing
         })
         .await;
@@ -209,7 +209,7 @@ fn routes_to_backends_that_are_there_come_and_go_in_the_running_process() {
         }
         // Whoever starts HAProxy from the file gets the same.
         kill(first.pid, Signal::KILL);
-        until("it is dead", async || !is_running(first.pid)).await;
+        until("HAProxy exits", async || !is_running(first.pid)).await;
         let started = std::process::Command::new("haproxy")
             .args(["-D", "-f"])
             .arg(home.path().join("haproxy.cfg"))
@@ -218,7 +218,7 @@ fn routes_to_backends_that_are_there_come_and_go_in_the_running_process() {
         assert_eq!(who(web(), "o.com", "/n").await, "other");
         assert_eq!(who(web(), "o.com", "/").await, "a");
         let dirs = std::fs::read_dir(home.path().join("maps")).unwrap().count();
-        assert!(dirs <= 2, "{dirs} directories of maps");
+        assert!(dirs <= 2, "{dirs} map directories remain");
     });
 }
 
@@ -281,7 +281,7 @@ fn health_is_carried_over_a_reload_and_a_server_that_moved_begins_afresh() {
         };
         apply(&mut proxy, &text(10, 1), 1).await;
         let first = socket(&home, 1);
-        until("one is down and one was checked", async || {
+        until("one server is down and the other was checked", async || {
             let stat = first.stat().await.unwrap();
             stat.server("app", "down").unwrap().status() == "DOWN"
                 && stat
@@ -299,7 +299,7 @@ fn health_is_carried_over_a_reload_and_a_server_that_moved_begins_afresh() {
         assert_eq!(up_now.status(), "UP");
         // A star says that a check is under way.
         let check = up_now.field("check_status").unwrap_or_default();
-        assert_eq!(check.trim_start_matches("* "), "L4OK", "it is not in limbo");
+        assert_eq!(check.trim_start_matches("* "), "L4OK", "the check result was carried over");
         for _ in 0..20 {
             assert_eq!(who(web(), "x", "/").await, "up");
         }
@@ -308,13 +308,13 @@ fn health_is_carried_over_a_reload_and_a_server_that_moved_begins_afresh() {
         assert_ne!(
             stat.server("app", "down").unwrap().status(),
             "DOWN",
-            "it begins afresh"
+            "the moved server's state is reset"
         );
         let kept = std::fs::read_to_string(home.path().join("server-state")).unwrap();
         assert_eq!(
             kept.lines().count(),
             2,
-            "no later start takes it for news: {kept}"
+            "a later start must not load stale state: {kept}"
         );
     });
 }
@@ -336,7 +336,7 @@ fn one_server_more_in_a_backend_of_a_thousand_is_quick() {
             .await
             .unwrap();
         assert_eq!(applied.change, Change::Runtime, "{:?}", applied.plan.reason);
-        eprintln!("one server more: {:?}", applied.duration);
+        eprintln!("adding one server took {:?}", applied.duration);
         assert!(
             applied.duration < Duration::from_secs(1),
             "{:?}",
@@ -367,7 +367,7 @@ fn ten_thousand_servers_are_rendered_and_planned_quickly() {
         let plan = proxy.plan(&wanted).await.unwrap();
         let took = begun.elapsed();
         assert_eq!(plan.change, Change::Nothing, "{}", plan.reason);
-        eprintln!("10,000 servers: rendered in {rendered:?}, with the plan {took:?}");
+        eprintln!("10,000 servers: rendered in {rendered:?}, rendered and planned in {took:?}");
         assert!(took < Duration::from_secs(5), "{took:?}");
     });
 }

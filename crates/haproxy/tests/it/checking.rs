@@ -69,7 +69,7 @@ fn every_feature_passes() {
             let found = proxy.check(&rendered(&proxy, &text)).await;
             if matches!(&found, Err(error) if error.to_string().contains("unable to load @system-ca"))
             {
-                eprintln!("left out: this build of HAProxy does not find the system's authorities");
+                eprintln!("skipped: this HAProxy build cannot find the system CAs");
                 continue;
             }
             let found = found.unwrap_or_else(|error| {

@@ -98,7 +98,7 @@ fn a_share_changes_in_the_running_process() {
         apply(&mut proxy, &routes(50, "address"), 4).await;
         let side = asked(1).await;
         for _ in 0..10 {
-            assert_eq!(asked(1).await, side, "a client stays");
+            assert_eq!(asked(1).await, side, "a client always gets the same backend");
         }
         assert!((20..80).contains(&green().await));
     });

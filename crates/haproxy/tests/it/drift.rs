@@ -133,7 +133,7 @@ fn what_operators_ask_of_servers_outlives_haproxy_and_is_no_drift() {
         assert_eq!(state(2, "app", "a").await, AdminState::Drain);
         assert_eq!(state(2, "other", "b").await, AdminState::Maint);
         kill(applied.pid, Signal::KILL);
-        until("it is dead", async || !is_running(applied.pid)).await;
+        until("HAProxy exits", async || !is_running(applied.pid)).await;
         let mut start = std::process::Command::new("haproxy");
         start
             .args(["-D", "-f"])
@@ -144,7 +144,7 @@ fn what_operators_ask_of_servers_outlives_haproxy_and_is_no_drift() {
         let by_hand = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
         let by_hand: u32 = by_hand.trim().parse().unwrap();
         kill(by_hand, Signal::KILL);
-        until("it is dead", async || !is_running(by_hand)).await;
+        until("the manually started HAProxy exits", async || !is_running(by_hand)).await;
 
         // The agent's own start knows the rest, and serves it at once.
         let applied = proxy.apply(&wanted, revision(3)).await.unwrap();

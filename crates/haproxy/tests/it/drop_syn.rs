@@ -75,7 +75,7 @@ fn clients_wait_and_lose_nothing() {
         assert!(!applied.handover.unwrap().contains("but"));
         traffic.flows(100).await;
         assert_eq!(traffic.end().await, Vec::<String>::new());
-        assert_eq!(rules(), "", "removed when it was done");
+        assert_eq!(rules(), "", "the rules are removed after the reload");
         assert!(!home.path().join("drop-syn").exists());
         proxy.stop(Duration::from_secs(2)).await;
     });
@@ -112,10 +112,10 @@ fn a_death_with_armed_rules_stops_nothing_for_long() {
         victim.kill().unwrap();
         victim.wait().unwrap();
         let died = Instant::now();
-        assert!(rules().contains("-j DROP"), "they are still there");
+        assert!(rules().contains("-j DROP"), "the rules are still installed");
         let blocked =
             tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web())).await;
-        assert!(blocked.is_err(), "and at work");
+        assert!(blocked.is_err(), "the rules still block SYNs");
         until("new connections pass again", async || {
             let tried = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
             matches!(tried.await, Ok(Ok(_)))
@@ -128,7 +128,7 @@ fn a_death_with_armed_rules_stops_nothing_for_long() {
         );
 
         let mut proxy = home.open().await;
-        assert_eq!(rules(), "", "swept by the next agent");
+        assert_eq!(rules(), "", "the next agent removes the rules");
         let a = application("a").await.port();
         apply(&mut proxy, &spec(a, 102), 3).await;
         assert_eq!(who(web(), "x", "/").await, "a");
@@ -138,7 +138,7 @@ fn a_death_with_armed_rules_stops_nothing_for_long() {
 
 /// The agent that dies in [`a_death_with_armed_rules_stops_nothing_for_long`]; nothing by itself.
 #[test]
-#[ignore = "it is a part of another test, which runs it"]
+#[ignore = "helper process of another test"]
 fn die_with_armed_rules() {
     let Some(dir) = std::env::var_os(VICTIM) else {
         return;

@@ -86,7 +86,7 @@ async fn die_at_every_step(strategy: &str, signal: Signal) {
         let mut victim = victim(&home, strategy, app);
         let traffic = Traffic::begin(web(), 4);
         let begun = home.path().join("begun");
-        until("a reload has begun", async || begun.exists()).await;
+        until("the reload starts", async || begun.exists()).await;
         tokio::time::sleep(Duration::from_millis(step)).await;
         kill(victim.id(), signal);
         pass_again(Instant::now()).await;
@@ -95,7 +95,7 @@ async fn die_at_every_step(strategy: &str, signal: Signal) {
         }
         victim.wait().unwrap();
         let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
-        assert_eq!(rules(), "", "swept, step {step}");
+        assert_eq!(rules(), "", "the rules are removed, step {step}");
         traffic.flows(20).await;
         let failures = traffic.end().await;
         // Where the next agent ends the process that the dead one left beside the new, what waits in its queue is lost,
@@ -152,7 +152,7 @@ deaths! {
 
 /// The agent that dies; nothing by itself.
 #[test]
-#[ignore = "it is a part of other tests, which run it"]
+#[ignore = "helper process of other tests"]
 fn hand_over() {
     let (Some(dir), Ok(strategy), Ok(app)) = (
         std::env::var_os(VICTIM),

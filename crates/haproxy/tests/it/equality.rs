@@ -187,7 +187,7 @@ async fn seen(home: &Home) -> BTreeSet<String> {
             .unwrap_or(0)
     });
     let socket = RuntimeSocket::new(path.unwrap());
-    until("the checks have told", async || are_checked(&socket).await).await;
+    until("the health checks settle", async || are_checked(&socket).await).await;
     for state in socket.servers_state().await.unwrap().iter() {
         let is_checked = state.is_check_on();
         let state = ServerState {
@@ -282,11 +282,11 @@ fn commands_and_a_fresh_start_end_in_the_same() {
         let can_change = proxy.binary().version >= WITH_BACKENDS;
         assert!(
             !can_change || services >= 1,
-            "only {services} with other services"
+            "only {services} cases changed backends at runtime"
         );
         assert!(
             at_run_time >= 3,
-            "only {at_run_time} were changed at run time"
+            "only {at_run_time} cases were applied at runtime"
         );
     });
 }

@@ -51,7 +51,7 @@ fn a_client_has_one_server_in_whatever_order_they_came_and_after_a_reload() {
         let (_other_home, mut other) = Home::opened().await;
         apply(&mut other, &spec(8081, 100, &[c, b, a]), 1).await;
         let wanted = served(8081).await;
-        until("both send each client to the same server", async || {
+        until("both processes map each key to the same server", async || {
             served(8080).await == wanted
         })
         .await;

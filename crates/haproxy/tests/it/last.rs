@@ -34,7 +34,7 @@ fn spec(app: SocketAddr, binds: &str) -> String {
 pub(crate) async fn go_down(proxy: Proxy, pid: u32, lost: &Path) {
     drop(proxy);
     kill(pid, Signal::KILL);
-    until("it is dead", async || !is_running(pid)).await;
+    until("HAProxy exits", async || !is_running(pid)).await;
     let _ = std::fs::remove_dir_all(lost);
 }
 
@@ -50,12 +50,12 @@ fn what_ran_last_serves_again_and_is_known() {
         let home = Home::new();
         let app = application("a").await;
         let mut proxy = home.open().await;
-        assert_eq!(proxy.restore_last().await.unwrap(), None, "nothing ran");
+        assert_eq!(proxy.restore_last().await.unwrap(), None, "nothing was ever applied");
         let mut wanted = rendered(&proxy, &spec(app, ""));
         wanted.set_admin("app", "one", AdminState::Maint);
         wanted.set_admin("app", "two", AdminState::Drain);
         let first = proxy.apply(&wanted, revision(7)).await.unwrap();
-        assert_eq!(proxy.restore_last().await.unwrap(), None, "it runs");
+        assert_eq!(proxy.restore_last().await.unwrap(), None, "HAProxy is already running");
         let kept = home.config();
         go_down(proxy, first.pid, &home.path().join("run")).await;
 
@@ -72,12 +72,12 @@ fn what_ran_last_serves_again_and_is_known() {
         assert_eq!((same.change, same.pid), (Change::Nothing, restart.pid));
         drop(proxy);
         let mut proxy = home.open().await;
-        assert_eq!(proxy.observe().await.pid, Some(restart.pid), "it was noted");
+        assert_eq!(proxy.observe().await.pid, Some(restart.pid), "the restored process was recorded");
         proxy.stop(Duration::from_secs(2)).await;
         assert_eq!(
             proxy.restore_last().await.unwrap(),
             None,
-            "it was ended on purpose"
+            "HAProxy was stopped deliberately"
         );
     });
 }
@@ -122,7 +122,7 @@ fn what_cannot_be_had_is_left_out_until_it_can() {
         assert!(words.contains("port 8081 is taken by"), "{words}");
         assert!(words.contains("site.pem"), "{words}");
         assert_eq!(who(at(8080), "x", "/").await, "a");
-        assert_eq!(home.config(), kept, "the file is the whole again");
+        assert_eq!(home.config(), kept, "the file has the full configuration");
 
         // The next agent knows of it, and it comes back by itself.
         drop(proxy);
@@ -130,7 +130,7 @@ fn what_cannot_be_had_is_left_out_until_it_can() {
         assert_eq!(proxy.complete_last().await.unwrap(), None, "not yet");
         drop(other);
         std::fs::write(&certificate, &pem).unwrap();
-        until("the rest comes back", async || {
+        until("the omitted binds are restored", async || {
             proxy.complete_last().await.unwrap().is_some()
         })
         .await;
@@ -231,11 +231,11 @@ fn a_data_directory_that_was_moved_has_its_haproxy_again() {
         std::fs::rename(&before, &after).unwrap();
 
         let mut proxy = Proxy::open(settings_in(&after)).await.unwrap();
-        assert_eq!(proxy.observe().await.pid, Some(first.pid), "it is found");
+        assert_eq!(proxy.observe().await.pid, Some(first.pid), "the running HAProxy is found");
         let reloaded = apply(&mut proxy, &format!("{spec}defaults: {{maxconn: 99}}\n"), 2).await;
         assert_eq!(reloaded.change, Change::Reload);
         assert_eq!(who(at(8080), "b.example.com", "/").await, "a");
-        until("the old one ends", async || !is_running(first.pid)).await;
+        until("the old process exits", async || !is_running(first.pid)).await;
 
         // And moved while nothing runs.
         go_down(proxy, reloaded.pid, &after.join("run")).await;
@@ -275,10 +275,10 @@ fn a_copied_directory_does_not_take_its_haproxy_from_a_living_agent() {
         drop(copy);
         drop(proxy);
         let mut copy = Proxy::open(settings_in(&two)).await.unwrap();
-        assert_eq!(copy.observe().await.pid, Some(first.pid), "nobody has it");
+        assert_eq!(copy.observe().await.pid, Some(first.pid), "no other agent manages the process");
         assert!(
             Proxy::open(settings_in(&one)).await.is_err(),
-            "now somebody has"
+            "the copy now manages the process"
         );
     });
 }
@@ -342,7 +342,7 @@ fn root_is_given_up_and_nothing_is_missed() {
         );
         apply(&mut proxy, &scripted, 201).await;
         assert_eq!(who(at(8080), "x", "/").await, "a");
-        assert!(written.exists(), "it writes as it did");
+        assert!(written.exists(), "the Lua script can still write files");
         let user = proxy.inspector().process_user().unwrap();
         assert!(user.root_because.unwrap().contains("lua-load"));
         proxy.stop(Duration::from_secs(2)).await;

@@ -88,7 +88,7 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         for _ in 0..10 {
             assert_ne!(who(web(), "x", "/").await, "late");
         }
-        until("its first check has failed", async || {
+        until("the first check of the late server fails", async || {
             state(&running, "late").await.1 == "L4CON"
         })
         .await;

@@ -38,7 +38,7 @@ pub(crate) fn sandboxed<F: AsyncFnOnce()>(test: F) {
     let probe = Command::new("unshare").args(flags()).arg("true").output();
     assert!(
         probe.is_ok_and(|output| output.status.success()),
-        "it needs root, or the right to make namespaces, and `unshare`"
+        "the test needs `unshare`, and root or permission to create namespaces"
     );
     let status = Command::new("unshare")
         .args(flags())
@@ -53,12 +53,12 @@ pub(crate) fn sandboxed<F: AsyncFnOnce()>(test: F) {
         .stdin(Stdio::null())
         .status()
         .unwrap();
-    assert!(status.success(), "it failed in its sandbox: {status}");
+    assert!(status.success(), "the test failed in its sandbox: {status}");
 }
 
 /// As [`sandboxed`], for tests of what only root may do: the kernel's lists belong to the real root.
 pub(crate) fn sandboxed_as_root<F: AsyncFnOnce()>(test: F) {
-    assert!(rustix::process::geteuid().is_root(), "it needs root");
+    assert!(rustix::process::geteuid().is_root(), "the test needs root");
     sandboxed(test);
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn run<F: AsyncFnOnce()>(test: F) {
     runtime.block_on(async {
         tokio::time::timeout(Duration::from_secs(60), test())
             .await
-            .expect("it did not end within a minute");
+            .expect("the test timed out after 60 s");
     });
 }
 
@@ -198,14 +198,14 @@ pub(crate) fn revision(sequence: u64) -> Revision {
 pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let end = tokio::time::Instant::now() + Duration::from_secs(20);
     while !holds().await {
-        assert!(tokio::time::Instant::now() < end, "in vain: {what}");
+        assert!(tokio::time::Instant::now() < end, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Waits until no process is left but the one that serves.
 pub(crate) async fn until_alone(proxy: &mut Proxy) {
-    until("the old processes end", async || {
+    until("the old processes exit", async || {
         proxy.observe().await.old_processes == 0
     })
     .await;

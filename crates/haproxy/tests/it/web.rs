@@ -192,7 +192,7 @@ impl Traffic {
     /// Waits until `more` requests than now were answered.
     pub(crate) async fn flows(&self, more: u64) {
         let goal = self.answered() + more;
-        crate::sandbox::until("requests are answered", async || self.answered() >= goal).await;
+        crate::sandbox::until("enough requests succeed", async || self.answered() >= goal).await;
     }
 
     /// Stops the clients; what failed.
@@ -218,7 +218,7 @@ async fn keep_asking(to: SocketAddr, count: &Count) -> io::Result<()> {
         }
         let head = String::from_utf8_lossy(&bytes).to_ascii_lowercase();
         if !head.starts_with("http/1.1 200") {
-            return Err(io::Error::other(format!("no answer: {head:?}")));
+            return Err(io::Error::other(format!("unexpected response: {head:?}")));
         }
         count.answered.fetch_add(1, Ordering::Relaxed);
         if head.contains("connection: close") {

@@ -65,7 +65,7 @@ async fn took(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<D
     is_over.store(true, Ordering::Relaxed);
     let [four, six] = clients;
     let took = [four.await.unwrap(), six.await.unwrap()];
-    assert_eq!(rules(), "", "removed when it was done");
+    assert_eq!(rules(), "", "the rules are removed after the reload");
     until_alone(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     match applied {
@@ -95,7 +95,7 @@ async fn waits(firewall: FirewallChoice, programs: &[&str]) {
         let held = took
             .iter()
             .filter(|took| (DELAYED..SENT_AGAIN).contains(*took));
-        assert!(held.count() > 5, "few waited: {took:?}");
+        assert!(held.count() > 5, "too few SYNs were held: {took:?}");
     }
 }
 
@@ -105,7 +105,7 @@ async fn comes_again(firewall: FirewallChoice, programs: &[&str]) {
     }
     for took in took(HandoverChoice::DropSyn, firewall).await.unwrap() {
         let again = took.iter().filter(|took| **took >= SENT_AGAIN);
-        assert!(again.count() > 5, "few were dropped: {took:?}");
+        assert!(again.count() > 5, "too few SYNs were dropped: {took:?}");
     }
 }
 
