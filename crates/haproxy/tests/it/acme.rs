@@ -1,4 +1,4 @@
-//! Proofs for issuers of certificates, which HAProxy gives by itself.
+//! ACME HTTP-01 challenges, to which HAProxy responds without the agent.
 
 use hafleet_haproxy::render::ANSWER_TO_ISSUERS;
 use hafleet_model::report::Change;
@@ -9,7 +9,8 @@ use crate::web::curl;
 
 const NAMES: &str = "version: 1\ncertificates: [{names: [www.example.com, '2001:db8::1'], name: www, issuers: [{name: own, directory: 'https://ca.example/dir'}]}]\n";
 
-/// What stands before the answer in raw text, and what comes behind it. Any warning would refuse it.
+/// Has raw rules that must precede the challenge response and rules that must follow it. With `zero-warning`, a wrong
+/// order is an error.
 const SPEC: &str = "global: {raw: [zero-warning]}
 frontends:
 - name: web
@@ -24,16 +25,16 @@ frontends:
   redirects: [{scheme: https}]
 ";
 
-/// The status and body of the answer to an issuer that asks `host`.
+/// Requests a challenge from `host` and returns the status and body.
 fn asked(host: &str) -> (u16, String) {
     let host = format!("Host: {host}");
     let url = "http://127.0.0.1:8080/.well-known/acme-challenge/to_k-en";
-    let answer = curl(&["-H", &host, url]);
-    (answer.status, answer.body)
+    let response = curl(&["-H", &host, url]);
+    (response.status, response.body)
 }
 
 #[test]
-fn issuers_are_answered_before_anything_decides_and_without_a_reload() {
+fn challenge_response_precedes_other_rules_and_needs_no_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let text = format!("{NAMES}{SPEC}");
@@ -42,9 +43,9 @@ fn issuers_are_answered_before_anything_decides_and_without_a_reload() {
         proxy.inspector().certificates().prove_by(Some("THUMB-1"));
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, Change::Runtime, "{applied:?}");
-        let proof = (200, "to_k-en.THUMB-1".to_owned());
+        let key_authorization = (200, "to_k-en.THUMB-1".to_owned());
         for host in ["WWW.example.com.:8080", "[2001:db8::1]"] {
-            assert_eq!(asked(host), proof, "{host}");
+            assert_eq!(asked(host), key_authorization, "{host}");
         }
         assert_eq!(asked("blog.example.com").0, 403, "challenges for other hosts are not intercepted");
         assert_eq!(curl(&["http://127.0.0.1:8080/alive"]).status, 200);
@@ -52,40 +53,40 @@ fn issuers_are_answered_before_anything_decides_and_without_a_reload() {
 }
 
 #[test]
-fn templates_and_whole_configurations_can_answer_too() {
+fn templates_and_haproxy_cfg_can_respond_to_challenges() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         proxy.inspector().certificates().prove_by(Some("THUMB-2"));
-        let own = |rules: &str| {
+        let config = |rules: &str| {
             format!(
                 "defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n\
                  frontend web\n    bind :8080\n    {rules}\n    http-request return status 404\n"
             )
         };
-        let with = |field: &str, rules: &str| {
-            let text = own(rules).replace('\n', "\n  ");
+        let spec_with = |field: &str, rules: &str| {
+            let text = config(rules).replace('\n', "\n  ");
             format!("{NAMES}{field}: |\n  {text}")
         };
         let lines = ANSWER_TO_ISSUERS.join("\n    ");
-        for (revision, text) in [with("template", "{{ acme }}"), with("haproxy_cfg", &lines)]
+        for (revision, text) in [spec_with("template", "{{ acme }}"), spec_with("haproxy_cfg", &lines)]
             .iter()
             .enumerate()
         {
             apply(&mut proxy, text, revision as u64 + 1).await;
-            let proof = (200, "to_k-en.THUMB-2".to_owned());
-            assert_eq!(asked("www.example.com"), proof, "{text}");
+            let key_authorization = (200, "to_k-en.THUMB-2".to_owned());
+            assert_eq!(asked("www.example.com"), key_authorization, "{text}");
         }
-        let silent = load(&with("haproxy_cfg", "")).unwrap().spec;
-        let refused = proxy.render(&silent).unwrap_err().to_string();
-        assert!(refused.contains(ANSWER_TO_ISSUERS[0]), "{refused}");
+        let without_rules = load(&spec_with("haproxy_cfg", "")).unwrap().spec;
+        let error = proxy.render(&without_rules).unwrap_err().to_string();
+        assert!(error.contains(ANSWER_TO_ISSUERS[0]), "{error}");
     });
 }
 
 #[test]
-fn who_listens_elsewhere_is_warned() {
+fn missing_port_80_listener_produces_warning() {
     sandboxed(async || {
         let (_home, proxy) = Home::opened().await;
-        let warned = async |text: &str| {
+        let has_warning = async |text: &str| {
             let rendered = rendered(&proxy, text);
             let warnings = proxy.inspector().check(&rendered).await.unwrap();
             warnings
@@ -93,7 +94,7 @@ fn who_listens_elsewhere_is_warned() {
                 .any(|warning| warning.path == "certificates")
         };
         let text = format!("{NAMES}{SPEC}");
-        assert!(warned(&text).await);
-        assert!(!warned(&text.replace("port: 8080", "port: 80")).await);
+        assert!(has_warning(&text).await);
+        assert!(!has_warning(&text.replace("port: 8080", "port: 80")).await);
     });
 }

@@ -1,4 +1,4 @@
-//! Agents come and go; HAProxy stays, and is known again.
+//! HAProxy outlives its agent, and a restarted agent adopts it.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -23,7 +23,7 @@ fn spec(app: SocketAddr, seconds: u32) -> String {
 }
 
 #[test]
-fn the_next_agent_goes_on_where_the_last_one_ended() {
+fn restarted_agent_adopts_running_haproxy() {
     sandboxed(async || {
         let home = Home::new();
         let a = application("a").await;
@@ -42,9 +42,9 @@ fn the_next_agent_goes_on_where_the_last_one_ended() {
 
         let mut proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), Some(revision(7)));
-        let seen = proxy.observe().await;
+        let status = proxy.observe().await;
         assert_eq!(
-            (seen.health, seen.pid),
+            (status.health, status.pid),
             (DataPlaneHealth::Up, Some(first.pid))
         );
         assert_eq!(
@@ -62,16 +62,16 @@ fn the_next_agent_goes_on_where_the_last_one_ended() {
 }
 
 #[test]
-fn it_is_found_without_the_notes() {
+fn haproxy_is_found_without_valid_applied_state() {
     sandboxed(async || {
         let home = Home::new();
         let a = application("a").await;
         let mut proxy = home.open().await;
         let mut pid = apply(&mut proxy, &spec(a, 10), 1).await.pid;
-        for (sequence, notes) in [(2, None), (3, Some("{")), (4, Some("{\"version\": 99}"))] {
+        for (sequence, content) in [(2, None), (3, Some("{")), (4, Some("{\"version\": 99}"))] {
             drop(proxy);
             let path = home.path().join("applied.json");
-            match notes {
+            match content {
                 Some(text) => std::fs::write(&path, text).unwrap(),
                 None => std::fs::remove_file(&path).unwrap(),
             }
@@ -90,18 +90,18 @@ fn it_is_found_without_the_notes() {
 }
 
 #[test]
-fn a_start_that_was_never_noted_is_told_to_finish() {
+fn unrecorded_process_is_soft_stopped() {
     sandboxed(async || {
         let home = Home::new();
         let a = application("a").await;
         let mut proxy = home.open().await;
         let first = apply(&mut proxy, &spec(a, 10), 1).await;
         drop(proxy);
-        // What an agent leaves that dies between the start of a process and its note.
+        // Simulate an agent that died after starting a process but before recording it.
         let config = home.path().canonicalize().unwrap().join("haproxy.cfg");
-        let kept = home.config();
-        std::fs::write(&config, kept.replace("haproxy-1.sock", "haproxy-2.sock")).unwrap();
-        std::fs::write(home.path().join("haproxy.cfg.previous"), &kept).unwrap();
+        let original = home.config();
+        std::fs::write(&config, original.replace("haproxy-1.sock", "haproxy-2.sock")).unwrap();
+        std::fs::write(home.path().join("haproxy.cfg.previous"), &original).unwrap();
         let status = Command::new("haproxy")
             .args(["-D", "-f"])
             .arg(&config)
@@ -112,7 +112,7 @@ fn a_start_that_was_never_noted_is_told_to_finish() {
         assert!(status.unwrap().success());
         let proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
-        assert_eq!(home.config(), kept, "the file matches the running process");
+        assert_eq!(home.config(), original, "the file matches the running process");
         let mut proxy = proxy;
         until_alone(&mut proxy).await;
         assert_eq!(proxy.observe().await.pid, Some(first.pid));
@@ -121,7 +121,7 @@ fn a_start_that_was_never_noted_is_told_to_finish() {
 }
 
 #[test]
-fn a_containers_haproxy_is_a_stranger() {
+fn haproxy_in_container_is_not_adopted() {
     sandboxed(async || {
         let home = Home::new();
         let dir = home.path().canonicalize().unwrap();
@@ -142,28 +142,28 @@ fn a_containers_haproxy_is_a_stranger() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let listens = async || {
+        let is_listening = async || {
             tokio::net::TcpStream::connect("127.0.0.1:8099")
                 .await
                 .is_ok()
         };
-        until("the container's HAProxy listens", listens).await;
+        until("the container's HAProxy listens", is_listening).await;
         let mut proxy = home.open().await;
-        let seen = proxy.observe().await;
+        let status = proxy.observe().await;
         assert_eq!(
-            (seen.health, seen.old_processes),
+            (status.health, status.old_processes),
             (DataPlaneHealth::Idle, 0)
         );
         let a = application("a").await;
         apply(&mut proxy, &spec(a, 10), 1).await;
-        assert!(listens().await, "the container's HAProxy was not stopped");
+        assert!(is_listening().await, "the container's HAProxy was not stopped");
         container.kill().unwrap();
         container.wait().unwrap();
     });
 }
 
 #[test]
-fn a_strangers_process_is_never_touched() {
+fn foreign_process_is_never_signalled() {
     sandboxed(async || {
         let home = Home::new();
         let a = application("a").await;
@@ -172,38 +172,38 @@ fn a_strangers_process_is_never_touched() {
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
         assert!(!is_running(first.pid));
-        // Another program under the notes and the pid file that we would have left.
-        let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
-        let started = hafleet_haproxy::ProcessId::of(stranger.id())
+        // Point the PID file and `applied.json` at an unrelated process.
+        let mut foreign = Command::new("sleep").arg("60").spawn().unwrap();
+        let started = hafleet_haproxy::ProcessId::of(foreign.id())
             .unwrap()
             .started;
         std::fs::write(
             home.path().join("haproxy-1.pid"),
-            format!("{}\n", stranger.id()),
+            format!("{}\n", foreign.id()),
         )
         .unwrap();
         let mut proxy = home.open().await;
         let text = apply_and_read_notes(&home, &mut proxy, &spec(a, 10)).await;
         let pid = proxy.observe().await.pid.unwrap();
-        let own_start = hafleet_haproxy::ProcessId::of(pid).unwrap().started;
+        let haproxy_started = hafleet_haproxy::ProcessId::of(pid).unwrap().started;
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
         let forged = text
             .replace(
                 &format!("\"pid\":{pid}"),
-                &format!("\"pid\":{}", stranger.id()),
+                &format!("\"pid\":{}", foreign.id()),
             )
             .replace(
-                &format!("\"started\":{own_start}"),
+                &format!("\"started\":{haproxy_started}"),
                 &format!("\"started\":{started}"),
             );
         assert!(forged.contains(&started.to_string()));
         std::fs::write(home.path().join("applied.json"), forged).unwrap();
         let mut proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), None);
-        let seen = proxy.observe().await;
+        let status = proxy.observe().await;
         assert_eq!(
-            (seen.health, seen.pid, seen.old_processes),
+            (status.health, status.pid, status.old_processes),
             (DataPlaneHealth::Down, None, 0)
         );
         assert_eq!(
@@ -211,9 +211,9 @@ fn a_strangers_process_is_never_touched() {
             Change::Start
         );
         proxy.stop(Duration::from_secs(2)).await;
-        assert!(stranger.try_wait().unwrap().is_none(), "the foreign process still runs");
-        stranger.kill().unwrap();
-        stranger.wait().unwrap();
+        assert!(foreign.try_wait().unwrap().is_none(), "the foreign process still runs");
+        foreign.kill().unwrap();
+        foreign.wait().unwrap();
     });
 }
 

@@ -1,4 +1,5 @@
-//! Backends that come and go: from 3.4.4 on in the running process, before that by a reload. What clients are answered is the same.
+//! Backends are added and removed at runtime since HAProxy 3.4.4, and by a reload before that. Clients get the same
+//! responses either way.
 
 use std::net::SocketAddr;
 
@@ -16,7 +17,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// A spec with a service for each of `services`: its name, its settings and its server.
+/// Builds a spec with a route and a backend for each name, settings and server in `services`.
 fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     let routes = services.iter();
     let routes = routes.map(|(name, ..)| format!("{{host: {name}.com, backend: {name}}}"));
@@ -34,9 +35,9 @@ fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     )
 }
 
-/// The runtime socket of the process that serves.
-fn socket(home: &Home, reloads: u64) -> RuntimeSocket {
-    RuntimeSocket::new(home.path().join(format!("run/haproxy-{reloads}.sock")))
+/// Returns the runtime socket of the process of `generation`.
+fn socket(home: &Home, generation: u64) -> RuntimeSocket {
+    RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
 
 fn comes_at_run_time(proxy: &Proxy) -> bool {
@@ -44,7 +45,7 @@ fn comes_at_run_time(proxy: &Proxy) -> bool {
 }
 
 #[test]
-fn a_new_service_comes_and_goes_while_others_are_served() {
+fn backend_is_added_and_removed_under_traffic() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let (a, b) = (application("a").await, application("b").await);
@@ -52,13 +53,13 @@ fn a_new_service_comes_and_goes_while_others_are_served() {
         let first = apply(&mut proxy, &spec(&[app]), 1).await;
         let traffic = Traffic::begin(web(), 4);
         traffic.flows(20).await;
-        let expect = |applied: &Applied, proxy: &Proxy| {
-            let is_kept = applied.change == Change::Runtime && applied.pid == first.pid;
-            assert_eq!(is_kept, comes_at_run_time(proxy), "{applied:?}");
+        let assert_change = |applied: &Applied, proxy: &Proxy| {
+            let is_runtime_change = applied.change == Change::Runtime && applied.pid == first.pid;
+            assert_eq!(is_runtime_change, comes_at_run_time(proxy), "{applied:?}");
         };
 
         let both = spec(&[("new", CHECK, b), app]);
-        expect(&apply(&mut proxy, &both, 2).await, &proxy);
+        assert_change(&apply(&mut proxy, &both, 2).await, &proxy);
         assert_eq!(who(web(), "new.com", "/").await, "b");
         assert!(home.config().contains("\nbackend new\n"));
         until("the plan is empty", async || {
@@ -66,7 +67,7 @@ fn a_new_service_comes_and_goes_while_others_are_served() {
         })
         .await;
 
-        expect(&apply(&mut proxy, &spec(&[app]), 3).await, &proxy);
+        assert_change(&apply(&mut proxy, &spec(&[app]), 3).await, &proxy);
         assert_eq!(who(web(), "new.com", "/").await, "a");
         if comes_at_run_time(&proxy) {
             until("the backend is deleted", async || {
@@ -74,8 +75,8 @@ fn a_new_service_comes_and_goes_while_others_are_served() {
                 !socket(&home, 1).backends().await.unwrap().contains("new")
             })
             .await;
-            // Its name is free.
-            expect(&apply(&mut proxy, &both, 4).await, &proxy);
+            // The name can be reused.
+            assert_change(&apply(&mut proxy, &both, 4).await, &proxy);
             assert_eq!(who(web(), "new.com", "/").await, "b");
         }
         traffic.flows(20).await;
@@ -84,29 +85,29 @@ fn a_new_service_comes_and_goes_while_others_are_served() {
 }
 
 #[test]
-fn a_backend_of_another_kind_takes_a_reload_and_the_next_one_does_not() {
+fn only_first_backend_of_a_template_needs_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let a = application("a").await;
-        let kept = "cookie: {name: S}, timeouts: {server: 9s}, error_pages: {'503': <h1>no</h1>}";
-        let all = [("app", CHECK, a), ("one", kept, a), ("two", kept, a)];
+        let sticky = "cookie: {name: S}, timeouts: {server: 9s}, error_pages: {'503': <h1>no</h1>}";
+        let all = [("app", CHECK, a), ("one", sticky, a), ("two", sticky, a)];
         apply(&mut proxy, &spec(&all[..1]), 1).await;
         let first = apply(&mut proxy, &spec(&all[..2]), 2).await;
         assert_eq!(first.change, Change::Reload);
-        let words = match comes_at_run_time(&proxy) {
+        let reason = match comes_at_run_time(&proxy) {
             true => "one is the first of its kind",
             false => "from HAProxy 3.4.4 on",
         };
-        assert!(first.plan.reason.contains(words), "{first:?}");
+        assert!(first.plan.reason.contains(reason), "{first:?}");
         let second = apply(&mut proxy, &spec(&all), 3).await;
-        let is_kept = second.change == Change::Runtime;
-        assert_eq!(is_kept, comes_at_run_time(&proxy), "{second:?}");
+        let is_runtime_change = second.change == Change::Runtime;
+        assert_eq!(is_runtime_change, comes_at_run_time(&proxy), "{second:?}");
         assert_eq!(who(web(), "two.com", "/").await, "a");
     });
 }
 
 #[test]
-fn what_somebody_deleted_comes_back_also_after_the_agent_has_changed() {
+fn deleted_backend_is_restored_after_agent_restart() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         if !comes_at_run_time(&proxy) {
@@ -119,12 +120,12 @@ fn what_somebody_deleted_comes_back_also_after_the_agent_has_changed() {
         apply(&mut proxy, &both, 2).await;
         drop(proxy);
         let mut proxy = home.open().await;
-        let same = apply(&mut proxy, &both, 2).await;
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
-        let words = "unpublish backend new;set server new/one state maint;del server new/one;del backend new";
-        for command in words.split(';') {
-            let words: Vec<_> = command.split(' ').collect();
-            let command = Command::new(&words).unwrap();
+        let unchanged = apply(&mut proxy, &both, 2).await;
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
+        let commands = "unpublish backend new;set server new/one state maint;del server new/one;del backend new";
+        for command in commands.split(';') {
+            let arguments: Vec<_> = command.split(' ').collect();
+            let command = Command::new(&arguments).unwrap();
             socket(&home, 1).ask(&command).await.unwrap();
         }
         let repaired = apply(&mut proxy, &both, 2).await;
@@ -135,7 +136,7 @@ fn what_somebody_deleted_comes_back_also_after_the_agent_has_changed() {
 }
 
 #[test]
-fn a_server_with_a_name_comes_and_stays_at_its_address_over_a_reload() {
+fn hostname_server_is_added_at_runtime_and_survives_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let port = application("a").await.port();

@@ -1,4 +1,4 @@
-//! Clients that are blocked while HAProxy runs.
+//! Blocking clients in a running HAProxy.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,10 +14,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::sandbox::{Home, apply, is_running, kill, sandboxed, until};
 use crate::web::application;
 
-/// Who is blocked.
 const BLOCKED: &str = "127.0.0.5";
 
-/// A site and a port that is passed on. Any warning would refuse it.
+/// Builds a spec with an HTTP and a TCP frontend. With `zero-warning`, any warning is an error.
 fn spec(server: SocketAddr, timeout: &str) -> String {
     let port = server.port();
     format!(
@@ -46,7 +45,7 @@ fn networks(texts: &[&str]) -> BTreeSet<Network> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// A connection from `client` to `port`.
+/// Connects to `port` from the address `client`.
 async fn connection(client: &str, port: u16) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     let from = SocketAddr::new(client.parse().unwrap(), 0);
@@ -55,13 +54,13 @@ async fn connection(client: &str, port: u16) -> TcpStream {
     socket.connect(to).await.unwrap()
 }
 
-/// The status of the answer to one more request; 0 where there is none.
+/// Sends a request on `stream` and returns the status, or 0 if there is no response.
 async fn status(stream: &mut TcpStream) -> u16 {
-    let asked = stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    let mut answer = vec![0; 4096];
-    let read = stream.read(&mut answer).await;
-    let read = asked.and(read).unwrap_or_default();
-    let head = String::from_utf8_lossy(&answer[..read]).into_owned();
+    let written = stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    let mut response = vec![0; 4096];
+    let read = stream.read(&mut response).await;
+    let read = written.and(read).unwrap_or_default();
+    let head = String::from_utf8_lossy(&response[..read]).into_owned();
     let status = head.split(' ').nth(1);
     status.map_or(0, |status| status.parse().unwrap())
 }
@@ -71,24 +70,24 @@ async fn asked(client: &str, port: u16) -> u16 {
 }
 
 #[test]
-fn blocked_clients_are_refused_at_once_over_reloads_and_restarts() {
+fn block_applies_immediately_and_survives_reload_and_restart() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let server = application("a").await;
         let first = apply(&mut proxy, &spec(server, "5s"), 1).await;
         let blocker = Blocker::new(proxy.inspector());
-        let mut kept = connection(BLOCKED, 8080).await;
-        assert_eq!(status(&mut kept).await, 200);
+        let mut keep_alive = connection(BLOCKED, 8080).await;
+        assert_eq!(status(&mut keep_alive).await, 200);
         let blocked = networks(&[BLOCKED, "198.51.100.0/24"]);
         blocker.block(&blocked).await.unwrap();
-        assert_eq!(status(&mut kept).await, 403, "on an open connection");
+        assert_eq!(status(&mut keep_alive).await, 403, "on an open connection");
         assert_eq!(asked(BLOCKED, 8080).await, 403);
         assert_eq!(asked(BLOCKED, 8081).await, 0, "the TCP connection is closed");
         assert_eq!(asked("127.0.0.6", 8080).await, 200);
         assert_eq!(asked("127.0.0.6", 8081).await, 200);
         let count = async || {
-            let (refused, _) = blocker.refused().await;
-            refused.get(&BLOCKED.parse().unwrap()).copied()
+            let (rejections, _) = blocker.refused().await;
+            rejections.get(&BLOCKED.parse().unwrap()).copied()
         };
         assert_eq!(count().await, Some(3));
         assert_eq!(asked(BLOCKED, 8080).await, 403);
@@ -97,7 +96,7 @@ fn blocked_clients_are_refused_at_once_over_reloads_and_restarts() {
         assert_eq!(reloaded.change, Change::Reload, "{reloaded:?}");
         assert_eq!(asked(BLOCKED, 8080).await, 403);
         assert_eq!(count().await, Some(5));
-        // Whoever starts HAProxy from the file gets the same.
+        // An HAProxy started manually from the file also blocks the client.
         kill(reloaded.pid, Signal::KILL);
         until("HAProxy exits", async || !is_running(reloaded.pid)).await;
         let started = std::process::Command::new("haproxy")
@@ -111,7 +110,7 @@ fn blocked_clients_are_refused_at_once_over_reloads_and_restarts() {
 }
 
 #[test]
-fn unblocked_clients_are_served_and_own_text_without_the_line_is_told() {
+fn unblocking_works_and_haproxy_cfg_needs_block_rule() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let server = application("a").await;
@@ -121,26 +120,26 @@ fn unblocked_clients_are_served_and_own_text_without_the_line_is_told() {
         assert_eq!(asked(BLOCKED, 8080).await, 403);
         blocker.block(&BTreeSet::new()).await.unwrap();
         assert_eq!(asked(BLOCKED, 8080).await, 200);
-        let own = |rule: &str| {
+        let haproxy_cfg_spec = |rule: &str| {
             format!(
                 "version: 1\nhaproxy_cfg: |\n  defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n  \
                  frontend web\n    bind :8080\n    {rule}\n    http-request return status 200\n"
             )
         };
-        apply(&mut proxy, &own(""), 2).await;
-        let vain = blocker.block(&networks(&[BLOCKED])).await;
+        apply(&mut proxy, &haproxy_cfg_spec(""), 2).await;
+        let result = blocker.block(&networks(&[BLOCKED])).await;
         let rule = hafleet_haproxy::render::REFUSAL_OF_BLOCKED[0];
-        let BlockError::NotAsked = vain.unwrap_err() else {
+        let BlockError::NotAsked = result.unwrap_err() else {
             panic!("expected an error, because no rule uses the blocklist map");
         };
-        apply(&mut proxy, &own(rule), 3).await;
+        apply(&mut proxy, &haproxy_cfg_spec(rule), 3).await;
         blocker.block(&networks(&[BLOCKED])).await.unwrap();
         assert_eq!(asked(BLOCKED, 8080).await, 403);
     });
 }
 
 #[test]
-fn a_longer_list_on_the_node_takes_no_reload() {
+fn updated_deny_file_needs_no_reload() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let server = application("a").await;
@@ -148,15 +147,15 @@ fn a_longer_list_on_the_node_takes_no_reload() {
         let write = |text: &str| {
             std::fs::write(&list, text).unwrap();
             let file = std::fs::File::options().write(true).open(&list).unwrap();
-            let then = SystemTime::now() - Duration::from_secs(60);
-            file.set_modified(then).unwrap();
+            let mtime = SystemTime::now() - Duration::from_secs(60);
+            file.set_modified(mtime).unwrap();
         };
         write("198.51.100.0/24\n");
-        let denying = format!(
+        let deny_rule = format!(
             "access: [{{deny_file: {}}}]\n  default_backend: app",
             list.display()
         );
-        let spec = spec(server, "5s").replacen("default_backend: app", &denying, 1);
+        let spec = spec(server, "5s").replacen("default_backend: app", &deny_rule, 1);
         let first = apply(&mut proxy, &spec, 1).await;
         assert_eq!(asked(BLOCKED, 8080).await, 200);
         let longer: String = (0..100_000_u32)
@@ -174,8 +173,8 @@ fn a_longer_list_on_the_node_takes_no_reload() {
         let again = apply(&mut proxy, &spec, 1).await;
         assert_eq!(again.change, Change::Nothing, "{again:?}");
         write("nowhere\n");
-        let refused = apply(&mut proxy, &spec, 1).await;
-        assert_eq!(refused.change, Change::Nothing, "{refused:?}");
+        let rejected = apply(&mut proxy, &spec, 1).await;
+        assert_eq!(rejected.change, Change::Nothing, "{rejected:?}");
         assert_eq!(asked(BLOCKED, 8080).await, 403);
     });
 }

@@ -1,4 +1,4 @@
-//! The fleet's certificates in a real HAProxy: what a client is shown, and which process shows it.
+//! Fleet certificates in a real HAProxy: which certificate is served, and whether a change needs a reload.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -13,7 +13,7 @@ use crate::last::go_down;
 use crate::sandbox::{Home, apply, is_running, rendered, revision, sandboxed, until};
 use crate::web::{application, who};
 
-/// A certificate for `subject` with its key, and the SHA-1 that HAProxy names it by.
+/// Generates a certificate for `subject`, with its key and the SHA-1 fingerprint that HAProxy reports.
 fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(vec![subject.to_owned()]).unwrap();
@@ -21,29 +21,29 @@ fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
     params
         .distinguished_name
         .push(rcgen::DnType::CommonName, subject);
-    let made = params.self_signed(&key).unwrap();
+    let generated = params.self_signed(&key).unwrap();
     let file = home.path().join("made.pem");
-    std::fs::write(&file, made.pem()).unwrap();
+    std::fs::write(&file, generated.pem()).unwrap();
     let output = Command::new("openssl")
         .args(["x509", "-noout", "-fingerprint", "-sha1", "-in"])
         .arg(&file)
         .output()
         .unwrap();
-    let words = String::from_utf8(output.stdout).unwrap();
-    let (_, sha1) = words.trim().split_once('=').unwrap();
+    let output_text = String::from_utf8(output.stdout).unwrap();
+    let (_, sha1) = output_text.trim().split_once('=').unwrap();
     FleetCertificate {
         name: CertificateName::new(name).unwrap(),
-        pem: Confidential::new(format!("{}{}", made.pem(), key.serialize_pem())),
+        pem: Confidential::new(format!("{}{}", generated.pem(), key.serialize_pem())),
         sha1: sha1.replace(':', ""),
     }
 }
 
-/// Whom the certificate that a client is shown is for.
+/// Returns the common name of the certificate served for an unknown SNI.
 async fn shown(port: u16) -> String {
     shown_for(port, "other.test").await
 }
 
-/// The same where it asks for `host`.
+/// Returns the common name of the certificate served for the SNI `host`.
 async fn shown_for(port: u16, host: &str) -> String {
     let target = format!("127.0.0.1:{port}");
     let output = tokio::process::Command::new("openssl")
@@ -52,22 +52,22 @@ async fn shown_for(port: u16, host: &str) -> String {
         .output()
         .await
         .unwrap();
-    let words = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = words.lines().find_map(|line| line.strip_prefix("subject="));
+    let output_text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let line = output_text.lines().find_map(|line| line.strip_prefix("subject="));
     let subject = line.unwrap_or("none").replace(' ', "");
     subject.trim_start_matches("CN=").to_owned()
 }
 
-fn spec(certificates: &str, extra: &str, application: SocketAddr) -> String {
+fn spec(certificates: &str, extra: &str, app: SocketAddr) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{certificates}]}}}}], default_backend: app{extra}}}\n\
          backends:\n- name: app\n  servers: [{{name: a, address: 127.0.0.1, port: {}}}]\n",
-        application.port()
+        app.port()
     )
 }
 
 fn hold(proxy: &Proxy, certificates: &[&FleetCertificate]) {
-    let certificates = certificates.iter().map(|held| (*held).clone()).collect();
+    let certificates = certificates.iter().map(|certificate| (*certificate).clone()).collect();
     proxy.inspector().certificates().hold(certificates).unwrap();
 }
 
@@ -75,9 +75,9 @@ fn hold(proxy: &Proxy, certificates: &[&FleetCertificate]) {
 fn a_certificate_is_replaced_in_the_running_process() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let application = application("a").await;
+        let app = application("a").await;
         let one = certificate(&home, "www.pem", "one.example.com");
-        let text = spec("www.pem", "", application);
+        let text = spec("www.pem", "", app);
         hold(&proxy, &[&one]);
         let first = apply(&mut proxy, &text, 1).await;
         assert_eq!(first.change, Change::Start);
@@ -93,20 +93,20 @@ fn a_certificate_is_replaced_in_the_running_process() {
         );
         assert_eq!(shown(8443).await, "two.example.com");
 
-        // Somebody else puts the first one back behind our back.
+        // Restore the first certificate without the agent's knowledge.
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let path = home.path().join("certificates/www.pem");
         let path = path.display().to_string();
         socket.replace_certificate(&path, &one.pem).await.unwrap();
         assert_eq!(shown(8443).await, "one.example.com");
-        let mended = apply(&mut proxy, &text, 1).await;
-        assert_eq!((mended.change, mended.pid), (Change::Runtime, first.pid));
+        let repaired = apply(&mut proxy, &text, 1).await;
+        assert_eq!((repaired.change, repaired.pid), (Change::Runtime, first.pid));
         assert_eq!(shown(8443).await, "two.example.com");
 
-        // Whoever starts HAProxy anew, from the file, has the new one too.
+        // A process started from the files also has the new certificate.
         let reloaded = apply(
             &mut proxy,
-            &spec("www.pem", ", timeouts: {client: 7s}", application),
+            &spec("www.pem", ", timeouts: {client: 7s}", app),
             2,
         )
         .await;
@@ -117,14 +117,14 @@ fn a_certificate_is_replaced_in_the_running_process() {
 }
 
 #[test]
-fn certificates_come_to_a_bind_and_leave_it_while_a_haproxy_runs_that_takes_backends() {
+fn bind_certificates_change_at_runtime_where_supported() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let application = application("a").await;
+        let app = application("a").await;
         let all = ["a", "b", "c"].map(|name| certificate(&home, name, &format!("{name}.test")));
         hold(&proxy, &all.each_ref());
-        let is_new = proxy.binary().version >= WITH_BACKENDS;
-        let kept = if is_new {
+        let supports_runtime = proxy.binary().version >= WITH_BACKENDS;
+        let runtime_if_supported = if supports_runtime {
             Change::Runtime
         } else {
             Change::Reload
@@ -133,27 +133,27 @@ fn certificates_come_to_a_bind_and_leave_it_while_a_haproxy_runs_that_takes_back
             let (b, c) = (shown_for(8443, "b.test"), shown_for(8443, "c.test"));
             [b.await, c.await]
         };
-        apply(&mut proxy, &spec("a", "", application), 1).await;
+        apply(&mut proxy, &spec("a", "", app), 1).await;
         for (list, change, expected) in [
-            ("a, b", kept, ["b.test", "a.test"]),
-            ("a, c", kept, ["a.test", "c.test"]),
-            ("a, c, b", kept, ["b.test", "c.test"]),
+            ("a, b", runtime_if_supported, ["b.test", "a.test"]),
+            ("a, c", runtime_if_supported, ["a.test", "c.test"]),
+            ("a, c, b", runtime_if_supported, ["b.test", "c.test"]),
             ("a, b, c", Change::Reload, ["b.test", "c.test"]),
             ("b", Change::Reload, ["b.test", "b.test"]),
-            ("b, c", kept, ["b.test", "c.test"]),
+            ("b, c", runtime_if_supported, ["b.test", "c.test"]),
         ] {
-            let text = spec(list, "", application);
+            let text = spec(list, "", app);
             let applied = apply(&mut proxy, &text, 2).await;
             assert_eq!(applied.change, change, "{list}: {applied:?}");
             assert_eq!(served().await, expected, "{list}");
             let again = apply(&mut proxy, &text, 2).await;
             assert_eq!(again.change, Change::Nothing, "{list}: {again:?}");
         }
-        if !is_new {
+        if !supports_runtime {
             return;
         }
 
-        // Somebody else takes it away, while another agent begins.
+        // Remove a certificate manually while the agent restarts.
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
         let lists = Words::new(&["show", "ssl", "crt-list"]).unwrap();
@@ -164,24 +164,24 @@ fn certificates_come_to_a_bind_and_leave_it_while_a_haproxy_runs_that_takes_back
         assert_eq!(served().await, ["b.test", "b.test"]);
         let mut proxy = home.open().await;
         hold(&proxy, &all.each_ref());
-        let mended = apply(&mut proxy, &spec("b, c", "", application), 2).await;
-        assert_eq!(mended.change, Change::Runtime, "{mended:?}");
+        let repaired = apply(&mut proxy, &spec("b, c", "", app), 2).await;
+        assert_eq!(repaired.change, Change::Runtime, "{repaired:?}");
         assert_eq!(served().await, ["b.test", "c.test"]);
     });
 }
 
 #[test]
-fn a_certificate_that_is_missing_in_a_list_keeps_no_other_bind_from_serving() {
+fn missing_crt_list_entry_does_not_block_other_binds() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let application = application("a").await;
+        let app = application("a").await;
         let names: Vec<_> = (0..17).map(|number| format!("c{number}")).collect();
         let all: Vec<_> = names
             .iter()
             .map(|name| certificate(&home, name, "a.test"))
             .collect();
         hold(&proxy, &all.iter().collect::<Vec<_>>());
-        let text = spec(&names.join(", "), "", application);
+        let text = spec(&names.join(", "), "", app);
         let first = apply(
             &mut proxy,
             &text.replace("binds: [", "binds: [{port: 8080}, "),
@@ -207,11 +207,11 @@ fn a_certificate_that_is_missing_in_a_list_keeps_no_other_bind_from_serving() {
 }
 
 #[test]
-fn an_agent_that_starts_anew_replaces_what_changed_meanwhile() {
+fn restarted_agent_replaces_changed_certificate() {
     sandboxed(async || {
         let home = Home::new();
-        let application = application("a").await;
-        let text = spec("www.pem", "", application);
+        let app = application("a").await;
+        let text = spec("www.pem", "", app);
         let (one, two) = (
             certificate(&home, "www.pem", "one.example.com"),
             certificate(&home, "www.pem", "two.example.com"),
@@ -232,100 +232,100 @@ fn an_agent_that_starts_anew_replaces_what_changed_meanwhile() {
 }
 
 #[test]
-fn a_spec_that_is_refused_keeps_no_certificate_in_service() {
+fn rejected_spec_does_not_block_certificate_refresh() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let application = application("a").await;
-        let text = spec("www.pem", "", application);
+        let app = application("a").await;
+        let text = spec("www.pem", "", app);
         hold(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
         let first = apply(&mut proxy, &text, 1).await;
         assert!(proxy.refresh_certificates().await.unwrap().is_empty());
 
         hold(&proxy, &[&certificate(&home, "www.pem", "two.example.com")]);
-        let broken = spec("www.pem", ", raw: [nonsense]", application);
-        let refused = proxy.apply(&rendered(&proxy, &broken), revision(2)).await;
-        assert!(refused.is_err(), "{refused:?}");
+        let broken = spec("www.pem", ", raw: [nonsense]", app);
+        let result = proxy.apply(&rendered(&proxy, &broken), revision(2)).await;
+        assert!(result.is_err(), "{result:?}");
         assert_eq!(shown(8443).await, "one.example.com");
         assert_eq!(proxy.refresh_certificates().await.unwrap(), ["www.pem"]);
         assert_eq!(shown(8443).await, "two.example.com");
-        let same = apply(&mut proxy, &text, 1).await;
-        assert_eq!((same.change, same.pid), (Change::Nothing, first.pid));
+        let unchanged = apply(&mut proxy, &text, 1).await;
+        assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, first.pid));
     });
 }
 
 #[test]
-fn files_of_the_node_go_on_working_and_the_fleets_take_their_place() {
+fn fleet_certificate_overrides_node_file() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let application = application("a").await;
+        let app = application("a").await;
         let file = certificate(&home, "www.pem", "file.example.com");
         let on_node = home.path().join("certs/www.pem");
         std::fs::write(&on_node, file.pem.expose()).unwrap();
-        let text = spec("www.pem", "", application);
+        let text = spec("www.pem", "", app);
         apply(&mut proxy, &text, 1).await;
         assert_eq!(shown(8443).await, "file.example.com");
 
-        let fleets = certificate(&home, "www.pem", "fleet.example.com");
-        hold(&proxy, &[&fleets]);
-        let taken = apply(&mut proxy, &text, 1).await;
-        assert_eq!(taken.change, Change::Reload, "the fleet's file was never loaded");
+        let fleet_certificate = certificate(&home, "www.pem", "fleet.example.com");
+        hold(&proxy, &[&fleet_certificate]);
+        let overridden = apply(&mut proxy, &text, 1).await;
+        assert_eq!(overridden.change, Change::Reload, "the fleet's file was never loaded");
         assert_eq!(shown(8443).await, "fleet.example.com");
 
         hold(&proxy, &[]);
-        let returned = apply(&mut proxy, &text, 1).await;
-        assert_eq!(returned.change, Change::Reload);
+        let reverted = apply(&mut proxy, &text, 1).await;
+        assert_eq!(reverted.change, Change::Reload);
         assert_eq!(shown(8443).await, "file.example.com");
-        let left = std::fs::read_dir(home.path().join("certificates")).unwrap();
-        assert_eq!(left.count(), 0, "the fleet's files are removed");
+        let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
+        assert_eq!(remaining.count(), 0, "the fleet's files are removed");
         assert!(on_node.exists());
     });
 }
 
 #[test]
-fn one_that_is_too_long_for_the_socket_is_served_all_the_same() {
+fn certificate_too_large_for_runtime_api_is_still_served() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let application = application("a").await;
-        let text = spec("www.pem", "", application);
+        let app = application("a").await;
+        let text = spec("www.pem", "", app);
         hold(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
         let first = apply(&mut proxy, &text, 1).await;
         let mut long = certificate(&home, "www.pem", "two.example.com");
-        let more: String = (0..40)
+        let chain: String = (0..40)
             .map(|number| certificate(&home, "x", &format!("{number}.example.com")))
             .map(|other| {
                 let pem = other.pem.expose();
                 pem[..pem.find("-----BEGIN PRIVATE").unwrap()].to_owned()
             })
             .collect();
-        long.pem = Confidential::new(format!("{}{more}", long.pem.expose()));
+        long.pem = Confidential::new(format!("{}{chain}", long.pem.expose()));
         hold(&proxy, &[&long]);
         let applied = apply(&mut proxy, &text, 1).await;
-        // Newer versions than 3.2 take it: their buffers for commands are larger.
-        let is_taken = applied.change == Change::Runtime && applied.pid == first.pid;
+        // Versions after 3.2 have a larger command buffer and accept it at runtime.
+        let is_runtime_change = applied.change == Change::Runtime && applied.pid == first.pid;
         let is_reloaded = applied.change == Change::Reload && applied.pid != first.pid;
-        assert!(is_taken || is_reloaded, "{applied:?}");
+        assert!(is_runtime_change || is_reloaded, "{applied:?}");
         assert_eq!(shown(8443).await, "two.example.com");
     });
 }
 
 #[test]
-fn haproxy_is_asked_before_anybody_holds_one() {
+fn certificate_is_validated_before_it_is_stored() {
     sandboxed(async || {
         let (home, proxy) = Home::opened().await;
         let inspector = proxy.inspector();
         let good = certificate(&home, "www.pem", "one.example.com");
         inspector.check_certificate(&good.pem).await.unwrap();
         let other = certificate(&home, "www.pem", "two.example.com");
-        let at = |pem: &str| pem.find("-----BEGIN PRIVATE").unwrap();
+        let key_offset = |pem: &str| pem.find("-----BEGIN PRIVATE").unwrap();
         let (good, other) = (good.pem.expose(), other.pem.expose());
-        let mixed = format!("{}{}", &good[..at(good)], &other[at(other)..]);
-        let refused = inspector.check_certificate(&Confidential::new(mixed)).await;
-        let Err(CheckError::Invalid(findings)) = refused else {
-            panic!("{refused:?}");
+        let mixed = format!("{}{}", &good[..key_offset(good)], &other[key_offset(other)..]);
+        let result = inspector.check_certificate(&Confidential::new(mixed)).await;
+        let Err(CheckError::Invalid(diagnostics)) = result else {
+            panic!("{result:?}");
         };
-        let words = findings.to_string();
-        assert!(!words.contains("candidate"), "{words}");
-        let left = std::fs::read_dir(home.path().join("certificates")).unwrap();
-        assert_eq!(left.count(), 0);
+        let message = diagnostics.to_string();
+        assert!(!message.contains("candidate"), "{message}");
+        let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
+        assert_eq!(remaining.count(), 0);
     });
 }

@@ -1,4 +1,4 @@
-//! What changes without a new process: servers, routes, and what somebody else did.
+//! Changes that need no reload: servers, routes and drift repair.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,11 +23,11 @@ fn spec(routes: &str, servers: &str) -> String {
     )
 }
 
-fn server(name: &str, at: SocketAddr) -> String {
+fn server(name: &str, address: SocketAddr) -> String {
     format!(
         "{{name: {name}, address: {}, port: {}}}",
-        at.ip(),
-        at.port()
+        address.ip(),
+        address.port()
     )
 }
 
@@ -35,45 +35,45 @@ fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
 
-async fn tell(socket: &RuntimeSocket, words: &str) {
-    let words: Vec<_> = words.split(' ').collect();
-    socket.tell(&Command::new(&words).unwrap()).await.unwrap();
+async fn tell(socket: &RuntimeSocket, command: &str) {
+    let arguments: Vec<_> = command.split(' ').collect();
+    socket.tell(&Command::new(&arguments).unwrap()).await.unwrap();
 }
 
 #[test]
-fn servers_of_a_large_backend_are_written_with_the_ids_that_haproxy_gives() {
+fn explicit_server_ids_match_those_haproxy_assigns() {
     sandboxed(async || {
-        let mut given = Vec::new();
+        let mut ids_by_run = Vec::new();
         for count in [499, 500] {
             let (home, mut proxy) = Home::opened().await;
             let servers = (1..=count).map(|n| server(&format!("s{n}"), ([192, 0, 2, 1], n).into()));
             let servers = servers.collect::<Vec<_>>().join(", ");
             apply(&mut proxy, &spec("", &servers), 1).await;
             assert_eq!(home.config().contains(" id 7 weight "), count == 500);
-            let asked = Command::new(&["show", "servers", "state", "app"]).unwrap();
-            let told = socket(&home, 1).ask(&asked).await.unwrap();
-            let rows = told.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+            let command = Command::new(&["show", "servers", "state", "app"]).unwrap();
+            let response = socket(&home, 1).ask(&command).await.unwrap();
+            let rows = response.lines().map(|line| line.split(' ').collect::<Vec<_>>());
             let ids =
                 rows.filter_map(|row| Some((row.get(3)?.to_string(), row.get(2)?.to_string())));
-            given.push(
+            ids_by_run.push(
                 ids.filter(|(name, _)| name != "s500")
                     .collect::<BTreeMap<_, _>>(),
             );
             proxy.stop(Duration::ZERO).await;
         }
-        assert!(given[0].len() >= 499);
-        // `s500` stands before `s51`.
-        let before = |ids: &BTreeMap<String, String>| -> Vec<_> {
+        assert!(ids_by_run[0].len() >= 499);
+        // `s500` sorts before `s51` and shifts the later IDs.
+        let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
             let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()
         };
-        assert!(before(&given[0]).len() > 400);
-        assert_eq!(before(&given[0]), before(&given[1]));
+        assert!(ids_before_s50(&ids_by_run[0]).len() > 400);
+        assert_eq!(ids_before_s50(&ids_by_run[0]), ids_before_s50(&ids_by_run[1]));
     });
 }
 
 #[test]
-fn servers_come_and_go_in_the_running_process() {
+fn servers_are_added_and_removed_at_runtime() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let (a, b) = (application("a").await, application("b").await);
@@ -96,20 +96,20 @@ fn servers_come_and_go_in_the_running_process() {
         .await;
         assert!(home.config().contains("server b "), "the file matches the running process");
 
-        let left = apply(&mut proxy, &spec("", &server("b", b)), 3).await;
+        let removed = apply(&mut proxy, &spec("", &server("b", b)), 3).await;
         assert_eq!(
-            (left.change, left.pid),
+            (removed.change, removed.pid),
             (Change::Runtime, first.pid),
-            "{left:?}"
+            "{removed:?}"
         );
         traffic.flows(20).await;
         assert_eq!(traffic.end().await, Vec::<String>::new());
         assert_eq!(who(web(), "x", "/").await, "b");
-        // HAProxy lets go of idle connections some seconds after their last use (`pool-purge-delay`).
-        let end = tokio::time::Instant::now() + Duration::from_secs(20);
-        let wanted = spec("", &server("b", b));
-        while apply(&mut proxy, &wanted, 3).await.change != Change::Nothing {
-            assert!(tokio::time::Instant::now() < end, "server a was never deleted");
+        // HAProxy closes idle connections a few seconds after their last use (`pool-purge-delay`).
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+        let desired = spec("", &server("b", b));
+        while apply(&mut proxy, &desired, 3).await.change != Change::Nothing {
+            assert!(tokio::time::Instant::now() < deadline, "server a was never deleted");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let state = socket.servers_state().await.unwrap();
@@ -118,7 +118,7 @@ fn servers_come_and_go_in_the_running_process() {
 }
 
 #[test]
-fn a_server_with_requests_under_way_leaves_when_they_have_ended() {
+fn server_is_deleted_after_its_requests_finish() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let (slow, b) = (
@@ -135,15 +135,15 @@ fn a_server_with_requests_under_way_leaves_when_they_have_ended() {
             stat.server("app", "slow").unwrap().number("scur") == Some(500)
         })
         .await;
-        let wanted = spec("", &server("b", b));
-        let begun = apply(&mut proxy, &wanted, 2).await;
-        assert_eq!((begun.change, begun.pid), (Change::Runtime, first.pid));
+        let desired = spec("", &server("b", b));
+        let draining = apply(&mut proxy, &desired, 2).await;
+        assert_eq!((draining.change, draining.pid), (Change::Runtime, first.pid));
         assert_eq!(who(web(), "x", "/").await, "b", "the draining server gets no new requests");
         for request in requests {
             assert_eq!(request.await.unwrap().unwrap().body, "slow");
         }
         until("the server is deleted", async || {
-            apply(&mut proxy, &wanted, 2).await.change == Change::Nothing
+            apply(&mut proxy, &desired, 2).await.change == Change::Nothing
         })
         .await;
         assert!(
@@ -158,7 +158,7 @@ fn a_server_with_requests_under_way_leaves_when_they_have_ended() {
 }
 
 #[test]
-fn routes_to_backends_that_are_there_come_and_go_in_the_running_process() {
+fn routes_to_existing_backends_change_at_runtime() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let a = server("a", application("a").await);
@@ -207,7 +207,7 @@ fn routes_to_backends_that_are_there_come_and_go_in_the_running_process() {
             let again = apply(&mut proxy, &spec(routes, &a), sequence).await;
             assert_eq!(again.change, Change::Nothing, "{again:?}");
         }
-        // Whoever starts HAProxy from the file gets the same.
+        // An HAProxy started manually from the file routes the same way.
         kill(first.pid, Signal::KILL);
         until("HAProxy exits", async || !is_running(first.pid)).await;
         let started = std::process::Command::new("haproxy")
@@ -223,56 +223,56 @@ fn routes_to_backends_that_are_there_come_and_go_in_the_running_process() {
 }
 
 #[test]
-fn what_somebody_else_did_is_put_right_and_said() {
+fn drift_is_repaired_and_reported() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let a = server("a", application("a").await);
-        let wanted = spec("{host: o.com, backend: other}", &a);
-        let first = apply(&mut proxy, &wanted, 1).await;
+        let desired = spec("{host: o.com, backend: other}", &a);
+        let first = apply(&mut proxy, &desired, 1).await;
         let socket = socket(&home, 1);
         let maps = socket.maps().await.unwrap();
         let hosts = maps
             .iter()
             .find(|map| map.path.ends_with("web.hosts.map"))
             .unwrap();
-        for words in [
+        for command in [
             "set server app/a state maint".to_owned(),
             "disable frontend web".to_owned(),
             "add server app/x 127.0.0.1:1".to_owned(),
             "enable server app/x".to_owned(),
             format!("del map #{} o.com", hosts.id),
         ] {
-            tell(&socket, &words).await;
+            tell(&socket, &command).await;
         }
-        let applied = apply(&mut proxy, &wanted, 1).await;
+        let applied = apply(&mut proxy, &desired, 1).await;
         assert_eq!(
             (applied.change, applied.pid),
             (Change::Runtime, first.pid),
             "{applied:?}"
         );
         let drift = proxy.drift().join("\n");
-        for words in [
+        for expected in [
             "app/a is in state maint",
             "frontend web",
             "app/x was added",
             "map web.hosts",
         ] {
-            assert!(drift.contains(words), "{drift}");
+            assert!(drift.contains(expected), "{drift}");
         }
         assert_eq!(who(web(), "x", "/").await, "a");
         assert_eq!(who(web(), "o.com", "/").await, "other");
-        let same = apply(&mut proxy, &wanted, 1).await;
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
+        let unchanged = apply(&mut proxy, &desired, 1).await;
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
         assert_eq!(proxy.drift(), Vec::<String>::new());
     });
 }
 
 #[test]
-fn health_is_carried_over_a_reload_and_a_server_that_moved_begins_afresh() {
+fn health_survives_reload_unless_server_moved() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let at = application("up").await;
-        let up = server("up", at);
+        let address = application("up").await;
+        let up = server("up", address);
         let text = |seconds: u16, down: u16| {
             format!(
                 "version: 1\nfrontends:\n- {{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n\
@@ -297,42 +297,42 @@ fn health_is_carried_over_a_reload_and_a_server_that_moved_begins_afresh() {
         assert_eq!(stat.server("app", "down").unwrap().status(), "DOWN");
         let up_now = stat.server("app", "up").unwrap();
         assert_eq!(up_now.status(), "UP");
-        // A star says that a check is under way.
+        // An asterisk marks a check in progress.
         let check = up_now.field("check_status").unwrap_or_default();
         assert_eq!(check.trim_start_matches("* "), "L4OK", "the check result was carried over");
         for _ in 0..20 {
             assert_eq!(who(web(), "x", "/").await, "up");
         }
-        apply(&mut proxy, &text(12, at.port()), 3).await;
+        apply(&mut proxy, &text(12, address.port()), 3).await;
         let stat = socket(&home, 3).stat().await.unwrap();
         assert_ne!(
             stat.server("app", "down").unwrap().status(),
             "DOWN",
             "the moved server's state is reset"
         );
-        let kept = std::fs::read_to_string(home.path().join("server-state")).unwrap();
+        let state_file = std::fs::read_to_string(home.path().join("server-state")).unwrap();
         assert_eq!(
-            kept.lines().count(),
+            state_file.lines().count(),
             2,
-            "a later start must not load stale state: {kept}"
+            "a later start must not load stale state: {state_file}"
         );
     });
 }
 
-/// Figures that a release build has to reach; the debug build only shows that it works.
+/// The timing is meaningful only in a release build. A debug build only verifies the behaviour.
 #[test]
-fn one_server_more_in_a_backend_of_a_thousand_is_quick() {
+fn adding_server_to_large_backend_is_fast() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
-        let at: SocketAddr = "127.0.0.1:9".parse().unwrap();
-        let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), at)).collect();
+        let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
+        let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), address)).collect();
         apply(&mut proxy, &spec("", &all.join(", ")), 1).await;
-        let wanted = rendered(
+        let desired = rendered(
             &proxy,
-            &spec("", &format!("{}, {}", all.join(", "), server("x", at))),
+            &spec("", &format!("{}, {}", all.join(", "), server("x", address))),
         );
         let applied = proxy
-            .apply(&wanted, crate::sandbox::revision(2))
+            .apply(&desired, crate::sandbox::revision(2))
             .await
             .unwrap();
         assert_eq!(applied.change, Change::Runtime, "{:?}", applied.plan.reason);
@@ -349,10 +349,10 @@ fn one_server_more_in_a_backend_of_a_thousand_is_quick() {
 fn ten_thousand_servers_are_rendered_and_planned_quickly() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
-        let at: SocketAddr = "127.0.0.1:9".parse().unwrap();
+        let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
         let mut text = "version: 1\nbackends:\n".to_owned();
         for backend in 0..10 {
-            let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), at)).collect();
+            let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), address)).collect();
             text.push_str(&format!(
                 "- {{name: b{backend}, servers: [{}]}}\n",
                 all.join(", ")
@@ -361,13 +361,13 @@ fn ten_thousand_servers_are_rendered_and_planned_quickly() {
         text.push_str("frontends: [{name: web, binds: [{port: 8080}], default_backend: b0}]\n");
         apply(&mut proxy, &text, 1).await;
         let spec = hafleet_model::spec::load(&text).unwrap().spec;
-        let begun = std::time::Instant::now();
-        let wanted = proxy.render(&spec).unwrap();
-        let rendered = begun.elapsed();
-        let plan = proxy.plan(&wanted).await.unwrap();
-        let took = begun.elapsed();
+        let start = std::time::Instant::now();
+        let desired = proxy.render(&spec).unwrap();
+        let render_time = start.elapsed();
+        let plan = proxy.plan(&desired).await.unwrap();
+        let total_time = start.elapsed();
         assert_eq!(plan.change, Change::Nothing, "{}", plan.reason);
-        eprintln!("10,000 servers: rendered in {rendered:?}, rendered and planned in {took:?}");
-        assert!(took < Duration::from_secs(5), "{took:?}");
+        eprintln!("10,000 servers: rendered in {render_time:?}, rendered and planned in {total_time:?}");
+        assert!(total_time < Duration::from_secs(5), "{total_time:?}");
     });
 }

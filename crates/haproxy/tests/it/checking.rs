@@ -1,4 +1,4 @@
-//! `haproxy -c` on what is rendered, and its words at the places of the spec.
+//! Rendered configurations are validated with `haproxy -c`, and its messages map to spec paths.
 
 use hafleet_haproxy::{CheckError, Proxy};
 use hafleet_model::spec::{Finding, load};
@@ -7,7 +7,7 @@ use crate::sandbox::{Home, refusal, rendered, sandboxed};
 
 async fn refusals(proxy: &Proxy, spec: &str) -> Vec<Finding> {
     match proxy.check(&rendered(proxy, spec)).await {
-        Err(CheckError::Invalid(findings)) => findings.0,
+        Err(CheckError::Invalid(diagnostics)) => diagnostics.0,
         other => panic!("{other:?}"),
     }
 }
@@ -20,7 +20,7 @@ fn spec(frontend: &str, backend: &str) -> String {
 }
 
 #[test]
-fn every_feature_passes() {
+fn every_spec_feature_passes_haproxy_check() {
     sandboxed(async || {
         let (home, proxy) = Home::opened().await;
         home.certify("a.pem", "a");
@@ -66,22 +66,22 @@ fn every_feature_passes() {
         ));
         specs.push("version: 1\nglobal: {maxconn: 9, threads: 1, user: root, group: root, hard_stop_after: 1h, close_spread_time: 10s}\ndefaults: {maxconn: 5}\n".into());
         for text in specs {
-            let found = proxy.check(&rendered(&proxy, &text)).await;
-            if matches!(&found, Err(error) if error.to_string().contains("unable to load @system-ca"))
+            let result = proxy.check(&rendered(&proxy, &text)).await;
+            if matches!(&result, Err(error) if error.to_string().contains("unable to load @system-ca"))
             {
                 eprintln!("skipped: this HAProxy build cannot find the system CAs");
                 continue;
             }
-            let found = found.unwrap_or_else(|error| {
+            let warnings = result.unwrap_or_else(|error| {
                 panic!("{error}\n{text}\n{}", rendered(&proxy, &text).body())
             });
-            assert_eq!(found, [], "{text}");
+            assert_eq!(warnings, [], "{text}");
         }
     });
 }
 
 #[test]
-fn each_refusal_is_at_its_place_in_the_spec() {
+fn each_alert_maps_to_its_spec_path() {
     sandboxed(async || {
         let (home, proxy) = Home::opened().await;
         let cases = [
@@ -124,14 +124,14 @@ fn each_refusal_is_at_its_place_in_the_spec() {
                 "none.pem",
             ),
         ];
-        for (text, path, words) in cases {
-            let found = refusals(&proxy, &text).await;
-            let at = found.iter().find(|finding| finding.path == path);
+        for (text, path, expected) in cases {
+            let diagnostics = refusals(&proxy, &text).await;
+            let at_path = diagnostics.iter().find(|diagnostic| diagnostic.path == path);
             assert!(
-                at.is_some_and(|finding| finding.message.contains(words)),
-                "{path} {words}: {found:#?}"
+                at_path.is_some_and(|finding| finding.message.contains(expected)),
+                "{path} {expected}: {diagnostics:#?}"
             );
-            let located = load(&text).unwrap().locate(at.unwrap().clone());
+            let located = load(&text).unwrap().locate(at_path.unwrap().clone());
             assert!(located.line.is_some(), "{path} has a line in the spec");
         }
         let leftovers = std::fs::read_dir(home.path()).unwrap().flatten();
@@ -145,47 +145,47 @@ fn each_refusal_is_at_its_place_in_the_spec() {
 }
 
 #[test]
-fn a_message_without_a_line_is_at_the_proxy_that_it_names() {
+fn message_without_line_maps_to_named_proxy() {
     sandboxed(async || {
         let (_home, proxy) = Home::opened().await;
-        let found = refusals(&proxy, &spec(", raw: ['use_backend nope if TRUE']", "")).await;
-        assert_eq!(found[0].path, "frontends[0]", "{found:#?}");
-        assert!(found[0].message.contains("nope"));
+        let diagnostics = refusals(&proxy, &spec(", raw: ['use_backend nope if TRUE']", "")).await;
+        assert_eq!(diagnostics[0].path, "frontends[0]", "{diagnostics:#?}");
+        assert!(diagnostics[0].message.contains("nope"));
     });
 }
 
 #[test]
-fn warnings_do_not_refuse() {
+fn warnings_do_not_fail_the_check() {
     sandboxed(async || {
         let (_home, proxy) = Home::opened().await;
         let text = spec(
             "",
             ", raw: ['option httplog'], servers: [{name: a, address: no.such.invalid, port: 1}]",
         );
-        let found = proxy.check(&rendered(&proxy, &text)).await.unwrap();
+        let diagnostics = proxy.check(&rendered(&proxy, &text)).await.unwrap();
         assert!(
-            found
+            diagnostics
                 .iter()
                 .any(|finding| finding.path == "backends[0].servers[0]"),
-            "{found:#?}"
+            "{diagnostics:#?}"
         );
     });
 }
 
 #[test]
-fn another_line_that_is_named_is_the_authors() {
+fn line_references_use_the_authors_numbering() {
     sandboxed(async || {
         let (_home, proxy) = Home::opened().await;
         let text = "version: 1\nhaproxy_cfg: |\n  backend app\n  backend app\n";
-        let found = refusals(&proxy, text).await;
-        let message = &found[0].message;
+        let diagnostics = refusals(&proxy, text).await;
+        let message = &diagnostics[0].message;
         assert!(message.starts_with("line 2: "), "{message}");
         assert!(message.ends_with("declared at line 1."), "{message}");
     });
 }
 
 #[test]
-fn a_refused_configuration_is_not_applied() {
+fn rejected_configuration_is_not_applied() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let error = refusal(&mut proxy, &spec(", raw: [nonsense]", "")).await;

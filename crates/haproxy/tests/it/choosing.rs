@@ -1,4 +1,4 @@
-//! Routes that ask for more than a host and a path, asked of a real HAProxy.
+//! Routes that match on more than host and path: headers, queries, methods, networks, percentages and SNI.
 
 use std::net::SocketAddr;
 
@@ -10,12 +10,12 @@ use crate::web::{ask, curl};
 const WEB: &str = "http://127.0.0.1:8080";
 
 fn backends(names: &[&str]) -> String {
-    let one = |name: &&str| {
+    let backend = |name: &&str| {
         format!(
             "- name: {name}\n  raw: [\"http-request return status 200 content-type text/plain lf-string '{name} %[path]'\"]\n"
         )
     };
-    names.iter().map(one).collect()
+    names.iter().map(backend).collect()
 }
 
 fn spec(routes: &str) -> String {
@@ -27,7 +27,7 @@ fn spec(routes: &str) -> String {
 }
 
 #[test]
-fn the_first_route_that_matches_decides_whatever_it_asks_for() {
+fn first_matching_route_wins_for_any_condition() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let routes = "  \
@@ -59,14 +59,14 @@ fn the_first_route_that_matches_decides_whatever_it_asks_for() {
             (&["-H", "X-Forwarded-For: 11.2.3.4"], "/a", "rest /a"),
         ] {
             let url = format!("{WEB}{path}");
-            let found = curl(&[arguments, &[&url]].concat()).body;
-            assert_eq!(found, expected, "{arguments:?} {path}");
+            let actual = curl(&[arguments, &[&url]].concat()).body;
+            assert_eq!(actual, expected, "{arguments:?} {path}");
         }
     });
 }
 
 #[test]
-fn a_share_changes_in_the_running_process() {
+fn route_percentage_changes_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let routes = |share: u8, by: &str| {
@@ -75,37 +75,37 @@ fn a_share_changes_in_the_running_process() {
             ))
         };
         let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
-        let asked = async |client: u8| {
-            let told = format!("X-Forwarded-For: 192.0.2.{client}\r\n");
-            ask(web, "x", "/", &told).await.unwrap().body
+        let request_as = async |client: u8| {
+            let header = format!("X-Forwarded-For: 192.0.2.{client}\r\n");
+            ask(web, "x", "/", &header).await.unwrap().body
         };
-        let green = async || {
+        let count_green = async || {
             let mut count = 0;
             for client in 0..100 {
-                count += usize::from(asked(client).await == "green /");
+                count += usize::from(request_as(client).await == "green /");
             }
             count
         };
         let first = apply(&mut proxy, &routes(0, "request"), 1).await;
-        assert_eq!(green().await, 0);
+        assert_eq!(count_green().await, 0);
         for (sequence, share, expected) in [(2, 50, 20..80), (3, 100, 100..101)] {
             let applied = apply(&mut proxy, &routes(share, "request"), sequence).await;
-            let told = (applied.change, applied.pid);
-            assert_eq!(told, (Change::Runtime, first.pid), "{applied:?}");
-            let found = green().await;
-            assert!(expected.contains(&found), "{found} of 100 at {share} %");
+            let outcome = (applied.change, applied.pid);
+            assert_eq!(outcome, (Change::Runtime, first.pid), "{applied:?}");
+            let actual = count_green().await;
+            assert!(expected.contains(&actual), "{actual} of 100 at {share} %");
         }
         apply(&mut proxy, &routes(50, "address"), 4).await;
-        let side = asked(1).await;
+        let first_response = request_as(1).await;
         for _ in 0..10 {
-            assert_eq!(asked(1).await, side, "a client always gets the same backend");
+            assert_eq!(request_as(1).await, first_response, "a client always gets the same backend");
         }
-        assert!((20..80).contains(&green().await));
+        assert!((20..80).contains(&count_green().await));
     });
 }
 
 #[test]
-fn tls_is_passed_on_by_the_name_that_is_asked_for() {
+fn tls_passthrough_routes_by_sni() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -135,9 +135,9 @@ backends:
             ("a.two.example", 202),
             ("two.example", 203),
         ] {
-            let place = format!("{name}:8443:127.0.0.1");
+            let resolve = format!("{name}:8443:127.0.0.1");
             let url = format!("https://{name}:8443/");
-            assert_eq!(curl(&["--resolve", &place, &url]).status, status, "{name}");
+            assert_eq!(curl(&["--resolve", &resolve, &url]).status, status, "{name}");
         }
         let mut denied = std::process::Command::new("curl");
         denied.args([

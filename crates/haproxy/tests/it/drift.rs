@@ -1,5 +1,5 @@
-//! Limits and checks that somebody changed over the runtime socket: seen, said and put right; what operators ask of servers
-//! is not among it.
+//! Limits and checks changed through the Runtime API are detected, reported and repaired. Server states that operators
+//! set through hafleet are not drift.
 
 use hafleet_haproxy::runtime::{AdminState, Command};
 use hafleet_haproxy::{Proxy, RuntimeSocket};
@@ -13,9 +13,9 @@ fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
 
-async fn tell(socket: &RuntimeSocket, words: &str) {
-    let words: Vec<_> = words.split(' ').collect();
-    socket.tell(&Command::new(&words).unwrap()).await.unwrap();
+async fn tell(socket: &RuntimeSocket, command: &str) {
+    let arguments: Vec<_> = command.split(' ').collect();
+    socket.tell(&Command::new(&arguments).unwrap()).await.unwrap();
 }
 
 fn spec(app: u16) -> String {
@@ -27,13 +27,13 @@ fn spec(app: u16) -> String {
 }
 
 #[test]
-fn limits_and_checks_that_somebody_changed_are_put_right_and_said() {
+fn changed_limits_and_checks_are_repaired_and_reported() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let app = application("a").await.port();
         let first = apply(&mut proxy, &spec(app), 1).await;
-        let same = apply(&mut proxy, &spec(app), 1).await;
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
+        let unchanged = apply(&mut proxy, &spec(app), 1).await;
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
         let changes = [
             (
                 "set maxconn frontend web 5",
@@ -58,35 +58,35 @@ fn limits_and_checks_that_somebody_changed_are_put_right_and_said() {
             ),
         ];
         let running = socket(&home, 1);
-        let mut made = Vec::new();
-        for (by_hand, words) in changes {
-            let command: Vec<_> = by_hand.split(' ').collect();
+        let mut expected_drift = Vec::new();
+        for (manual_command, expected) in changes {
+            let command: Vec<_> = manual_command.split(' ').collect();
             match running.tell(&Command::new(&command).unwrap()).await {
-                Ok(()) => made.push(words),
-                // Some versions, 3.4.7 among them, take no address there.
-                Err(error) => assert!(by_hand.contains("check-addr"), "{error}"),
+                Ok(()) => expected_drift.push(expected),
+                // Some versions, including 3.4.7, reject `check-addr`.
+                Err(error) => assert!(manual_command.contains("check-addr"), "{error}"),
             }
         }
         let applied = apply(&mut proxy, &spec(app), 1).await;
-        let told = (applied.change, applied.pid);
-        assert_eq!(told, (Change::Runtime, first.pid), "{applied:?}");
+        let outcome = (applied.change, applied.pid);
+        assert_eq!(outcome, (Change::Runtime, first.pid), "{applied:?}");
         let drift = proxy.drift();
-        for words in &made {
+        for expected in &expected_drift {
             assert!(
-                drift.iter().any(|line| line.contains(words)),
-                "{words}: {drift:?}"
+                drift.iter().any(|line| line.contains(expected)),
+                "{expected}: {drift:?}"
             );
         }
-        assert_eq!(drift.len(), made.len(), "{drift:?}");
-        let same = apply(&mut proxy, &spec(app), 1).await;
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
+        assert_eq!(drift.len(), expected_drift.len(), "{drift:?}");
+        let unchanged = apply(&mut proxy, &spec(app), 1).await;
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
         let info = running.info().await.unwrap();
         assert!(info.max_connections > 50);
     });
 }
 
 #[test]
-fn a_frontend_that_somebody_shut_down_takes_a_reload() {
+fn shut_down_frontend_is_repaired_by_reload() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let app = application("a").await;
@@ -100,7 +100,7 @@ fn a_frontend_that_somebody_shut_down_takes_a_reload() {
 }
 
 #[test]
-fn what_operators_ask_of_servers_outlives_haproxy_and_is_no_drift() {
+fn admin_states_survive_restarts_and_are_not_drift() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let app = application("a").await.port();
@@ -109,26 +109,27 @@ fn what_operators_ask_of_servers_outlives_haproxy_and_is_no_drift() {
             states.get(backend, server).unwrap().admin()
         };
         let first = apply(&mut proxy, &spec(app), 1).await;
-        let asked = |proxy: &Proxy, b: AdminState, seconds: u16| {
+        let with_states = |proxy: &Proxy, b: AdminState, seconds: u16| {
             let text = spec(app).replace("30s", &format!("{seconds}s"));
-            let mut wanted = rendered(proxy, &text);
-            assert!(wanted.set_admin("app", "a", AdminState::Drain));
-            assert!(wanted.set_admin("other", "b", b));
-            wanted
+            let mut desired = rendered(proxy, &text);
+            assert!(desired.set_admin("app", "a", AdminState::Drain));
+            assert!(desired.set_admin("other", "b", b));
+            desired
         };
-        let wanted = asked(&proxy, AdminState::Maint, 30);
-        let applied = proxy.apply(&wanted, revision(2)).await.unwrap();
-        let told = (applied.change, applied.pid);
-        assert_eq!(told, (Change::Runtime, first.pid), "{applied:?}");
+        let desired = with_states(&proxy, AdminState::Maint, 30);
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
+        let outcome = (applied.change, applied.pid);
+        assert_eq!(outcome, (Change::Runtime, first.pid), "{applied:?}");
         assert_eq!(proxy.drift(), Vec::<String>::new());
         assert_eq!(state(1, "app", "a").await, AdminState::Drain);
         assert_eq!(state(1, "other", "b").await, AdminState::Maint);
-        let same = proxy.apply(&wanted, revision(2)).await.unwrap();
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
+        let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
 
-        // A reload takes both over; whoever starts HAProxy from the file gets what can be said there.
-        let wanted = asked(&proxy, AdminState::Maint, 31);
-        let applied = proxy.apply(&wanted, revision(3)).await.unwrap();
+        // A reload preserves both states. A manual start preserves only `maint`, because the file cannot express
+        // `drain`.
+        let desired = with_states(&proxy, AdminState::Maint, 31);
+        let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, Change::Reload);
         assert_eq!(state(2, "app", "a").await, AdminState::Drain);
         assert_eq!(state(2, "other", "b").await, AdminState::Maint);
@@ -141,17 +142,17 @@ fn what_operators_ask_of_servers_outlives_haproxy_and_is_no_drift() {
         start.arg("-p").arg(home.path().join("by-hand.pid"));
         assert!(start.status().unwrap().success());
         assert_eq!(state(2, "other", "b").await, AdminState::Maint);
-        let by_hand = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
-        let by_hand: u32 = by_hand.trim().parse().unwrap();
-        kill(by_hand, Signal::KILL);
-        until("the manually started HAProxy exits", async || !is_running(by_hand)).await;
+        let manual_pid = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
+        let manual_pid: u32 = manual_pid.trim().parse().unwrap();
+        kill(manual_pid, Signal::KILL);
+        until("the manually started HAProxy exits", async || !is_running(manual_pid)).await;
 
-        // The agent's own start knows the rest, and serves it at once.
-        let applied = proxy.apply(&wanted, revision(3)).await.unwrap();
+        // A start by the agent also restores `drain`, from the first request on.
+        let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, Change::Start);
         assert_eq!(state(3, "app", "a").await, AdminState::Drain);
-        let back = asked(&proxy, AdminState::Ready, 31);
-        let applied = proxy.apply(&back, revision(4)).await.unwrap();
+        let ready = with_states(&proxy, AdminState::Ready, 31);
+        let applied = proxy.apply(&ready, revision(4)).await.unwrap();
         assert_eq!(applied.change, Change::Runtime);
         assert_eq!(state(3, "other", "b").await, AdminState::Ready);
         assert_eq!(proxy.drift(), Vec::<String>::new());

@@ -1,4 +1,5 @@
-//! The handover that drops first packets: clients wait and lose nothing, and no death leaves a rule that stops traffic.
+//! The `drop-syn` handover delays clients without losing connections, and an agent crash leaves no rule that blocks
+//! traffic (I7).
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -11,7 +12,7 @@ use tokio::net::TcpStream;
 use crate::sandbox::{Home, apply, run, sandboxed_as_root, settings_in, until};
 use crate::web::{Traffic, application, who};
 
-/// Where the agent that is to die lives.
+/// The environment variable that passes the directory to the agent that will be killed.
 const VICTIM: &str = "HAFLEET_TEST_VICTIM";
 
 fn web() -> SocketAddr {
@@ -31,7 +32,7 @@ fn dropping(mut settings: Settings, settle: Duration) -> Settings {
     settings
 }
 
-/// All rules of both families that are ours.
+/// Returns hafleet's IPv4 and IPv6 iptables rules.
 fn rules() -> String {
     let list = |program| {
         let output = Command::new(program).arg("-S").output().unwrap();
@@ -44,7 +45,7 @@ fn rules() -> String {
         .join("\n")
 }
 
-/// Whether the kernel's lists hold an entry, that is, whether rules are armed.
+/// Returns whether rules are armed, that is, whether an `xt_recent` list has an entry.
 fn is_armed() -> bool {
     let Ok(lists) = std::fs::read_dir("/proc/net/xt_recent") else {
         return false;
@@ -56,7 +57,7 @@ fn is_armed() -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn clients_wait_and_lose_nothing() {
+fn drop_syn_loses_no_connections() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let mut proxy = Proxy::open(dropping(home.settings(), Duration::from_millis(20)))
@@ -83,7 +84,7 @@ fn clients_wait_and_lose_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_settle_time_beyond_the_window_is_refused() {
+fn settle_time_longer_than_window_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let error = Proxy::open(dropping(home.settings(), Duration::from_secs(2)))
@@ -95,7 +96,7 @@ fn a_settle_time_beyond_the_window_is_refused() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_death_with_armed_rules_stops_nothing_for_long() {
+fn armed_rules_expire_after_agent_crash() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let mut victim = Command::new(std::env::current_exe().unwrap())
@@ -111,20 +112,20 @@ fn a_death_with_armed_rules_stops_nothing_for_long() {
         until("rules are armed", async || is_armed()).await;
         victim.kill().unwrap();
         victim.wait().unwrap();
-        let died = Instant::now();
+        let killed_at = Instant::now();
         assert!(rules().contains("-j DROP"), "the rules are still installed");
         let blocked =
             tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web())).await;
         assert!(blocked.is_err(), "the rules still block SYNs");
         until("new connections pass again", async || {
-            let tried = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
-            matches!(tried.await, Ok(Ok(_)))
+            let attempt = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
+            matches!(attempt.await, Ok(Ok(_)))
         })
         .await;
         assert!(
-            died.elapsed() < Duration::from_millis(2500),
+            killed_at.elapsed() < Duration::from_millis(2500),
             "{:?}",
-            died.elapsed()
+            killed_at.elapsed()
         );
 
         let mut proxy = home.open().await;
@@ -136,7 +137,7 @@ fn a_death_with_armed_rules_stops_nothing_for_long() {
     });
 }
 
-/// The agent that dies in [`a_death_with_armed_rules_stops_nothing_for_long`]; nothing by itself.
+/// The agent that [`armed_rules_expire_after_agent_crash`] kills. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of another test"]
 fn die_with_armed_rules() {

@@ -1,5 +1,5 @@
-//! Agents that are killed or stopped in the middle of a handover, at every step, under traffic: connections pass again, and the
-//! next agent leaves nothing behind.
+//! Kills or stops the agent at every step of a handover under traffic. Connections must recover, and the next agent
+//! must clean up.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,13 +14,13 @@ use crate::firewall::rules;
 use crate::sandbox::{Home, apply, is_running, kill, run, sandboxed_as_root, settings_in, until};
 use crate::web::{Traffic, application, who};
 
-/// Where the agent that is to die lives, and how it hands over.
+/// The environment variables that configure the agent that will be killed.
 const VICTIM: &str = "HAFLEET_TEST_VICTIM";
 const STRATEGY: &str = "HAFLEET_TEST_STRATEGY";
 const APPLICATION: &str = "HAFLEET_TEST_APPLICATION";
 
-/// Steps from the beginning of a reload at which agents die: check, start, verification, settling, closing, clearing up.
-/// With 150 ms to settle, a reload takes about 300 ms.
+/// The times at which the agent is signalled, in milliseconds after the reload starts. They cover the check, start,
+/// verification, settling, closing and cleanup. With a settle time of 150 ms, a reload takes about 300 ms.
 const STEPS: [u64; 9] = [5, 40, 80, 110, 150, 190, 230, 260, 290];
 
 fn web() -> SocketAddr {
@@ -64,15 +64,15 @@ fn victim(home: &Home, strategy: &str, app: u16) -> Child {
         .unwrap()
 }
 
-/// Until new connections pass.
+/// Asserts that new connections succeed within 2.5 s of `since`.
 async fn pass_again(since: Instant) {
     until("new connections pass again", async || {
-        let tried = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
-        matches!(tried.await, Ok(Ok(_)))
+        let attempt = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
+        matches!(attempt.await, Ok(Ok(_)))
     })
     .await;
-    let took = since.elapsed();
-    assert!(took < Duration::from_millis(2_500), "{took:?}");
+    let elapsed = since.elapsed();
+    assert!(elapsed < Duration::from_millis(2_500), "{elapsed:?}");
     assert_eq!(who(web(), "x", "/").await, "a");
 }
 
@@ -85,8 +85,8 @@ async fn die_at_every_step(strategy: &str, signal: Signal) {
     for step in STEPS {
         let mut victim = victim(&home, strategy, app);
         let traffic = Traffic::begin(web(), 4);
-        let begun = home.path().join("begun");
-        until("the reload starts", async || begun.exists()).await;
+        let started_marker = home.path().join("begun");
+        until("the reload starts", async || started_marker.exists()).await;
         tokio::time::sleep(Duration::from_millis(step)).await;
         kill(victim.id(), signal);
         pass_again(Instant::now()).await;
@@ -98,14 +98,14 @@ async fn die_at_every_step(strategy: &str, signal: Signal) {
         assert_eq!(rules(), "", "the rules are removed, step {step}");
         traffic.flows(20).await;
         let failures = traffic.end().await;
-        // Where the next agent ends the process that the dead one left beside the new, what waits in its queue is lost,
-        // unless both have the same sockets or the kernel moves it: a connection of each client at most.
+        // If the next agent stops an extra process left by the crash, that process's accept queue is lost, unless the
+        // sockets are shared or the kernel migrates them. Each client loses at most one connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let allowed = if is_lossless { 0 } else { 4 };
         assert!(failures.len() <= allowed, "step {step}: {failures:?}");
         until("one process is left", async || {
-            let seen = proxy.observe().await;
-            seen.pid.is_some() && seen.old_processes == 0 && processes() == 1
+            let status = proxy.observe().await;
+            status.pid.is_some() && status.old_processes == 0 && processes() == 1
         })
         .await;
     }
@@ -115,7 +115,7 @@ async fn die_at_every_step(strategy: &str, signal: Signal) {
     proxy.stop(Duration::from_secs(2)).await;
 }
 
-/// HAProxy's processes; the remains of those that ended are none.
+/// Counts the running HAProxy processes, excluding zombies.
 fn processes() -> usize {
     let pids = std::fs::read_dir("/proc").unwrap().flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -126,7 +126,7 @@ fn processes() -> usize {
     pids.filter(is_haproxy).count()
 }
 
-/// A test for each way to hand over, and each way to die in it.
+/// Defines a test for each combination of handover strategy and signal.
 macro_rules! deaths {
     ($($name:ident: $strategy:literal, $signal:ident;)+) => {$(
         #[test]
@@ -150,7 +150,7 @@ deaths! {
     stopped_while_dropping_with_nft: "drop-syn-nft", STOP;
 }
 
-/// The agent that dies; nothing by itself.
+/// The agent that the tests above kill. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of other tests"]
 fn hand_over() {
@@ -166,8 +166,8 @@ fn hand_over() {
         let mut proxy = Proxy::open(settings(dir, &strategy)).await.unwrap();
         let app = app.parse().unwrap();
         std::fs::write(dir.join("begun"), "").unwrap();
-        let unlike = u64::from(std::process::id()) + 1_000;
-        apply(&mut proxy, &spec(app, unlike), 2).await;
+        let unique_timeout = u64::from(std::process::id()) + 1_000;
+        apply(&mut proxy, &spec(app, unique_timeout), 2).await;
         std::future::pending::<()>().await;
     });
 }

@@ -1,12 +1,17 @@
-//! Whichever way HAProxy came to a configuration, by commands or by a fresh start, it is the same.
+//! Applying a configuration through the Runtime API gives the same state as starting HAProxy from it.
 //!
-//! The same are: the rows of `show servers state` and of `show stat`, as sets keyed by names, and the answers to requests.
-//! Not compared are ids and the order of servers, which tell in which order they came; the weight that a server had at its
-//! start (`srv_iweight`), which commands do not change and which is replaced when states are carried over a reload; the
-//! connections by which limits with a `minconn` grow (`slim` of backends), which HAProxy works out only at its start; and
-//! counters and times. A health check that is off is one that is not there. Checked servers are compared when their checks
-//! have told what there is to tell. The specs say `maxconn`; where none does, HAProxy works it out from the descriptors that
-//! are left, of which it keeps one for each check that it has loaded.
+//! The test compares the rows of `show servers state` and `show stat`, as sets keyed by name, and the responses to
+//! requests. It ignores:
+//!
+//! - server IDs and order, which reflect the order of insertion;
+//! - the initial weight (`srv_iweight`), which commands do not change and which is replaced when state is carried over
+//!   a reload;
+//! - the `slim` of backends, which scales limits that have a `minconn` and which HAProxy computes only at startup;
+//! - counters and times.
+//!
+//! A disabled health check equals an absent one. Checked servers are compared after their checks have settled. The
+//! specs set `maxconn`, because HAProxy otherwise derives it from the available descriptors, of which it reserves one
+//! per loaded check.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,33 +27,32 @@ use proptest::test_runner::TestRunner;
 use crate::sandbox::{Home, rendered, revision, sandboxed, until};
 use crate::web::who;
 
-/// As many as fit into some seconds.
+/// As many cases as run in a few seconds.
 const CASES: u64 = 16;
 
 const BACKENDS: [&str; 3] = ["b0", "b1", "b2"];
 
-/// The one place of servers where somebody listens.
+/// The only server address that has a listener.
 const UP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9001);
 
-/// How far two configurations may differ.
+/// The ways in which the generated configurations may differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reach {
-    /// In what commands can change.
+    /// Only in what Runtime API commands can change.
     Commands,
-    /// In that, and in which services there are.
+    /// Also in which backends exist.
     Services,
-    /// In anything.
     All,
 }
 
-fn any_server(reach: Reach) -> impl Strategy<Value = String> {
-    let is_free = reach == Reach::All;
-    let maxconn = prop::sample::select(if is_free {
+fn any_server(variation: Reach) -> impl Strategy<Value = String> {
+    let is_unrestricted = variation == Reach::All;
+    let maxconn = prop::sample::select(if is_unrestricted {
         vec!["", ", maxconn: 5"]
     } else {
         vec![""]
     });
-    let backup = prop::bool::weighted(if is_free { 0.2 } else { 0.0 });
+    let backup = prop::bool::weighted(if is_unrestricted { 0.2 } else { 0.0 });
     let weight = prop::sample::select(vec![0, 1, 50, 256]);
     (1..3_u8, 9001..9003_u16, weight, maxconn, backup).prop_map(
         |(address, port, weight, maxconn, backup)| {
@@ -57,8 +61,8 @@ fn any_server(reach: Reach) -> impl Strategy<Value = String> {
     )
 }
 
-fn any_backend(reach: Reach) -> impl Strategy<Value = String> {
-    let kinds = match reach {
+fn any_backend(variation: Reach) -> impl Strategy<Value = String> {
+    let kinds = match variation {
         Reach::Commands => vec!["balance: roundrobin"],
         Reach::Services => vec![
             "balance: roundrobin",
@@ -73,12 +77,12 @@ fn any_backend(reach: Reach) -> impl Strategy<Value = String> {
     };
     let kind = prop::sample::select(kinds);
     let check = "health_check: {type: tcp, interval: 20ms, fall: 2}, ";
-    let checks = match reach {
+    let checks = match variation {
         Reach::Services => vec![check],
         Reach::Commands | Reach::All => vec!["", check],
     };
     let check = prop::sample::select(checks);
-    let servers = prop::collection::btree_map("[a-d]", any_server(reach), 0..4);
+    let servers = prop::collection::btree_map("[a-d]", any_server(variation), 0..4);
     (kind, check, servers).prop_map(|(kind, check, servers)| {
         let servers: Vec<_> = servers
             .iter()
@@ -110,14 +114,14 @@ fn any_route() -> impl Strategy<Value = String> {
         .prop_map(|(host, path, backend)| format!("{{{host}{path}backend: {backend}}}"))
 }
 
-fn any_spec(reach: Reach) -> impl Strategy<Value = String> {
-    let backends = prop::collection::vec(any_backend(reach), 3);
+fn any_spec(variation: Reach) -> impl Strategy<Value = String> {
+    let backends = prop::collection::vec(any_backend(variation), 3);
     let routes = prop::collection::vec(any_route(), 1..5);
-    let services = match reach {
+    let services = match variation {
         Reach::Services => 2..4_usize,
         Reach::Commands | Reach::All => 0..1,
     };
-    let services = prop::collection::btree_map("c[0-4]", any_backend(reach), services);
+    let services = prop::collection::btree_map("c[0-4]", any_backend(variation), services);
     (backends, routes, services).prop_map(move |(backends, mut routes, services)| {
         let names = services.keys();
         routes.extend(names.map(|name| format!("{{host: {name}.com, backend: {name}}}")));
@@ -126,15 +130,15 @@ fn any_spec(reach: Reach) -> impl Strategy<Value = String> {
             routes.join(", ")
         );
         for (name, rest) in BACKENDS.iter().zip(backends) {
-            let rest = match reach {
+            let rest = match variation {
                 Reach::Services => "servers: []".to_owned(),
                 Reach::Commands | Reach::All => rest,
             };
-            let says = format!("http-request return status 200 content-type text/plain string {name}");
-            text.push_str(&format!("- {{name: {name}, raw: ['{says}'], {rest}}}\n"));
+            let return_rule = format!("http-request return status 200 content-type text/plain string {name}");
+            text.push_str(&format!("- {{name: {name}, raw: ['{return_rule}'], {rest}}}\n"));
         }
-        if reach == Reach::Services {
-            // Others of these kinds can come.
+        if variation == Reach::Services {
+            // These provide the backend templates from which other backends can be created.
             text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
         }
         for (name, rest) in services {
@@ -144,14 +148,14 @@ fn any_spec(reach: Reach) -> impl Strategy<Value = String> {
     })
 }
 
-/// What operators ask of some servers, whether they are there or not.
+/// Generates admin states for servers, which need not exist.
 fn any_admin() -> impl Strategy<Value = Vec<(&'static str, String, AdminState)>> {
     let state = prop::sample::select(vec![AdminState::Maint, AdminState::Drain]);
     let backend = prop::sample::select(BACKENDS.to_vec());
     prop::collection::vec((backend, "[a-d]", state), 0..4)
 }
 
-/// A spec, and what operators ask besides.
+/// A spec together with the admin states of its servers.
 #[derive(Debug)]
 struct Wanted {
     spec: String,
@@ -159,28 +163,28 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn any(runner: &mut TestRunner, reach: Reach) -> Self {
-        let any = (any_spec(reach), any_admin()).new_tree(runner);
-        let (spec, admin) = any.unwrap().current();
+    fn any(runner: &mut TestRunner, variation: Reach) -> Self {
+        let tree = (any_spec(variation), any_admin()).new_tree(runner);
+        let (spec, admin) = tree.unwrap().current();
         Self { spec, admin }
     }
 
     async fn apply(&self, proxy: &mut Proxy, sequence: u64) -> Applied {
-        let mut wanted = rendered(proxy, &self.spec);
+        let mut desired = rendered(proxy, &self.spec);
         for (backend, server, state) in &self.admin {
-            wanted.set_admin(backend, server, *state);
+            desired.set_admin(backend, server, *state);
         }
-        proxy.apply(&wanted, revision(sequence)).await.unwrap()
+        proxy.apply(&desired, revision(sequence)).await.unwrap()
     }
 }
 
-/// All that is to be the same.
+/// Collects the state that must be equal.
 async fn seen(home: &Home) -> BTreeSet<String> {
-    let mut seen = BTreeSet::new();
-    let newest = std::fs::read_dir(home.path().join("run"))
+    let mut rows = BTreeSet::new();
+    let sockets = std::fs::read_dir(home.path().join("run"))
         .unwrap()
         .flatten();
-    let path = newest.map(|entry| entry.path()).max_by_key(|path| {
+    let path = sockets.map(|entry| entry.path()).max_by_key(|path| {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         name.trim_start_matches("haproxy-")
             .parse::<u64>()
@@ -192,24 +196,24 @@ async fn seen(home: &Home) -> BTreeSet<String> {
         let is_checked = state.is_check_on();
         let state = ServerState {
             check_state: None,
-            // Without the bit that says what its line says.
+            // Ignore the flag for `disabled` in the configuration file.
             admin_state: state.admin_state & !0x04,
             ..state.clone()
         };
-        seen.insert(format!("checked: {is_checked} {state:?}"));
+        rows.insert(format!("checked: {is_checked} {state:?}"));
     }
     for stat in socket.stat().await.unwrap().rows() {
         let fields = [
             "slim", "weight", "uweight", "act", "bck", "mode", "algo", "addr", "cookie", "type",
         ];
-        // The weight in force is worked out when a server comes back from maintenance.
-        let is_told = |name: &str| match name {
+        // HAProxy recomputes the effective weight only when a server leaves maintenance.
+        let is_compared = |name: &str| match name {
             "weight" => stat.status() != "MAINT",
             "slim" => stat.service() != "BACKEND",
             _ => true,
         };
-        let fields = fields.map(|name| stat.field(name).filter(|_| is_told(name)));
-        seen.insert(format!(
+        let fields = fields.map(|name| stat.field(name).filter(|_| is_compared(name)));
+        rows.insert(format!(
             "{} {} {} {fields:?}",
             stat.proxy(),
             stat.service(),
@@ -219,13 +223,13 @@ async fn seen(home: &Home) -> BTreeSet<String> {
     let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
     for host in ["a.com", "b.a.com", "x.b.a.com", "y.a.com", "z", "c1.com"] {
         for path in ["/", "/p", "/p/q/r", "/pq"] {
-            seen.insert(format!("{host} {path} {}", who(web, host, path).await));
+            rows.insert(format!("{host} {path} {}", who(web, host, path).await));
         }
     }
-    seen
+    rows
 }
 
-/// Whether checks have found each server to be what it is: up where somebody listens.
+/// Returns whether every checked server has its final status: up if it has a listener, and otherwise down.
 async fn are_checked(socket: &RuntimeSocket) -> bool {
     let stats = socket.stat().await.unwrap();
     let states = socket.servers_state().await.unwrap();
@@ -235,8 +239,8 @@ async fn are_checked(socket: &RuntimeSocket) -> bool {
         .all(|state| {
             let stat = stats.server(&state.backend, &state.name).unwrap();
             let is_up = state.address == Some(UP.ip()) && state.port == UP.port();
-            let told: &[&str] = if is_up { &["UP", "DRAIN"] } else { &["DOWN"] };
-            told.contains(&stat.status())
+            let expected: &[&str] = if is_up { &["UP", "DRAIN"] } else { &["DOWN"] };
+            expected.contains(&stat.status())
         })
 }
 
@@ -245,48 +249,48 @@ async fn stop(mut proxy: Proxy) {
 }
 
 #[test]
-fn commands_and_a_fresh_start_end_in_the_same() {
+fn runtime_changes_equal_fresh_start() {
     sandboxed(async || {
         let mut runner = TestRunner::deterministic();
-        let (mut at_run_time, mut services) = (0, 0);
-        let up = tokio::net::TcpListener::bind(UP).await.unwrap();
-        tokio::spawn(async move { while up.accept().await.is_ok() {} });
+        let (mut runtime_changes, mut backend_changes) = (0, 0);
+        let listener = tokio::net::TcpListener::bind(UP).await.unwrap();
+        tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let (home, mut proxy) = Home::opened().await;
         for case in 0..CASES {
-            let reach = match case % 8 {
+            let variation = match case % 8 {
                 3 => Reach::All,
                 7 => Reach::Services,
                 _ => Reach::Commands,
             };
-            let mut any = || Wanted::any(&mut runner, reach);
-            let (before, between, after) = (any(), any(), any());
+            let mut generate = || Wanted::any(&mut runner, variation);
+            let (before, between, after) = (generate(), generate(), generate());
             before.apply(&mut proxy, 3 * case + 1).await;
             between.apply(&mut proxy, 3 * case + 2).await;
             let applied = after.apply(&mut proxy, 3 * case + 3).await;
-            let is_kept = applied.change == Change::Runtime;
-            at_run_time += u32::from(is_kept);
-            services += u32::from(is_kept && reach == Reach::Services);
-            let by_plan = seen(&home).await;
+            let is_runtime_change = applied.change == Change::Runtime;
+            runtime_changes += u32::from(is_runtime_change);
+            backend_changes += u32::from(is_runtime_change && variation == Reach::Services);
+            let after_changes = seen(&home).await;
             stop(proxy).await;
             let fresh_home = Home::new();
             let mut fresh = fresh_home.open().await;
             after.apply(&mut fresh, 1).await;
             assert_eq!(
-                by_plan,
+                after_changes,
                 seen(&fresh_home).await,
                 "{before:#?}\n{between:#?}\n{after:#?}"
             );
             stop(fresh).await;
             proxy = home.open().await;
         }
-        let can_change = proxy.binary().version >= WITH_BACKENDS;
+        let supports_runtime_backends = proxy.binary().version >= WITH_BACKENDS;
         assert!(
-            !can_change || services >= 1,
-            "only {services} cases changed backends at runtime"
+            !supports_runtime_backends || backend_changes >= 1,
+            "only {backend_changes} cases changed backends at runtime"
         );
         assert!(
-            at_run_time >= 3,
-            "only {at_run_time} cases were applied at runtime"
+            runtime_changes >= 3,
+            "only {runtime_changes} cases were applied at runtime"
         );
     });
 }

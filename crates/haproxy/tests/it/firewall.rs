@@ -1,20 +1,20 @@
-//! The firewall as tests see it.
+//! Helpers that inspect the firewall.
 
 use std::path::Path;
 use std::process::Command;
 
-/// Whether all `programs` are installed; says which is missing and that the test is skipped.
+/// Returns whether all `programs` are installed. Otherwise prints that the test is skipped.
 pub(crate) fn has(programs: &[&str]) -> bool {
     let dirs = ["/usr/sbin", "/sbin", "/usr/bin", "/bin", "/usr/local/sbin"];
-    let is_here = |name: &&&str| dirs.iter().any(|dir| Path::new(dir).join(name).is_file());
-    let missing = programs.iter().find(|name| !is_here(name));
+    let is_installed = |name: &&&str| dirs.iter().any(|dir| Path::new(dir).join(name).is_file());
+    let missing = programs.iter().find(|name| !is_installed(name));
     if let Some(name) = missing {
         eprintln!("skipped: {name} is not installed");
     }
     missing.is_none()
 }
 
-/// All rules that are ours, in every firewall that the machine has.
+/// Returns hafleet's rules from every firewall on the machine.
 pub(crate) fn rules() -> String {
     let lists: [(&str, &[&str]); 5] = [
         ("iptables-legacy", &["-S"]),
@@ -23,12 +23,12 @@ pub(crate) fn rules() -> String {
         ("ip6tables-nft", &["-S"]),
         ("nft", &["list", "ruleset"]),
     ];
-    let all = lists.iter().filter_map(|(program, arguments)| {
+    let listings = lists.iter().filter_map(|(program, arguments)| {
         let output = Command::new(program).args(*arguments).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
     });
-    let all = all.collect::<String>();
-    all.lines()
+    let listings = listings.collect::<String>();
+    listings.lines()
         .filter(|line| line.to_ascii_lowercase().contains("hafleet-"))
         .collect::<Vec<_>>()
         .join("\n")

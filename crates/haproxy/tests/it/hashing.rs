@@ -1,4 +1,4 @@
-//! Where hashing is consistent, a client has one server, whichever way HAProxy came to its servers.
+//! Consistent hashing maps a client to the same server regardless of how the servers were added.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use crate::web::{application, who};
 const KEYS: u16 = 100;
 
 fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
-    let servers = servers.iter().map(|(name, at)| {
-        let (ip, port) = (at.ip(), at.port());
+    let servers = servers.iter().map(|(name, address)| {
+        let (ip, port) = (address.ip(), address.port());
         format!("{{name: {name}, address: {ip}, port: {port}}}")
     });
     let servers: Vec<_> = servers.collect();
@@ -23,18 +23,18 @@ fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
     )
 }
 
-/// Who serves each key.
+/// Returns the server that handles each key.
 async fn served(port: u16) -> BTreeMap<u16, String> {
     let web = SocketAddr::from(([127, 0, 0, 1], port));
-    let mut served = BTreeMap::new();
+    let mut servers = BTreeMap::new();
     for key in 0..KEYS {
-        served.insert(key, who(web, "x", &format!("/?key={key}")).await);
+        servers.insert(key, who(web, "x", &format!("/?key={key}")).await);
     }
-    served
+    servers
 }
 
 #[test]
-fn a_client_has_one_server_in_whatever_order_they_came_and_after_a_reload() {
+fn consistent_hash_ignores_server_order_and_reloads() {
     sandboxed(async || {
         let a = ("a", application("a").await);
         let b = ("b", application("b").await);
@@ -43,24 +43,24 @@ fn a_client_has_one_server_in_whatever_order_they_came_and_after_a_reload() {
         let (_home, mut proxy) = Home::opened().await;
         apply(&mut proxy, &spec(8080, 100, &[b, c, d]), 1).await;
         let first = served(8080).await;
-        let names = ["b", "c", "d"].map(|name| first.values().filter(|who| *who == name).count());
-        assert!(names.iter().all(|count| *count > 10), "{names:?}");
+        let counts = ["b", "c", "d"].map(|name| first.values().filter(|server| *server == name).count());
+        assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
 
         let changed = apply(&mut proxy, &spec(8080, 100, &[a, b, c]), 2).await;
         assert_eq!(changed.change, Change::Runtime, "{changed:?}");
         let (_other_home, mut other) = Home::opened().await;
         apply(&mut other, &spec(8081, 100, &[c, b, a]), 1).await;
-        let wanted = served(8081).await;
+        let expected = served(8081).await;
         until("both processes map each key to the same server", async || {
-            served(8080).await == wanted
+            served(8080).await == expected
         })
         .await;
-        let moved = first.iter().filter(|(key, who)| wanted[key] != **who);
-        let are_due = |(key, who): (&u16, &String)| who == "d" || wanted[key] == "a";
-        assert!(moved.clone().count() > 0 && moved.clone().all(are_due));
+        let moved = first.iter().filter(|(key, server)| expected[key] != **server);
+        let had_to_move = |(key, server): (&u16, &String)| server == "d" || expected[key] == "a";
+        assert!(moved.clone().count() > 0 && moved.clone().all(had_to_move));
 
         let reloaded = apply(&mut proxy, &spec(8080, 99, &[a, b, c]), 3).await;
         assert_eq!(reloaded.change, Change::Reload, "{reloaded:?}");
-        assert_eq!(served(8080).await, wanted);
+        assert_eq!(served(8080).await, expected);
     });
 }

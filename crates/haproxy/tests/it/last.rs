@@ -1,4 +1,4 @@
-//! After a boot: what ran last serves again, as much of it as there is, without anybody who knows what should run.
+//! After a reboot, the last configuration is restored from local files alone, omitting any parts that are unavailable.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -30,7 +30,7 @@ fn spec(app: SocketAddr, binds: &str) -> String {
     )
 }
 
-/// As a machine goes down: no process is left, nor what was in `lost`.
+/// Simulates a reboot: kills HAProxy and removes the directory `lost`.
 pub(crate) async fn go_down(proxy: Proxy, pid: u32, lost: &Path) {
     drop(proxy);
     kill(pid, Signal::KILL);
@@ -45,18 +45,18 @@ async fn state(home: &Home, generation: u64, server: &str) -> AdminState {
 }
 
 #[test]
-fn what_ran_last_serves_again_and_is_known() {
+fn last_configuration_is_restored_and_recorded() {
     sandboxed(async || {
         let home = Home::new();
         let app = application("a").await;
         let mut proxy = home.open().await;
         assert_eq!(proxy.restore_last().await.unwrap(), None, "nothing was ever applied");
-        let mut wanted = rendered(&proxy, &spec(app, ""));
-        wanted.set_admin("app", "one", AdminState::Maint);
-        wanted.set_admin("app", "two", AdminState::Drain);
-        let first = proxy.apply(&wanted, revision(7)).await.unwrap();
+        let mut desired = rendered(&proxy, &spec(app, ""));
+        desired.set_admin("app", "one", AdminState::Maint);
+        desired.set_admin("app", "two", AdminState::Drain);
+        let first = proxy.apply(&desired, revision(7)).await.unwrap();
         assert_eq!(proxy.restore_last().await.unwrap(), None, "HAProxy is already running");
-        let kept = home.config();
+        let original = home.config();
         go_down(proxy, first.pid, &home.path().join("run")).await;
 
         let mut proxy = home.open().await;
@@ -64,12 +64,12 @@ fn what_ran_last_serves_again_and_is_known() {
         assert!(restart.took < Duration::from_secs(1), "{restart:?}");
         assert_eq!(restart.revision, Some(revision(7)));
         assert!(restart.left_out.is_empty());
-        assert_eq!(home.config(), kept, "nothing had to be written");
-        // Nobody comes back into service by it.
+        assert_eq!(home.config(), original, "nothing had to be written");
+        // The restore does not put servers back into service.
         assert_eq!(state(&home, 1, "one").await, AdminState::Maint);
         assert_eq!(state(&home, 1, "two").await, AdminState::Drain);
-        let same = proxy.apply(&wanted, revision(7)).await.unwrap();
-        assert_eq!((same.change, same.pid), (Change::Nothing, restart.pid));
+        let unchanged = proxy.apply(&desired, revision(7)).await.unwrap();
+        assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, restart.pid));
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(proxy.observe().await.pid, Some(restart.pid), "the restored process was recorded");
@@ -83,7 +83,7 @@ fn what_ran_last_serves_again_and_is_known() {
 }
 
 #[test]
-fn what_cannot_be_had_is_left_out_until_it_can() {
+fn unavailable_binds_are_omitted_until_available() {
     sandboxed(async || {
         let home = Home::new();
         let app = application("a").await;
@@ -101,34 +101,34 @@ fn what_cannot_be_had_is_left_out_until_it_can() {
         openssl
             .args(["-nodes", "-subj", "/CN=site", "-keyout"])
             .arg(&certificate);
-        let made = openssl.arg("-out").arg(home.path().join("cert")).output();
-        assert!(made.unwrap().status.success());
+        let output = openssl.arg("-out").arg(home.path().join("cert")).output();
+        assert!(output.unwrap().status.success());
         let key = std::fs::read(&certificate).unwrap();
         let pem = [std::fs::read(home.path().join("cert")).unwrap(), key].concat();
         std::fs::write(&certificate, &pem).unwrap();
-        let all = spec(
+        let full_spec = spec(
             app,
             ", {port: 8081}, {port: 8443, tls: {certificates: [site.pem]}}",
         );
-        let first = apply(&mut proxy, &all, 1).await;
-        let kept = home.config();
+        let first = apply(&mut proxy, &full_spec, 1).await;
+        let original = home.config();
         go_down(proxy, first.pid, &certificate).await;
         std::fs::remove_file(&certificate).unwrap();
-        let other = TcpListener::bind(at(8081)).await.unwrap();
+        let port_holder = TcpListener::bind(at(8081)).await.unwrap();
 
         let mut proxy = home.open().await;
         let restart = proxy.restore_last().await.unwrap().unwrap();
-        let words = restart.left_out.join("\n");
-        assert!(words.contains("port 8081 is taken by"), "{words}");
-        assert!(words.contains("site.pem"), "{words}");
+        let omitted = restart.left_out.join("\n");
+        assert!(omitted.contains("port 8081 is taken by"), "{omitted}");
+        assert!(omitted.contains("site.pem"), "{omitted}");
         assert_eq!(who(at(8080), "x", "/").await, "a");
-        assert_eq!(home.config(), kept, "the file has the full configuration");
+        assert_eq!(home.config(), original, "the file has the full configuration");
 
-        // The next agent knows of it, and it comes back by itself.
+        // A restarted agent knows about the omitted parts and restores them automatically.
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(proxy.complete_last().await.unwrap(), None, "not yet");
-        drop(other);
+        drop(port_holder);
         std::fs::write(&certificate, &pem).unwrap();
         until("the omitted binds are restored", async || {
             proxy.complete_last().await.unwrap().is_some()
@@ -136,43 +136,43 @@ fn what_cannot_be_had_is_left_out_until_it_can() {
         .await;
         assert_eq!(who(at(8081), "x", "/").await, "a");
         assert!(tokio::net::TcpStream::connect(at(8443)).await.is_ok());
-        let same = apply(&mut proxy, &all, 1).await;
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
+        let unchanged = apply(&mut proxy, &full_spec, 1).await;
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
         until_alone(&mut proxy).await;
     });
 }
 
 #[test]
-fn a_plan_brings_back_what_was_left_out() {
+fn apply_restores_omitted_binds() {
     sandboxed(async || {
         let home = Home::new();
         let app = application("a").await;
         let mut proxy = home.open().await;
-        let all = spec(app, ", {port: 8081}");
-        let first = apply(&mut proxy, &all, 1).await;
+        let full_spec = spec(app, ", {port: 8081}");
+        let first = apply(&mut proxy, &full_spec, 1).await;
         go_down(proxy, first.pid, &home.path().join("run")).await;
-        let other = TcpListener::bind(at(8081)).await.unwrap();
+        let holder_8081 = TcpListener::bind(at(8081)).await.unwrap();
         let mut proxy = home.open().await;
         proxy.restore_last().await.unwrap().unwrap();
-        let wanted = rendered(&proxy, &all);
-        let same = proxy.apply(&wanted, revision(1)).await.unwrap();
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
-        // Later changes go on without it, and what is new and cannot be had is left out like it.
-        let third = TcpListener::bind(at(8082)).await.unwrap();
+        let desired = rendered(&proxy, &full_spec);
+        let unchanged = proxy.apply(&desired, revision(1)).await.unwrap();
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
+        // Later changes still omit the bind, and also omit new binds that are unavailable.
+        let holder_8082 = TcpListener::bind(at(8082)).await.unwrap();
         let more = spec(app, ", {port: 8081}, {port: 8082}, {port: 8083}");
         let reloaded = apply(&mut proxy, &more, 2).await;
         assert_eq!(reloaded.change, Change::Reload);
-        let left_out = proxy.inspector().left_out().join("\n");
+        let omitted = proxy.inspector().left_out().join("\n");
         for port in [8081, 8082] {
-            let words = format!("port {port} is taken by");
-            assert!(left_out.contains(&words), "{left_out}");
+            let expected = format!("port {port} is taken by");
+            assert!(omitted.contains(&expected), "{omitted}");
         }
         for port in [8080, 8083] {
             assert_eq!(who(at(port), "x", "/").await, "a");
         }
-        drop(third);
-        drop(other);
-        let applied = proxy.apply(&wanted, revision(1)).await.unwrap();
+        drop(holder_8082);
+        drop(holder_8081);
+        let applied = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(applied.change, Change::Reload);
         assert!(applied.plan.reason.contains("8081"), "{applied:?}");
         assert_eq!(who(at(8081), "x", "/").await, "a");
@@ -181,7 +181,7 @@ fn a_plan_brings_back_what_was_left_out() {
 
 #[test]
 #[ignore = "needs root"]
-fn damaged_notes_and_a_full_disk_are_no_obstacle() {
+fn restore_works_with_full_disk_or_corrupt_state() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let disk = home.small_disk("256k");
@@ -191,7 +191,7 @@ fn damaged_notes_and_a_full_disk_are_no_obstacle() {
         let mut proxy = Proxy::open(settings.clone()).await.unwrap();
         let first = apply(&mut proxy, &spec(app, ""), 1).await;
         go_down(proxy, first.pid, &home.path().join("run")).await;
-        // Until not a byte more fits.
+        // Fill the disk completely.
         let mut dd = Command::new("dd");
         dd.arg("if=/dev/zero")
             .arg(format!("of={}/filler", disk.display()));
@@ -214,7 +214,7 @@ fn damaged_notes_and_a_full_disk_are_no_obstacle() {
 }
 
 #[test]
-fn a_data_directory_that_was_moved_has_its_haproxy_again() {
+fn haproxy_is_adopted_after_data_directory_moves() {
     sandboxed(async || {
         let home = Home::new();
         let (before, after) = (home.path().join("before"), home.path().join("after"));
@@ -237,56 +237,56 @@ fn a_data_directory_that_was_moved_has_its_haproxy_again() {
         assert_eq!(who(at(8080), "b.example.com", "/").await, "a");
         until("the old process exits", async || !is_running(first.pid)).await;
 
-        // And moved while nothing runs.
+        // Move the directory again while HAProxy is not running.
         go_down(proxy, reloaded.pid, &after.join("run")).await;
         std::fs::rename(&after, &before).unwrap();
         let mut proxy = Proxy::open(settings_in(&before)).await.unwrap();
         proxy.restore_last().await.unwrap().unwrap();
         assert_eq!(who(at(8080), "b.example.com", "/").await, "a");
 
-        // Whoever has another directory is told whose port that is.
-        let stranger = home.path().join("stranger");
-        std::fs::create_dir(&stranger).unwrap();
-        let mut other = Proxy::open(settings_in(&stranger)).await.unwrap();
-        let wanted = rendered(&other, &spec);
+        // An agent with another directory gets an error that names the port's owner.
+        let other_dir = home.path().join("stranger");
+        std::fs::create_dir(&other_dir).unwrap();
+        let mut other = Proxy::open(settings_in(&other_dir)).await.unwrap();
+        let desired = rendered(&other, &spec);
         let error = other
-            .apply(&wanted, revision(1))
+            .apply(&desired, revision(1))
             .await
             .unwrap_err()
             .to_string();
-        let place = before.canonicalize().unwrap().display().to_string();
-        assert!(error.contains(&place), "{error}");
+        let owner_dir = before.canonicalize().unwrap().display().to_string();
+        assert!(error.contains(&owner_dir), "{error}");
     });
 }
 
 #[test]
-fn a_copied_directory_does_not_take_its_haproxy_from_a_living_agent() {
+fn copied_directory_does_not_steal_haproxy_from_running_agent() {
     sandboxed(async || {
         let home = Home::new();
-        let (one, two) = (home.path().join("one"), home.path().join("two"));
-        std::fs::create_dir(&one).unwrap();
+        let (original_dir, copy_dir) = (home.path().join("one"), home.path().join("two"));
+        std::fs::create_dir(&original_dir).unwrap();
         let app = application("a").await;
-        let mut proxy = Proxy::open(settings_in(&one)).await.unwrap();
+        let mut proxy = Proxy::open(settings_in(&original_dir)).await.unwrap();
         let first = apply(&mut proxy, &spec(app, ""), 1).await;
-        let copied = Command::new("cp").arg("-a").args([&one, &two]).status();
+        let copied = Command::new("cp").arg("-a").args([&original_dir, &copy_dir]).status();
         assert!(copied.unwrap().success());
-        let mut copy = Proxy::open(settings_in(&two)).await.unwrap();
+        let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
         assert_eq!(copy.observe().await.pid, None);
         drop(copy);
         drop(proxy);
-        let mut copy = Proxy::open(settings_in(&two)).await.unwrap();
+        let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
         assert_eq!(copy.observe().await.pid, Some(first.pid), "no other agent manages the process");
         assert!(
-            Proxy::open(settings_in(&one)).await.is_err(),
+            Proxy::open(settings_in(&original_dir)).await.is_err(),
             "the copy now manages the process"
         );
     });
 }
 
-/// The mode of a file of which HAProxy, once it is no more root, knows nothing.
+/// The directory has mode 0700, so HAProxy cannot access it after dropping root.
 #[test]
 #[ignore = "needs root"]
-fn root_is_given_up_and_nothing_is_missed() {
+fn haproxy_drops_root_without_losing_features() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let app = application("a").await;
@@ -294,7 +294,7 @@ fn root_is_given_up_and_nothing_is_missed() {
         std::fs::create_dir(&chroot).unwrap();
         std::fs::set_permissions(home.path(), PermissionsExt::from_mode(0o700)).unwrap();
         let mut proxy = home.open().await;
-        let low = |maxconn: u16| {
+        let low_port_spec = |maxconn: u16| {
             format!(
                 "{}global: {{maxconn: {maxconn}, raw: ['chroot {}', 'stats socket {} mode 600']}}\n",
                 spec(app, ", {port: 80}"),
@@ -302,24 +302,24 @@ fn root_is_given_up_and_nothing_is_missed() {
                 home.path().join("admin.sock").display()
             )
         };
-        apply(&mut proxy, &low(100), 1).await;
+        apply(&mut proxy, &low_port_spec(100), 1).await;
         let user = proxy.inspector().process_user().unwrap();
         assert_ne!(user.uid, 0, "{user:?}");
         assert_eq!(user.root_because, None);
         for maxconn in 101..104 {
-            let applied = apply(&mut proxy, &low(maxconn), u64::from(maxconn)).await;
+            let applied = apply(&mut proxy, &low_port_spec(maxconn), u64::from(maxconn)).await;
             assert_eq!(applied.change, Change::Reload);
             let handover = applied.handover.unwrap();
             assert!(handover.starts_with("pass-fds"), "{handover}");
             assert!(!handover.contains("; but"), "{handover}");
             assert_eq!(who(at(80), "x", "/").await, "a");
         }
-        let own = RuntimeSocket::new(home.path().join("admin.sock"));
-        assert!(own.info().await.is_ok());
+        let admin_socket = RuntimeSocket::new(home.path().join("admin.sock"));
+        assert!(admin_socket.info().await.is_ok());
         until_alone(&mut proxy).await;
 
-        // Who asks for root has it, and so has Lua, which may write files.
-        let root = low(1).replace("global: {", "global: {user: root, ");
+        // HAProxy stays root if the spec asks for it, or if it loads Lua, which may write files.
+        let root = low_port_spec(1).replace("global: {", "global: {user: root, ");
         apply(&mut proxy, &root, 200).await;
         let user = proxy.inspector().process_user().unwrap();
         assert_eq!(user.uid, 0);

@@ -1,4 +1,5 @@
-//! One HAProxy in a network and process namespace of its own: nothing is shared between tests, and nothing is left behind.
+//! Integration tests against a real HAProxy. Each test runs in its own network and PID namespaces, so tests share
+//! nothing and leave nothing behind.
 
 #![cfg(test)]
 #![allow(

@@ -1,4 +1,4 @@
-//! Servers that are new get clients when they have passed a health check, and not before.
+//! New servers receive traffic only after they pass a health check.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use crate::health::socket;
 use crate::sandbox::{Home, apply, sandboxed, until};
 use crate::web::{application, who};
 
-/// One check that passes is enough: ten would take minutes.
+/// The tests rely on one successful check being enough, because waiting for `rise` would time out.
 const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";
 
 fn web() -> SocketAddr {
@@ -29,25 +29,25 @@ fn spec(seconds: u16, servers: &[(&str, u16)]) -> String {
     )
 }
 
-/// The columns `status` and `check_status` of a server.
+/// Returns the `status` and `check_status` columns of a server.
 async fn state(socket: &RuntimeSocket, server: &str) -> (String, String) {
     let stats = socket.stat().await.unwrap();
     let row = stats.server("app", server).unwrap();
-    let checked = row.field("check_status").unwrap_or_default();
-    (row.status().to_owned(), checked.to_owned())
+    let check_status = row.field("check_status").unwrap_or_default();
+    (row.status().to_owned(), check_status.to_owned())
 }
 
 async fn comes_up(proxy: &mut Proxy, socket: &RuntimeSocket, server: &str) {
     until(&format!("{server} is up"), async || {
         proxy.observe().await;
-        let (status, checked) = state(socket, server).await;
-        // HAProxy 3.4 says `UP -8/3` of one that it has not asked often.
-        status.starts_with("UP") && checked == "L4OK"
+        let (status, check_status) = state(socket, server).await;
+        // HAProxy 3.4 reports `UP -8/3` for a server that has had few checks.
+        status.starts_with("UP") && check_status == "L4OK"
     })
     .await;
 }
 
-/// A port at which nobody answers yet.
+/// Reserves a port without listening on it.
 fn unheard() -> (TcpSocket, u16) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -65,7 +65,7 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         let (home, mut proxy) = Home::opened().await;
         let old = application("old").await.port();
         apply(&mut proxy, &spec(10, &[("old", old)]), 1).await;
-        // Nobody else would answer.
+        // No other server exists, so the first one serves immediately.
         assert_eq!(who(web(), "x", "/").await, "old");
         comes_up(&mut proxy, &socket(&home, 1), "old").await;
 
@@ -76,8 +76,8 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         assert_eq!(state(&socket(&home, generation), "ready").await.0, "DOWN");
         comes_up(&mut proxy, &socket(&home, generation), "ready").await;
 
-        // Another timeout takes a new process.
-        let (unheard, late) = unheard();
+        // Changing the timeout forces a reload.
+        let (reserved, late) = unheard();
         let three = [("late", late), ("old", old), ("ready", ready)];
         let reloaded = apply(&mut proxy, &spec(11, &three), 3).await;
         assert_eq!(reloaded.change, Change::Reload);
@@ -92,13 +92,13 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
             state(&running, "late").await.1 == "L4CON"
         })
         .await;
-        let _heard = listen(unheard);
+        let _listener = listen(reserved);
         comes_up(&mut proxy, &running, "late").await;
     });
 }
 
 #[test]
-fn new_servers_serve_at_once_where_no_other_does() {
+fn new_servers_serve_immediately_if_no_other_is_up() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let [old, one, two] = [

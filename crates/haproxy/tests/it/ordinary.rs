@@ -1,4 +1,4 @@
-//! What configurations of people have, and those of tests have not.
+//! Features that are common in real configurations but absent from the other tests.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -23,26 +23,26 @@ fn at(port: u16) -> SocketAddr {
 }
 
 #[test]
-fn binds_may_be_elsewhere_or_off() {
+fn disabled_nonlocal_and_conditional_binds_are_accepted() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
-        let says = |name: &str| {
+        let respond_with = |name: &str| {
             format!("    http-request return status 200 content-type text/plain string {name}\n")
         };
         let text = [
-            format!("listen here\n    bind :8081\n{}", says("here")),
-            format!("listen off\n    bind :8082\n    disabled\n{}", says("off")),
+            format!("listen here\n    bind :8081\n{}", respond_with("here")),
+            format!("listen off\n    bind :8082\n    disabled\n{}", respond_with("off")),
             format!(
                 "listen floating\n    bind 192.0.2.99:8083 transparent\n{}",
-                says("floating")
+                respond_with("floating")
             ),
             format!(
                 "listen wire\n    bind *:8084 interface lo\n{}",
-                says("wire")
+                respond_with("wire")
             ),
             format!(
                 "listen condition\n    bind :8085\n.if feature(NONE)\n    bind :8086\n.endif\n{}",
-                says("condition")
+                respond_with("condition")
             ),
         ];
         let applied = apply(&mut proxy, &whole(&text.concat()), 1).await;
@@ -55,16 +55,16 @@ fn binds_may_be_elsewhere_or_off() {
 }
 
 #[test]
-fn an_agent_connects_to_no_port_of_the_traffic_and_clients_keep_their_address() {
+fn agent_never_connects_to_frontends_and_client_address_is_preserved() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let database = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = database.local_addr().unwrap().port();
         let connections = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&connections);
+        let counter = Arc::clone(&connections);
         tokio::spawn(async move {
             while database.accept().await.is_ok() {
-                counted.fetch_add(1, Ordering::Relaxed);
+                counter.fetch_add(1, Ordering::Relaxed);
             }
         });
         let spec = format!(
@@ -90,19 +90,19 @@ fn an_agent_connects_to_no_port_of_the_traffic_and_clients_keep_their_address() 
 }
 
 #[test]
-fn a_host_name_is_looked_up_at_each_reload() {
+fn hostname_is_resolved_at_each_reload() {
     sandboxed(async || {
         let home = Home::new();
         let hosts = home.path().join("hosts");
-        let says = |address: &str| {
+        let write_hosts = |address: &str| {
             std::fs::write(
                 &hosts,
                 format!("127.0.0.1 localhost\n{address} db.test.internal\n"),
             )
             .unwrap();
         };
-        says("127.0.0.21");
-        // In this sandbox alone.
+        write_hosts("127.0.0.21");
+        // The mount is visible only in this test's namespace.
         let mounted = Command::new("mount")
             .arg("--bind")
             .arg(&hosts)
@@ -119,9 +119,9 @@ fn a_host_name_is_looked_up_at_each_reload() {
             )
         };
         apply(&mut proxy, &spec(100), 1).await;
-        // Nobody listens on the name's first address.
+        // Nothing listens on the first address.
         assert_ne!(who(at(8080), "x", "/").await, "one");
-        says("127.0.0.1");
+        write_hosts("127.0.0.1");
         let applied = apply(&mut proxy, &spec(101), 2).await;
         assert_eq!(applied.change, Change::Reload);
         assert_eq!(who(at(8080), "x", "/").await, "one");
@@ -129,21 +129,21 @@ fn a_host_name_is_looked_up_at_each_reload() {
 }
 
 #[test]
-fn what_is_for_services_is_left_out_with_a_warning() {
+fn master_worker_keyword_is_omitted_with_warning() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let text = "listen here\n    bind :8081\n    http-request return status 200 content-type text/plain string here\nglobal\n    master-worker\n    daemon\n";
-        let wanted = rendered(&proxy, &whole(text));
-        let warnings = proxy.inspector().check(&wanted).await.unwrap();
-        let words: Vec<_> = warnings
+        let desired = rendered(&proxy, &whole(text));
+        let warnings = proxy.inspector().check(&desired).await.unwrap();
+        let messages: Vec<_> = warnings
             .iter()
-            .map(|finding| finding.message.as_str())
+            .map(|diagnostic| diagnostic.message.as_str())
             .collect();
         assert!(
-            words
+            messages
                 .iter()
-                .any(|words| words.contains("master-worker is left out")),
-            "{words:?}"
+                .any(|messages| messages.contains("master-worker is left out")),
+            "{messages:?}"
         );
         apply(&mut proxy, &whole(text), 1).await;
         assert_eq!(who(at(8081), "x", "/").await, "here");

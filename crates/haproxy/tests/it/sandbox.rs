@@ -1,4 +1,5 @@
-//! A place for a test to run HAProxy in: its own network, and its own process ids, so that all processes end with it.
+//! The test harness. It runs each test in its own network, mount and PID namespaces, so that all processes exit with
+//! the test.
 
 use std::any::type_name;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,11 @@ use hafleet_model::report::NodeContext;
 use hafleet_model::spec::load;
 use hafleet_model::{NodeId, Revision, Term};
 
-/// Tells a test that it is inside its sandbox.
+/// The environment variable that marks a test process as already running in its namespaces.
 const INSIDE: &str = "HAFLEET_TEST_SANDBOX";
 
-/// Runs `test` inside a sandbox. Outside of one, it runs the calling test again in a new sandbox; where the machine
-/// allows none, it says so and skips.
+/// Runs `test` in new namespaces by re-executing the calling test under `unshare`. Panics if the machine does not allow
+/// namespaces.
 pub(crate) fn sandboxed<F: AsyncFnOnce()>(test: F) {
     if std::env::var_os(INSIDE).is_some() {
         run(test);
@@ -56,21 +57,21 @@ pub(crate) fn sandboxed<F: AsyncFnOnce()>(test: F) {
     assert!(status.success(), "the test failed in its sandbox: {status}");
 }
 
-/// As [`sandboxed`], for tests of what only root may do: the kernel's lists belong to the real root.
+/// Like [`sandboxed`], for tests that need real root, such as those that write the kernel's `xt_recent` lists.
 pub(crate) fn sandboxed_as_root<F: AsyncFnOnce()>(test: F) {
     assert!(rustix::process::geteuid().is_root(), "the test needs root");
     sandboxed(test);
 }
 
-/// The path of the test that `F` is the body of, without the crate.
+/// Returns the path of the test whose body is `F`, without the crate name.
 fn name_of<F>() -> &'static str {
     let name = type_name::<F>().trim_end_matches("::{{closure}}");
     name.split_once("::").unwrap().1
 }
 
-/// Runs a test's body with a deadline.
+/// Brings up the loopback interface and runs `test` with a timeout.
 pub(crate) fn run<F: AsyncFnOnce()>(test: F) {
-    let link = |words: &[&str]| Command::new("ip").arg("link").args(words).output().unwrap();
+    let link = |arguments: &[&str]| Command::new("ip").arg("link").args(arguments).output().unwrap();
     let is_up = String::from_utf8_lossy(&link(&["show", "lo"]).stdout).contains(",UP");
     assert!(is_up || link(&["set", "lo", "up"]).status.success());
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -85,7 +86,7 @@ pub(crate) fn run<F: AsyncFnOnce()>(test: F) {
     });
 }
 
-/// Where one HAProxy lives, and what it is told.
+/// A temporary directory for the configuration, sockets and certificates of one HAProxy.
 pub(crate) struct Home {
     dir: tempfile::TempDir,
 }
@@ -97,7 +98,7 @@ impl Home {
         }
     }
 
-    /// One with its HAProxy, which was not started yet.
+    /// Creates a directory and opens its `Proxy`. HAProxy is not started yet.
     pub(crate) async fn opened() -> (Self, Proxy) {
         let home = Self::new();
         let proxy = home.open().await;
@@ -112,11 +113,12 @@ impl Home {
         std::fs::read_to_string(self.path().join("haproxy.cfg")).unwrap()
     }
 
-    /// Makes a certificate for `subject` with its key, in the file `name` where the node has its own; the certificate alone.
+    /// Writes a self-signed certificate for `subject` and its key to the file `name` in the node's certificate
+    /// directory. Returns the certificate without the key.
     pub(crate) fn certify(&self, name: &str, subject: &str) -> String {
-        let made = rcgen::generate_simple_self_signed(vec![subject.to_owned()]).unwrap();
-        let certificate = made.cert.pem();
-        let pem = format!("{certificate}{}", made.signing_key.serialize_pem());
+        let generated = rcgen::generate_simple_self_signed(vec![subject.to_owned()]).unwrap();
+        let certificate = generated.cert.pem();
+        let pem = format!("{certificate}{}", generated.signing_key.serialize_pem());
         std::fs::write(self.path().join("certs").join(name), pem).unwrap();
         certificate
     }
@@ -133,7 +135,7 @@ impl Home {
         self.path().join("small")
     }
 
-    /// A directory that holds `size`, such as `1m`, in which a disk that is full can be had. Needs root.
+    /// Mounts a tmpfs of `size`, such as `1m`, for tests of a full disk. Needs root.
     pub(crate) fn small_disk(&self, size: &str) -> PathBuf {
         let dir = self.small();
         std::fs::create_dir(&dir).unwrap();
@@ -147,7 +149,7 @@ impl Home {
 impl Drop for Home {
     fn drop(&mut self) {
         if self.small().exists() {
-            // A directory with another file system on it would stay.
+            // A mount point cannot be removed.
             let _ = Command::new("umount")
                 .arg("--lazy")
                 .arg(self.small())
@@ -156,7 +158,7 @@ impl Drop for Home {
     }
 }
 
-/// The settings of an HAProxy that lives in `dir`.
+/// Returns the settings for an HAProxy whose files are in `dir`.
 pub(crate) fn settings_in(dir: &Path) -> Settings {
     let certificates = dir.join("certs");
     std::fs::create_dir_all(&certificates).unwrap();
@@ -172,38 +174,39 @@ pub(crate) fn settings_in(dir: &Path) -> Settings {
     settings
 }
 
-/// The configuration of `proxy` for a spec.
+/// Renders `spec` for the node of `proxy`.
 pub(crate) fn rendered(proxy: &Proxy, spec: &str) -> Rendered {
-    let loaded = load(spec).unwrap_or_else(|findings| panic!("{findings}\n{spec}"));
+    let loaded = load(spec).unwrap_or_else(|diagnostics| panic!("{diagnostics}\n{spec}"));
     proxy.render(&loaded.spec).unwrap()
 }
 
-/// Brings `proxy` to a spec.
+/// Applies `spec` as revision `sequence`, and panics on failure.
 pub(crate) async fn apply(proxy: &mut Proxy, spec: &str, sequence: u64) -> Applied {
-    let wanted = rendered(proxy, spec);
-    proxy.apply(&wanted, revision(sequence)).await.unwrap()
+    let desired = rendered(proxy, spec);
+    proxy.apply(&desired, revision(sequence)).await.unwrap()
 }
 
-/// What keeps `proxy` from a spec.
+/// Applies `spec` and returns the expected error.
 pub(crate) async fn refusal(proxy: &mut Proxy, spec: &str) -> ApplyError {
-    let wanted = rendered(proxy, spec);
-    proxy.apply(&wanted, revision(2)).await.unwrap_err()
+    let desired = rendered(proxy, spec);
+    proxy.apply(&desired, revision(2)).await.unwrap_err()
 }
 
 pub(crate) fn revision(sequence: u64) -> Revision {
     Revision::new(Term(1), sequence)
 }
 
-/// Waits until `holds`, for at most 20 s: a first packet that was dropped twice comes again after 3 s.
-pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let end = tokio::time::Instant::now() + Duration::from_secs(20);
-    while !holds().await {
-        assert!(tokio::time::Instant::now() < end, "timed out waiting until {what}");
+/// Polls `condition` for at most 20 s. The limit is generous because a SYN that is dropped twice is retransmitted after
+/// 3 s.
+pub(crate) async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+    while !condition().await {
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Waits until no process is left but the one that serves.
+/// Waits until all old processes have exited.
 pub(crate) async fn until_alone(proxy: &mut Proxy) {
     until("the old processes exit", async || {
         proxy.observe().await.old_processes == 0
@@ -211,12 +214,11 @@ pub(crate) async fn until_alone(proxy: &mut Proxy) {
     .await;
 }
 
-/// Whether a process runs.
 pub(crate) fn is_running(pid: u32) -> bool {
     hafleet_haproxy::ProcessId::of(pid).is_some()
 }
 
-/// Sends a signal to a process of this sandbox.
+/// Sends `signal` to a process in the test's PID namespace.
 pub(crate) fn kill(pid: u32, signal: rustix::process::Signal) {
     let pid = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
     rustix::process::kill_process(pid, signal).unwrap();

@@ -1,4 +1,4 @@
-//! Applications that say their name, and clients that ask for it.
+//! HTTP test servers that respond with their name, and HTTP clients.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-/// Starts an application on a free port of 127.0.0.1 that answers every request with `name`.
+/// Starts a server on a free port of 127.0.0.1 that responds to every request with `name`.
 pub(crate) async fn application(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -24,21 +24,21 @@ pub(crate) async fn application(name: &'static str) -> SocketAddr {
     address
 }
 
-/// As [`application`], with some time to think about each request.
-pub(crate) async fn slow_application(name: &'static str, pause: Duration) -> SocketAddr {
+/// Like [`spawn_app`], but waits for `delay` before each response.
+pub(crate) async fn slow_application(name: &'static str, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
-                let asked = request(&mut stream).await;
-                tokio::time::sleep(pause).await;
+                let head = request(&mut stream).await;
+                tokio::time::sleep(delay).await;
                 let length = name.len();
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{name}"
                 );
-                if asked.is_ok_and(|asked| !asked.is_empty()) {
-                    let _ = stream.write_all(answer.as_bytes()).await;
+                if head.is_ok_and(|head| !head.is_empty()) {
+                    let _ = stream.write_all(response.as_bytes()).await;
                 }
             });
         }
@@ -46,7 +46,7 @@ pub(crate) async fn slow_application(name: &'static str, pause: Duration) -> Soc
     address
 }
 
-/// Answers every request on `stream` with `name`.
+/// Responds to every request on `stream` with `name`.
 pub(crate) async fn serve(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     name: &str,
@@ -56,12 +56,12 @@ pub(crate) async fn serve(
             return Ok(());
         }
         let length = name.len();
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{name}");
-        stream.write_all(answer.as_bytes()).await?;
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{name}");
+        stream.write_all(response.as_bytes()).await?;
     }
 }
 
-/// Reads a request without a body; empty when the other side is done.
+/// Reads a request without a body. The result is empty at EOF.
 async fn request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while !bytes.ends_with(b"\r\n\r\n") {
@@ -73,7 +73,6 @@ async fn request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// An answer.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -81,9 +80,9 @@ pub(crate) struct Answer {
     pub(crate) body: String,
 }
 
-/// A request on a connection of its own; `extra` is further header lines.
-pub(crate) async fn ask(to: SocketAddr, host: &str, path: &str, extra: &str) -> io::Result<Answer> {
-    let mut stream = TcpStream::connect(to).await?;
+/// Sends a GET request on a new connection. `extra` contains additional header lines.
+pub(crate) async fn ask(address: SocketAddr, host: &str, path: &str, extra: &str) -> io::Result<Answer> {
+    let mut stream = TcpStream::connect(address).await?;
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n");
     stream.write_all(request.as_bytes()).await?;
@@ -107,7 +106,7 @@ fn answer(text: &str) -> Option<Answer> {
     })
 }
 
-/// What `curl` is answered, asked with `arguments`, the address last. It speaks TLS and HTTP/2.
+/// Runs `curl` with `arguments`, which end with the URL. Use it for TLS and HTTP/2.
 pub(crate) fn curl(arguments: &[&str]) -> Answer {
     let mut command = std::process::Command::new("curl");
     command.args(["-s", "-k", "-i", "-m", "10"]).args(arguments);
@@ -116,16 +115,17 @@ pub(crate) fn curl(arguments: &[&str]) -> Answer {
     answer(&text).unwrap_or_else(|| panic!("curl {arguments:?}: {output:?}"))
 }
 
-/// Who answers `path` of `host`; an answer other than 200 is its status.
-pub(crate) async fn who(to: SocketAddr, host: &str, path: &str) -> String {
-    match ask(to, host, path, "").await {
-        Ok(answer) if answer.status == 200 => answer.body,
-        Ok(answer) => answer.status.to_string(),
+/// Requests `path` on `host` and returns the body, which is the server's name. Returns the status instead if it is not
+/// 200, or the I/O error.
+pub(crate) async fn who(address: SocketAddr, host: &str, path: &str) -> String {
+    match ask(address, host, path, "").await {
+        Ok(response) if response.status == 200 => response.body,
+        Ok(response) => response.status.to_string(),
         Err(error) => error.to_string(),
     }
 }
 
-/// Clients that ask again and again until they are stopped.
+/// Background clients that send requests until they are stopped.
 pub(crate) struct Traffic {
     clients: JoinSet<Vec<String>>,
     count: Arc<Count>,
@@ -138,17 +138,17 @@ struct Count {
 }
 
 impl Traffic {
-    /// Begins `clients` clients of `to` that ask every few milliseconds, each time on a new connection.
-    pub(crate) fn begin(to: SocketAddr, clients: usize) -> Self {
-        Self::of(clients, move |count: Arc<Count>| async move {
+    /// Starts `clients` clients that each send a request every few milliseconds on a new connection.
+    pub(crate) fn begin(address: SocketAddr, clients: usize) -> Self {
+        Self::of(clients, move |state: Arc<Count>| async move {
             let mut failures = Vec::new();
-            let mut pace = tokio::time::interval(Duration::from_millis(5));
-            pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            while !count.is_over.load(Ordering::Relaxed) {
-                pace.tick().await;
-                match tokio::time::timeout(Duration::from_secs(5), ask(to, "x", "/", "")).await {
-                    Ok(Ok(answer)) if answer.status == 200 => {
-                        count.answered.fetch_add(1, Ordering::Relaxed);
+            let mut interval = tokio::time::interval(Duration::from_millis(5));
+            interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            while !state.is_over.load(Ordering::Relaxed) {
+                interval.tick().await;
+                match tokio::time::timeout(Duration::from_secs(5), ask(address, "x", "/", "")).await {
+                    Ok(Ok(response)) if response.status == 200 => {
+                        state.answered.fetch_add(1, Ordering::Relaxed);
                     }
                     other => failures.push(format!("{other:?}")),
                 }
@@ -157,14 +157,14 @@ impl Traffic {
         })
     }
 
-    /// Begins clients that keep their connections, as long as the server does.
+    /// Starts keep-alive clients, which reuse a connection until the server closes it.
     ///
-    /// A client whose connection was closed between two requests opens another; one whose request was under way lost it.
-    pub(crate) fn begin_kept(to: SocketAddr, clients: usize) -> Self {
-        Self::of(clients, move |count: Arc<Count>| async move {
+    /// A close between two requests makes the client reconnect. A close during a request counts as a failure.
+    pub(crate) fn begin_kept(address: SocketAddr, clients: usize) -> Self {
+        Self::of(clients, move |state: Arc<Count>| async move {
             let mut failures = Vec::new();
-            while !count.is_over.load(Ordering::Relaxed) {
-                if let Err(error) = keep_asking(to, &count).await {
+            while !state.is_over.load(Ordering::Relaxed) {
+                if let Err(error) = keep_asking(address, &state).await {
                     failures.push(error.to_string());
                 }
             }
@@ -176,41 +176,41 @@ impl Traffic {
         clients: usize,
         client: impl Fn(Arc<Count>) -> C,
     ) -> Self {
-        let count = Arc::new(Count::default());
-        let clients = (0..clients).map(|_| client(Arc::clone(&count)));
+        let state = Arc::new(Count::default());
+        let clients = (0..clients).map(|_| client(Arc::clone(&state)));
         Self {
             clients: clients.collect(),
-            count,
+            count: state,
         }
     }
 
-    /// Requests that were answered so far.
+    /// Returns the number of successful responses so far.
     pub(crate) fn answered(&self) -> u64 {
         self.count.answered.load(Ordering::Relaxed)
     }
 
-    /// Waits until `more` requests than now were answered.
+    /// Waits for `more` further successful responses.
     pub(crate) async fn flows(&self, more: u64) {
         let goal = self.answered() + more;
         crate::sandbox::until("enough requests succeed", async || self.answered() >= goal).await;
     }
 
-    /// Stops the clients; what failed.
+    /// Stops the clients and returns their failures.
     pub(crate) async fn end(self) -> Vec<String> {
         self.count.is_over.store(true, Ordering::Relaxed);
         self.clients.join_all().await.concat()
     }
 }
 
-/// Asks on one connection until the server says that it closes it.
-async fn keep_asking(to: SocketAddr, count: &Count) -> io::Result<()> {
-    let mut stream = TcpStream::connect(to).await?;
-    while !count.is_over.load(Ordering::Relaxed) {
+/// Sends requests on one connection until the server announces that it closes it.
+async fn keep_asking(address: SocketAddr, state: &Count) -> io::Result<()> {
+    let mut stream = TcpStream::connect(address).await?;
+    while !state.is_over.load(Ordering::Relaxed) {
         stream
             .write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             .await?;
         let mut bytes = Vec::new();
-        // The application's answers have a body of one byte.
+        // The test server's responses have a one-byte body.
         while !bytes.iter().rev().skip(1).copied().take(4).eq(*b"\n\r\n\r") {
             if stream.read_buf(&mut bytes).await? == 0 {
                 break;
@@ -220,7 +220,7 @@ async fn keep_asking(to: SocketAddr, count: &Count) -> io::Result<()> {
         if !head.starts_with("http/1.1 200") {
             return Err(io::Error::other(format!("unexpected response: {head:?}")));
         }
-        count.answered.fetch_add(1, Ordering::Relaxed);
+        state.answered.fetch_add(1, Ordering::Relaxed);
         if head.contains("connection: close") {
             return Ok(());
         }

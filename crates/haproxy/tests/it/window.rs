@@ -1,5 +1,4 @@
-//! Whether the window stops first packets, in both families and with each firewall: those that come in it wait or are sent
-//! again, and all get through.
+//! The handover window holds or drops IPv4 and IPv6 SYNs with each firewall, and every connection eventually succeeds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,14 +13,14 @@ use tokio::task::JoinSet;
 use crate::firewall::{has, rules};
 use crate::sandbox::{Home, apply, rendered, revision, sandboxed_as_root, until_alone};
 
-/// How long the window is open, about: well over what a connection takes, and well below the second after which a first
-/// packet is sent again.
+/// The approximate time that the window is open: well above the time to connect, and well below the SYN retransmission
+/// timeout of 1 s.
 const SETTLE: Duration = Duration::from_millis(400);
 
-/// What begins in the window takes longer than this, all else does not.
+/// Only connections that start during the window take longer than this.
 const DELAYED: Duration = Duration::from_millis(100);
 
-/// What is sent again takes longer than this.
+/// Connections whose SYN was retransmitted take longer than this.
 const SENT_AGAIN: Duration = Duration::from_millis(950);
 
 fn spec(seconds: u16) -> String {
@@ -31,22 +30,23 @@ fn spec(seconds: u16) -> String {
     )
 }
 
-/// Connects to `to` every few milliseconds until it is over; how long each attempt took.
-async fn connecting(to: SocketAddr, is_over: Arc<AtomicBool>) -> Vec<Duration> {
+/// Connects to `address` every few milliseconds until stopped, and returns the duration of each attempt.
+async fn connecting(address: SocketAddr, is_stopped: Arc<AtomicBool>) -> Vec<Duration> {
     let mut attempts = JoinSet::new();
-    let mut pace = tokio::time::interval(Duration::from_millis(10));
-    while !is_over.load(Ordering::Relaxed) {
-        pace.tick().await;
+    let mut interval = tokio::time::interval(Duration::from_millis(10));
+    while !is_stopped.load(Ordering::Relaxed) {
+        interval.tick().await;
         attempts.spawn(async move {
-            let begun = Instant::now();
-            TcpStream::connect(to).await.unwrap();
-            begun.elapsed()
+            let start = Instant::now();
+            TcpStream::connect(address).await.unwrap();
+            start.elapsed()
         });
     }
     attempts.join_all().await
 }
 
-/// Reloads while clients of both families connect. None where this kernel cannot do it.
+/// Reloads while IPv4 and IPv6 clients connect, and returns their connect times. Returns `None` if the kernel lacks
+/// support.
 async fn took(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<Duration>; 2]> {
     let home = Home::new();
     let mut settings = home.settings();
@@ -55,29 +55,29 @@ async fn took(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<D
     settings.settle = SETTLE;
     let mut proxy = Proxy::open(settings).await.unwrap();
     apply(&mut proxy, &spec(100), 1).await;
-    let is_over = Arc::new(AtomicBool::new(false));
-    let clients = ["127.0.0.1:8080", "[::1]:8080"].map(|to| {
-        let to: SocketAddr = to.parse().unwrap();
-        tokio::spawn(connecting(to, Arc::clone(&is_over)))
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let clients = ["127.0.0.1:8080", "[::1]:8080"].map(|address| {
+        let address: SocketAddr = address.parse().unwrap();
+        tokio::spawn(connecting(address, Arc::clone(&is_stopped)))
     });
-    let wanted = rendered(&proxy, &spec(101));
-    let applied = proxy.apply(&wanted, revision(2)).await;
-    is_over.store(true, Ordering::Relaxed);
-    let [four, six] = clients;
-    let took = [four.await.unwrap(), six.await.unwrap()];
+    let desired = rendered(&proxy, &spec(101));
+    let applied = proxy.apply(&desired, revision(2)).await;
+    is_stopped.store(true, Ordering::Relaxed);
+    let [ipv4, ipv6] = clients;
+    let durations = [ipv4.await.unwrap(), ipv6.await.unwrap()];
     assert_eq!(rules(), "", "the rules are removed after the reload");
     until_alone(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     match applied {
         Ok(applied) => {
-            let words = applied.handover.unwrap();
-            assert!(!words.contains("; but "), "{words}");
-            Some(took)
+            let message = applied.handover.unwrap();
+            assert!(!message.contains("; but "), "{message}");
+            Some(durations)
         }
         Err(error @ ApplyError::Handover(HandoverError::Firewall(_))) => {
-            let words = with_causes(&error);
+            let message = with_causes(&error);
             assert!(firewall == FirewallChoice::Nft && choice == HandoverChoice::HoldSyn);
-            eprintln!("skipped: this kernel's nft has no queues: {words}");
+            eprintln!("skipped: this kernel's nft has no queues: {message}");
             None
         }
         Err(error) => panic!("{error}"),
@@ -91,11 +91,11 @@ async fn waits(firewall: FirewallChoice, programs: &[&str]) {
     let Some(families) = took(HandoverChoice::HoldSyn, firewall).await else {
         return;
     };
-    for took in families {
-        let held = took
+    for durations in families {
+        let held = durations
             .iter()
-            .filter(|took| (DELAYED..SENT_AGAIN).contains(*took));
-        assert!(held.count() > 5, "too few SYNs were held: {took:?}");
+            .filter(|duration| (DELAYED..SENT_AGAIN).contains(*duration));
+        assert!(held.count() > 5, "too few SYNs were held: {durations:?}");
     }
 }
 
@@ -103,9 +103,9 @@ async fn comes_again(firewall: FirewallChoice, programs: &[&str]) {
     if !has(programs) {
         return;
     }
-    for took in took(HandoverChoice::DropSyn, firewall).await.unwrap() {
-        let again = took.iter().filter(|took| **took >= SENT_AGAIN);
-        assert!(again.count() > 5, "too few SYNs were dropped: {took:?}");
+    for durations in took(HandoverChoice::DropSyn, firewall).await.unwrap() {
+        let retransmitted = durations.iter().filter(|duration| **duration >= SENT_AGAIN);
+        assert!(retransmitted.count() > 5, "too few SYNs were dropped: {durations:?}");
     }
 }
 
@@ -114,36 +114,36 @@ const OVER_NFT: [&str; 2] = ["iptables-nft", "ip6tables-nft"];
 
 #[test]
 #[ignore = "needs root"]
-fn both_families_wait_with_iptables_legacy() {
+fn syns_are_held_with_iptables_legacy() {
     sandboxed_as_root(async || waits(FirewallChoice::IptablesLegacy, &LEGACY).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn both_families_wait_with_iptables_nft() {
+fn syns_are_held_with_iptables_nft() {
     sandboxed_as_root(async || waits(FirewallChoice::IptablesNft, &OVER_NFT).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn both_families_wait_with_nft() {
+fn syns_are_held_with_nft() {
     sandboxed_as_root(async || waits(FirewallChoice::Nft, &["nft"]).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn both_families_come_again_with_iptables_legacy() {
+fn syns_are_retransmitted_with_iptables_legacy() {
     sandboxed_as_root(async || comes_again(FirewallChoice::IptablesLegacy, &LEGACY).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn both_families_come_again_with_iptables_nft() {
+fn syns_are_retransmitted_with_iptables_nft() {
     sandboxed_as_root(async || comes_again(FirewallChoice::IptablesNft, &OVER_NFT).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn both_families_come_again_with_nft() {
+fn syns_are_retransmitted_with_nft() {
     sandboxed_as_root(async || comes_again(FirewallChoice::Nft, &["nft"]).await);
 }
