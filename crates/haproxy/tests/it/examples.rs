@@ -274,7 +274,7 @@ fn every_example_is_applied_and_answers() {
                 let asked = asked.replace("@CERTS@", &certs);
                 let mut answer = String::new();
                 // Until its servers are there and checks have found them, a site is down.
-                until(&format!("{name}: {asked} is answered"), async || {
+                until(&format!("{name}: {asked} gets a response"), async || {
                     answer = ask(&asked);
                     !answer.starts_with("503")
                 })
@@ -291,7 +291,7 @@ fn every_example_is_applied_and_answers() {
                 _ => &[],
             };
             for (from, port, expected) in spoken {
-                until(&format!("{name}: port {port} answers"), async || {
+                until(&format!("{name}: port {port} responds"), async || {
                     let told = told(from, *port, b"select").await;
                     told.is_some_and(|told| told.contains(expected))
                 })

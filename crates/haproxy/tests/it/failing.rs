@@ -48,7 +48,7 @@ fn a_port_that_another_program_has_costs_nothing_else() {
         let words = proxy.inspector().left_out().join("\n");
         let holder = format!("(process {})", std::process::id());
         assert!(words.contains("8081") && words.contains(&holder), "{words}");
-        assert!(home.config().contains(":8081"), "the file is the whole");
+        assert!(home.config().contains(":8081"), "the file has the full configuration");
         let same = proxy.apply(&wanted, revision(2)).await.unwrap();
         assert_eq!(same.change, Change::Nothing, "{same:?}");
         traffic.flows(50).await;
@@ -168,7 +168,7 @@ fn a_crashed_haproxy_is_seen_and_started_again() {
         let home = Home::new();
         let (mut proxy, a, first) = serving(home.settings()).await;
         kill(first.pid, Signal::KILL);
-        until("it is dead", async || !is_running(first.pid)).await;
+        until("HAProxy exits", async || !is_running(first.pid)).await;
         let seen = proxy.observe().await;
         assert_eq!((seen.health, seen.pid), (DataPlaneHealth::Down, None));
         assert_eq!(proxy.applied_revision(), None);
@@ -187,12 +187,12 @@ fn a_hung_haproxy_is_down() {
         assert_eq!(
             proxy.observe().await.health,
             DataPlaneHealth::Down,
-            "nobody can ask it"
+            "the runtime socket is unreachable"
         );
         let mended = apply(&mut proxy, &spec(a, ""), 2).await;
         assert_eq!(mended.change, Change::Reload);
         assert!(!mended.handover.unwrap().starts_with("pass-fds"));
-        until("the old process ends", async || !is_running(first.pid)).await;
+        until("the old process exits", async || !is_running(first.pid)).await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
     });
 }

@@ -78,7 +78,7 @@ fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
 /// What HAProxy has of the server, what its checks found, and what a client is answered through it.
 async fn seen(socket: &RuntimeSocket, name: &str, is_checked: bool) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
-    until("its checks have told", async || {
+    until("the health checks settle", async || {
         let stats = socket.stat().await.unwrap();
         let stat = stats.server("app", name).unwrap();
         let word = stat.field("check_status").unwrap_or_default().to_owned();

@@ -163,7 +163,7 @@ async fn asked_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
     loop {
         let mut part = vec![0; 4096];
         let length = stream.read(&mut part).await.unwrap();
-        assert!(length > 0, "it was closed: {answer:?}");
+        assert!(length > 0, "the connection was closed: {answer:?}");
         answer.push_str(std::str::from_utf8(&part[..length]).unwrap());
         let whole = answer.split_once("\r\n\r\n").filter(|(head, body)| {
             let length = format!("content-length: {}", body.len());
@@ -240,7 +240,7 @@ fn a_changed_file_costs_no_request_and_maps_and_lists_no_reload() {
             assert!(plan.reason.contains(name), "{plan:?}");
             let applied = apply(&mut proxy, &wanted, index as u64 + 9).await;
             assert_eq!(applied.change, Change::Reload);
-            until("the new process answers", async || {
+            until("the new process responds", async || {
                 who(web(), "x", path).await == expected
             })
             .await;

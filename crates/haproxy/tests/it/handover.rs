@@ -63,7 +63,7 @@ async fn reload_under_traffic(settings: Settings, global: &str) -> String {
     four.flows(60).await;
     assert_eq!(four.end().await, Vec::<String>::new());
     assert_eq!(six.end().await, Vec::<String>::new());
-    assert_eq!(rules(), "", "removed when it was done");
+    assert_eq!(rules(), "", "the rules are removed after the reload");
     assert!(!dir.join("drop-syn").exists());
     until_alone(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
@@ -178,7 +178,7 @@ fn where_ports_cannot_be_shared_a_failed_start_brings_the_last_one_back() {
         assert_ne!(again, first.pid);
         drop(proxy);
         let mut proxy = home.open().await;
-        assert_eq!(proxy.observe().await.pid, Some(again), "it was noted");
+        assert_eq!(proxy.observe().await.pid, Some(again), "the restored process was recorded");
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -268,7 +268,7 @@ fn a_lock_that_another_program_holds_costs_nothing() {
         let is_transient = matches!(error, ApplyError::Handover(_)) && !error.is_permanent();
         assert!(is_transient, "{error}");
         assert_eq!(traffic.end().await, Vec::<String>::new());
-        assert!(home.path().join("drop-syn").exists(), "to be looked after");
+        assert!(home.path().join("drop-syn").exists(), "the marker stays until the rules are cleaned up");
         holder.kill().unwrap();
         holder.wait().unwrap();
         until("the lock is free", async || !is_held().await).await;
@@ -303,7 +303,7 @@ fn without_the_capability_it_is_said_and_nothing_is_touched() {
 
 /// The agent of [`without_the_capability_it_is_said_and_nothing_is_touched`]; nothing by itself.
 #[test]
-#[ignore = "it is a part of another test, which runs it"]
+#[ignore = "helper process of another test"]
 fn powerless() {
     let Some(dir) = std::env::var_os(POWERLESS) else {
         return;

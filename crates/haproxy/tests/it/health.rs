@@ -73,11 +73,11 @@ fn a_check_that_is_loaded_is_turned_off_and_on_in_the_running_process() {
 
         let other = ", health_check: {type: tcp, interval: 20ms}";
         let applied = apply(&mut proxy, &spec(up, 10, other), 6).await;
-        assert_eq!(applied.change, Change::Reload, "it is another check");
+        assert_eq!(applied.change, Change::Reload, "the check has a different type");
         let applied = apply(&mut proxy, &spec(up, 11, ""), 7).await;
         assert_eq!(applied.change, Change::Reload);
         let applied = apply(&mut proxy, &spec(up, 11, CHECK), 8).await;
-        assert_eq!(applied.change, Change::Reload, "the process has none");
+        assert_eq!(applied.change, Change::Reload, "the process has no check loaded");
         becomes(&socket(&home, 4), "down", "DOWN").await;
     });
 }
@@ -110,7 +110,7 @@ fn a_slow_start_goes_on_over_a_reload_and_a_server_that_moved_begins_afresh() {
             becomes(&before, server, "UP").await;
         }
         let up_at = Instant::now();
-        until("one has some of its share", async || {
+        until("server one reaches 30% of its weight", async || {
             share(&before, "one").await >= 30
         })
         .await;
@@ -119,15 +119,15 @@ fn a_slow_start_goes_on_over_a_reload_and_a_server_that_moved_begins_afresh() {
         let after = socket(&home, 2);
         let goes_on = share(&after, "one").await;
         assert!((30..100).contains(&goes_on), "{goes_on} %");
-        assert_eq!(share(&after, "two").await, 100, "it begins afresh");
+        assert_eq!(share(&after, "two").await, 100, "the moved server's state is reset");
         let same = apply(&mut proxy, &spec(11, other), 2).await;
-        assert_eq!(same.change, Change::Nothing, "it is no drift");
+        assert_eq!(same.change, Change::Nothing, "slow start is not drift");
         let applied = apply(&mut proxy, &spec(12, other), 3).await;
         assert_eq!(applied.change, Change::Reload);
         let last = socket(&home, 3);
         let again = share(&last, "one").await;
         assert!((goes_on..100).contains(&again), "{again} %");
-        until("one has all of its share", async || {
+        until("server one reaches its full weight", async || {
             proxy.observe().await;
             share(&last, "one").await == 100
         })
@@ -175,7 +175,7 @@ fn a_server_with_tls_is_checked_by_tls_also_where_it_came_without_a_reload() {
         let socket = socket(&home, 1);
         for name in ["one", "two"] {
             let mut word = None;
-            until("it was checked", async || {
+            until("the server is checked", async || {
                 word = checked(&socket, name).await;
                 word.is_some()
             })

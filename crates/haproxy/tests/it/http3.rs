@@ -19,7 +19,7 @@ fn speaks_http3() -> bool {
     let is_new = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
     let speaks = is_new && told.contains("+QUIC");
     if !speaks {
-        eprintln!("left out: HAProxy {version} is no client of HTTP/3");
+        eprintln!("skipped: HAProxy {version} has no HTTP/3 client");
     }
     speaks
 }

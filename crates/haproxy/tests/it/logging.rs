@@ -16,14 +16,14 @@ use crate::web::{application, who};
 async fn hear(logged: &mut mpsc::Receiver<Logged>, line: &str) -> String {
     let heard = async {
         loop {
-            let logged = logged.recv().await.expect("HAProxy is followed");
+            let logged = logged.recv().await.expect("the log follower is running");
             if logged.line == line {
                 return logged.at;
             }
         }
     };
     let heard = tokio::time::timeout(Duration::from_secs(20), heard).await;
-    heard.unwrap_or_else(|_| panic!("{line} was not heard"))
+    heard.unwrap_or_else(|_| panic!("{line} was not logged"))
 }
 
 #[test]

@@ -49,14 +49,14 @@ fn the_least_that_is_needed_is_done() {
         assert_eq!(moved.plan.steps.len(), 2);
         assert_eq!(who(web(), "x", "/").await, "b");
         let line = format!("server one 127.0.0.1:{} weight 50", b.port());
-        assert!(home.config().contains(&line), "the file is what runs");
+        assert!(home.config().contains(&line), "the file matches the running process");
 
         let timeouts = ", timeouts: {client: 77s}";
         let grown = apply(&mut proxy, &spec(timeouts, &[("one", a, 50)]), 4).await;
         assert_eq!(grown.change, Change::Reload);
         assert_ne!(grown.pid, first.pid);
         assert!(grown.handover.unwrap().starts_with("pass-fds"));
-        until("the old process ends", async || !is_running(first.pid)).await;
+        until("the old process exits", async || !is_running(first.pid)).await;
         let seen = proxy.observe().await;
         assert_eq!(
             (seen.health, seen.pid, seen.old_processes),

@@ -59,7 +59,7 @@ fn applications_are_told_who_asks_and_only_trusted_proxies_are_believed() {
         assert_eq!(
             seen(WEB),
             "6.6.6.6, 192.0.2.9, 10.1.1.1 https  |for=6.6.6.6|",
-            "nobody asked for a change"
+            "headers are unchanged without `forwarded`"
         );
         apply(&mut proxy, &spec("forwarded: {}"), 2).await;
         assert_eq!(seen(WEB), "127.0.0.1 http shop.example 8080||");
@@ -280,7 +280,7 @@ fn redirects_lead_where_they_say_and_nowhere_else() {
             ("x.example", "/.well-known/acme-challenge/t", "http", "200"),
             ("plain.example", "/a", "http", "200"),
         ] {
-            assert_eq!(led(host, path, scheme), place, "{host}{path} by {scheme}");
+            assert_eq!(led(host, path, scheme), place, "{host}{path} over {scheme}");
         }
     });
 }
@@ -319,7 +319,7 @@ fn each_request_is_a_line_of_json() {
         let clf = format!("log: {{target: '{target}', format: clf}}");
         apply(&mut proxy, &spec(&clf), 2).await;
         curl(&[WEB]);
-        until("it is logged as web servers do", async || {
+        until("the request is logged in CLF", async || {
             let length = logs.recv(&mut bytes).await.unwrap();
             String::from_utf8_lossy(&bytes[..length]).contains("\"GET / HTTP/1.1\" 200")
         })

@@ -68,7 +68,7 @@ fn the_first_route_that_matches_decides() {
         assert_eq!(
             who(v6, "x", "/").await,
             "rest",
-            "a wildcard is both families"
+            "a wildcard bind accepts IPv4 and IPv6"
         );
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
     });
@@ -100,7 +100,7 @@ fn redirects_go_where_they_say() {
         assert_eq!(
             who(web(), "x", "/plain").await,
             "rest",
-            "it is plain already"
+            "the request already uses HTTP"
         );
     });
 }
@@ -151,18 +151,18 @@ fn tls_is_spoken_with_the_nodes_certificate() {
         );
         apply(&mut proxy, &spec, 1).await;
         let socket = socket(&home, 1);
-        until("its check is answered with TLS", async || {
+        until("the health check succeeds over TLS", async || {
             let stats = socket.stat().await.unwrap();
             let check = stats.server("tls", "i").unwrap().field("check_status");
             check.is_some_and(|check| check.ends_with("L7OK"))
         })
         .await;
         assert_eq!(who(web(), "x", "/").await, "app");
-        assert_eq!(who(web(), "x", "/plain").await, "302", "it came with TLS");
+        assert_eq!(who(web(), "x", "/plain").await, "302", "the request arrived over TLS");
         assert_eq!(
             who("127.0.0.1:8081".parse().unwrap(), "x", "/").await,
             "503",
-            "another's certificate"
+            "the certificate does not match server_name"
         );
         let shown = Command::new("openssl")
             .args(["s_client", "-connect", "127.0.0.1:8443", "-alpn", "h2"])

@@ -184,7 +184,7 @@ async fn a_master_serves(start: &str) {
     let is_typed = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
     assert!(is_typed && words.contains("failed reloads"), "{words}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
-    until("it serves", async || who(web(), "x", "/").await == "a").await;
+    until("HAProxy serves again", async || who(web(), "x", "/").await == "a").await;
 
     // A service that says yes and does nothing is found out.
     std::fs::write(dir.join("broken"), "").unwrap();
@@ -199,7 +199,7 @@ async fn a_master_serves(start: &str) {
         Change::Reload
     );
     proxy.stop(Duration::from_secs(1)).await;
-    assert_eq!(who(web(), "x", "/").await, "a", "the service's to stop");
+    assert_eq!(who(web(), "x", "/").await, "a", "the agent does not stop a service's HAProxy");
 }
 
 /// A script that starts and reloads as plainly as can be (`-sf`).

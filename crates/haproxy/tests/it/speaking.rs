@@ -230,7 +230,7 @@ backends:
         assert_eq!(curl(&[&forged[..], &[tls]].concat()).body, "127.0.0.1 ");
         let known = curl(&[&forged[..], &["--cert", &ada, tls]].concat());
         assert_eq!(known.body, "127.0.0.1 CN=rcgen self signed cert");
-        assert!(fails(&["--cert", &eve]), "nobody vouches for it");
+        assert!(fails(&["--cert", &eve]), "the client certificate is untrusted");
         apply(&mut proxy, &spec("required"), 2).await;
         assert!(fails(&[]));
         assert_eq!(curl(&["--cert", &ada, tls]).status, 200);

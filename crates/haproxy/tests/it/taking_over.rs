@@ -124,7 +124,7 @@ fn a_service_that_is_taken_over_keeps_its_servers_out_of_service() {
                 let mut save = Command::new("sh");
                 save.current_dir(home.path()).args(["-c", saved]);
                 assert!(save.status().unwrap().success());
-                until("it is dead", async || theirs.info().await.is_err()).await;
+                until("the service's HAProxy exits", async || theirs.info().await.is_err()).await;
             }
             let mut proxy = Proxy::open(settings).await.unwrap();
             bring(&mut proxy, 100, 1).await;
@@ -139,7 +139,7 @@ fn a_service_that_is_taken_over_keeps_its_servers_out_of_service() {
             assert_eq!(bring(&mut proxy, 100, 1).await, Change::Nothing);
             let pid = proxy.observe().await.pid.unwrap();
             kill(pid, Signal::KILL);
-            until("it is dead", async || !is_running(pid)).await;
+            until("HAProxy exits", async || !is_running(pid)).await;
         }
     });
 }

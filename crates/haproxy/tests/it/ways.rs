@@ -17,7 +17,7 @@ fn hafleet() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let beside = || own.ancestors().nth(2).unwrap().join("hafleet");
     let program = named.unwrap_or_else(beside);
-    assert!(program.is_file(), "{program:?}: build hafleet, too");
+    assert!(program.is_file(), "{program:?} is missing: build hafleet first");
     program
 }
 
