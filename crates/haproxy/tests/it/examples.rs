@@ -1,5 +1,5 @@
-//! The specs that `hafleet spec examples` prints, each applied and asked. Their servers are frontends of another HAProxy, and for
-//! what is not HTTP a few lines here.
+//! Applies each spec that `hafleet spec examples` prints and sends requests through it. A second HAProxy provides the
+//! HTTP servers, and small echo servers provide the others.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,7 +15,7 @@ use crate::sandbox::{Home, apply, sandboxed, until};
 use crate::ways::{Asked, ways};
 use crate::web::curl;
 
-/// Networks that the examples speak of: their addresses are this machine's here.
+/// The networks that the examples use. The test routes them to the loopback interface.
 const NETWORKS: [&str; 4] = [
     "10.0.0.0/8",
     "192.0.2.0/24",
@@ -23,7 +23,7 @@ const NETWORKS: [&str; 4] = [
     "203.0.113.0/24",
 ];
 
-/// The servers of a spec, which say who they are and what they are told.
+/// An HAProxy that plays a spec's HTTP servers. Each responds with its name and details of the request.
 struct Servers(Child);
 
 impl Drop for Servers {
@@ -72,30 +72,30 @@ impl Servers {
     }
 }
 
-/// Starts the servers of `spec` that do not speak HTTP, and are not there yet.
+/// Starts the TCP servers of `spec` that are not running yet.
 fn speak(spec: &Spec) {
     let backends = spec.backends.iter();
     for backend in backends.filter(|backend| backend.mode == Mode::Tcp) {
-        let (greeting, answer): (&[u8], &[u8]) = match backend.name.as_str() {
+        let (greeting, reply_prefix): (&[u8], &[u8]) = match backend.name.as_str() {
             "postfix" => (b"220 mx\r\n", b"250 "),
             "dovecot" => (b"", b""),
             _ => (b"", b"R\0\0\0\x08\0\0\0\0"),
         };
         for server in &backend.servers {
             let address = format!("{}:{}", server.address, server.port);
-            listen(address.parse().unwrap(), greeting, answer);
+            listen(address.parse().unwrap(), greeting, reply_prefix);
         }
     }
 }
 
-/// Starts a server at `address`, unless there is one, which says `greeting`, and then what it is told behind `answer`.
-fn listen(address: SocketAddr, greeting: &'static [u8], answer: &'static [u8]) {
+/// Starts a server at `address`, unless one exists. It sends `greeting` and then echoes each read after `reply_prefix`.
+fn listen(address: SocketAddr, greeting: &'static [u8], reply_prefix: &'static [u8]) {
     static TAKEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
     if !TAKEN.lock().unwrap().insert(address) {
         return;
     }
     let socket = TcpSocket::new_v4().unwrap();
-    // HAProxy listens on the same port of all addresses.
+    // HAProxy binds the same port on the wildcard address.
     socket.set_reuseport(true).unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind(address).unwrap();
@@ -104,52 +104,52 @@ fn listen(address: SocketAddr, greeting: &'static [u8], answer: &'static [u8]) {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
                 stream.write_all(greeting).await?;
-                let mut heard = vec![0; 1024];
+                let mut buffer = vec![0; 1024];
                 loop {
-                    let length = stream.read(&mut heard).await?;
+                    let length = stream.read(&mut buffer).await?;
                     if length == 0 {
                         return std::io::Result::Ok(());
                     }
-                    stream.write_all(answer).await?;
-                    stream.write_all(&heard[..length]).await?;
+                    stream.write_all(reply_prefix).await?;
+                    stream.write_all(&buffer[..length]).await?;
                 }
             });
         }
     });
 }
 
-/// What a client at `from` is told on port `port` when it has said `words`.
-async fn told(from: &str, port: u16, words: &[u8]) -> Option<String> {
+/// Sends `payload` from the address `from` to `port`, and returns everything received up to its echo.
+async fn told(from: &str, port: u16, payload: &[u8]) -> Option<String> {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(format!("{from}:0").parse().unwrap()).unwrap();
-    let web: SocketAddr = format!("127.0.0.1:{port}").parse().unwrap();
-    let mut stream: TcpStream = socket.connect(web).await.ok()?;
-    stream.write_all(words).await.ok()?;
-    let mut heard = Vec::new();
-    while !heard.ends_with(words) {
-        if stream.read_buf(&mut heard).await.ok()? == 0 {
+    let address: SocketAddr = format!("127.0.0.1:{port}").parse().unwrap();
+    let mut stream: TcpStream = socket.connect(address).await.ok()?;
+    stream.write_all(payload).await.ok()?;
+    let mut received = Vec::new();
+    while !received.ends_with(payload) {
+        if stream.read_buf(&mut received).await.ok()? == 0 {
             return None;
         }
     }
-    Some(String::from_utf8_lossy(&heard).into_owned())
+    Some(String::from_utf8_lossy(&received).into_owned())
 }
 
-/// What `curl` is told: the status, where it is sent, and the body.
+/// Runs `curl` and returns the status, the redirect location and the body.
 fn ask(arguments: &str) -> String {
     let mut arguments: Vec<_> = arguments.split(' ').collect();
-    // Names are this machine's.
-    let any = ["--connect-to", "::127.0.0.1:"];
-    arguments.splice(0..0, any);
-    let answer = curl(&arguments);
-    let place = answer.headers.get("location").map_or("", String::as_str);
-    format!("{} {place}{}", answer.status, answer.body)
+    // Resolve all hostnames to this machine.
+    let connect_to = ["--connect-to", "::127.0.0.1:"];
+    arguments.splice(0..0, connect_to);
+    let response = curl(&arguments);
+    let location = response.headers.get("location").map_or("", String::as_str);
+    format!("{} {location}{}", response.status, response.body)
 }
 
 const CDN: &str = "--interface 198.51.100.7 -H X-Forwarded-For:";
 
-/// What is asked of each example, and a part of what is answered.
+/// Returns the `curl` arguments for the example `name`, each with a fragment of the expected response.
 fn questions(name: &str) -> Vec<(String, &'static str)> {
-    let plain: &[(&str, &str)] = match name {
+    let cases: &[(&str, &str)] = match name {
         "website" => &[
             ("http://www.example.com/a", "301 https://www.example.com/a"),
             (
@@ -227,21 +227,21 @@ fn questions(name: &str) -> Vec<(String, &'static str)> {
         ],
         _ => &[],
     };
-    let plain = plain
+    let cases = cases
         .iter()
-        .map(|(asked, told)| ((*asked).to_owned(), *told));
-    let mut all: Vec<_> = plain.collect();
+        .map(|(arguments, expected)| ((*arguments).to_owned(), *expected));
+    let mut requests: Vec<_> = cases.collect();
     if name == "shop" {
-        let of_customer = |path: &str| format!("{CDN}203.0.113.9 https://shop.example.com{path}");
-        all.extend((0..5).map(|_| (of_customer("/login"), "200 shop")));
-        all.push((of_customer("/login"), "429"));
-        all.push((of_customer("/"), "/ 203.0.113.9 https"));
+        let via_cdn = |path: &str| format!("{CDN}203.0.113.9 https://shop.example.com{path}");
+        requests.extend((0..5).map(|_| (via_cdn("/login"), "200 shop")));
+        requests.push((via_cdn("/login"), "429"));
+        requests.push((via_cdn("/"), "/ 203.0.113.9 https"));
     }
-    all
+    requests
 }
 
 #[test]
-fn every_example_is_applied_and_answers() {
+fn every_example_applies_and_serves_requests() {
     sandboxed(async || {
         for network in NETWORKS {
             let route = ["route", "add", "local", network, "dev", "lo"];
@@ -251,38 +251,38 @@ fn every_example_is_applied_and_answers() {
         let (home, mut proxy) = Home::opened().await;
         for (example, sequence) in EXAMPLES.into_iter().zip(1..) {
             let name = example.name;
-            let loaded = load(example.spec).unwrap_or_else(|fault| panic!("{name}: {fault}"));
+            let loaded = load(example.spec).unwrap_or_else(|error| panic!("{name}: {error}"));
             examine(&loaded, Standing::MayApply, None).unwrap();
             let spec = loaded.spec;
             let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
             let tls = binds.filter_map(|bind| bind.tls.as_ref());
-            let named = tls.flat_map(|tls| tls.certificates.iter().chain(&tls.client_ca));
-            for file in named {
+            let certificate_files = tls.flat_map(|tls| tls.certificates.iter().chain(&tls.client_ca));
+            for file in certificate_files {
                 home.certify(file, file.trim_end_matches(".pem"));
             }
             home.certify("any.pem", "any");
             let _servers = Servers::start(&home, &spec);
-            // They are there at the first check, unless they listen on the same port.
+            // Start the servers before the first health check, unless they share a port with HAProxy.
             if name != "postgres" {
                 speak(&spec);
             }
             apply(&mut proxy, example.spec, sequence).await;
             speak(&spec);
             let certs = home.path().join("certs").display().to_string();
-            let mut all = Vec::new();
-            for (asked, expected) in questions(name) {
-                let asked = asked.replace("@CERTS@", &certs);
-                let mut answer = String::new();
-                // Until its servers are there and checks have found them, a site is down.
-                until(&format!("{name}: {asked} gets a response"), async || {
-                    answer = ask(&asked);
-                    !answer.starts_with("503")
+            let mut observed = Vec::new();
+            for (arguments, expected) in questions(name) {
+                let arguments = arguments.replace("@CERTS@", &certs);
+                let mut response = String::new();
+                // A site returns 503 until its servers are up and have passed their checks.
+                until(&format!("{name}: {arguments} gets a response"), async || {
+                    response = ask(&arguments);
+                    !response.starts_with("503")
                 })
                 .await;
-                assert!(answer.contains(expected), "{name}: {asked}: {answer}");
-                all.push(Asked::of_curl(&asked, answer));
+                assert!(response.contains(expected), "{name}: {arguments}: {response}");
+                observed.push(Asked::of_curl(&arguments, response));
             }
-            let spoken: &[(&str, u16, &str)] = match name {
+            let tcp_cases: &[(&str, u16, &str)] = match name {
                 "postgres" => &[("10.1.1.1", 5432, "select"), ("10.1.1.1", 5433, "select")],
                 "mail" => &[
                     ("203.0.113.5", 25, "PROXY TCP4 203.0.113.5 127.0.0.1"),
@@ -290,26 +290,26 @@ fn every_example_is_applied_and_answers() {
                 ],
                 _ => &[],
             };
-            for (from, port, expected) in spoken {
+            for (from, port, expected) in tcp_cases {
                 until(&format!("{name}: port {port} responds"), async || {
-                    let told = told(from, *port, b"select").await;
-                    told.is_some_and(|told| told.contains(expected))
+                    let received = told(from, *port, b"select").await;
+                    received.is_some_and(|received| received.contains(expected))
                 })
                 .await;
             }
             if name == "postgres" {
                 assert_eq!(told("203.0.113.5", 5432, b"select").await, None);
-                all.push(Asked::of_tcp("203.0.113.5", 5432, None));
+                observed.push(Asked::of_tcp("203.0.113.5", 5432, None));
             }
-            all.extend(spoken.iter().map(|(from, port, _)| {
-                let mut backends = spec.frontends.iter();
-                let frontend = backends.find(|frontend| frontend.binds[0].port == *port);
+            observed.extend(tcp_cases.iter().map(|(from, port, _)| {
+                let mut frontends = spec.frontends.iter();
+                let frontend = frontends.find(|frontend| frontend.binds[0].port == *port);
                 Asked::of_tcp(from, *port, frontend.unwrap().default_backend.clone())
             }));
-            // The same without servers.
-            let tests: Vec<_> = all.iter().map(|asked| asked.test.clone()).collect();
-            for (asked, way) in all.iter().zip(ways(&home, example.spec, &tests).await) {
-                asked.expect(&spec, &way);
+            // A dry run must predict the same results.
+            let tests: Vec<_> = observed.iter().map(|request| request.test.clone()).collect();
+            for (request, trace) in observed.iter().zip(ways(&home, example.spec, &tests).await) {
+                request.expect(&spec, &trace);
             }
         }
     });

@@ -1,4 +1,4 @@
-//! Reloads that fail: whoever served goes on serving, and says so.
+//! Failed reloads are reported, and the previous process keeps serving (I10).
 
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn spec(app: SocketAddr, binds: &str) -> String {
     )
 }
 
-/// An HAProxy that serves an application; where that is, and what was applied first.
+/// Starts an HAProxy with one server. Returns the proxy, the server's address and the result of the first apply.
 async fn serving(settings: Settings) -> (Proxy, SocketAddr, Applied) {
     let mut proxy = Proxy::open(settings).await.unwrap();
     let a = application("a").await;
@@ -34,35 +34,35 @@ async fn serving(settings: Settings) -> (Proxy, SocketAddr, Applied) {
 }
 
 #[test]
-fn a_port_that_another_program_has_costs_nothing_else() {
+fn port_conflict_omits_only_that_bind() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, a, _) = serving(home.settings()).await;
-        let taken = TcpListener::bind("0.0.0.0:8081").unwrap();
+        let port_holder = TcpListener::bind("0.0.0.0:8081").unwrap();
         let traffic = Traffic::begin(web(), 4);
         traffic.flows(50).await;
 
-        let wanted = rendered(&proxy, &spec(a, ", {port: 8081, address: node}"));
-        let applied = proxy.apply(&wanted, revision(2)).await.unwrap();
+        let desired = rendered(&proxy, &spec(a, ", {port: 8081, address: node}"));
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(applied.change, Change::Reload);
-        let words = proxy.inspector().left_out().join("\n");
+        let omitted = proxy.inspector().left_out().join("\n");
         let holder = format!("(process {})", std::process::id());
-        assert!(words.contains("8081") && words.contains(&holder), "{words}");
+        assert!(omitted.contains("8081") && omitted.contains(&holder), "{omitted}");
         assert!(home.config().contains(":8081"), "the file has the full configuration");
-        let same = proxy.apply(&wanted, revision(2)).await.unwrap();
-        assert_eq!(same.change, Change::Nothing, "{same:?}");
+        let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(unchanged.change, Change::Nothing, "{unchanged:?}");
         traffic.flows(50).await;
         assert_eq!(traffic.end().await, Vec::<String>::new());
 
-        drop(taken);
-        let whole = proxy.apply(&wanted, revision(2)).await.unwrap();
-        assert_eq!(whole.change, Change::Reload);
+        drop(port_holder);
+        let completed = proxy.apply(&desired, revision(2)).await.unwrap();
+        assert_eq!(completed.change, Change::Reload);
         assert_eq!(proxy.inspector().left_out(), Vec::<String>::new());
     });
 }
 
 #[test]
-fn another_haproxy_that_would_share_the_port_is_no_prey() {
+fn port_of_foreign_haproxy_is_not_shared() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let a = application("a").await;
@@ -75,25 +75,25 @@ fn another_haproxy_that_would_share_the_port_is_no_prey() {
             .status();
         assert!(started.unwrap().success());
         let error = refusal(&mut proxy, &spec(a, "")).await;
-        let words = error.to_string();
+        let message = error.to_string();
         assert!(
-            words.contains("frontends[0].binds[0]: port 8080 is taken by haproxy (process"),
-            "{words}"
+            message.contains("frontends[0].binds[0]: port 8080 is taken by haproxy (process"),
+            "{message}"
         );
     });
 }
 
 #[test]
-fn a_bind_that_fails_is_told_in_haproxys_words() {
+fn failed_bind_reports_haproxy_message() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, a, first) = serving(home.settings()).await;
         let before = home.config();
         let error = refusal(&mut proxy, &spec(a, ", {port: 8085, address: 192.0.2.77}")).await;
-        let words = error.to_string();
+        let message = error.to_string();
         assert!(
-            words.contains("frontends[0].binds[1]") && words.contains("192.0.2.77:8085"),
-            "{words}"
+            message.contains("frontends[0].binds[1]") && message.contains("192.0.2.77:8085"),
+            "{message}"
         );
         assert_eq!(
             (home.config(), proxy.observe().await.pid),
@@ -103,7 +103,7 @@ fn a_bind_that_fails_is_told_in_haproxys_words() {
 }
 
 #[test]
-fn a_new_process_that_does_not_serve_is_ended_and_the_old_one_goes_on() {
+fn hung_new_process_is_killed_and_old_one_keeps_serving() {
     sandboxed(async || {
         let home = Home::new();
         let mut settings = home.settings();
@@ -112,7 +112,7 @@ fn a_new_process_that_does_not_serve_is_ended_and_the_old_one_goes_on() {
         let before = home.config();
         let traffic = Traffic::begin(web(), 4);
         traffic.flows(50).await;
-        // What keeps its only thread busy passes the check and the start.
+        // A Lua task that blocks the only thread passes both the check and the start.
         let script = home.path().join("busy.lua");
         let busy = "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40))";
         let lua = format!("core.register_task(function() {busy} end)");
@@ -123,7 +123,7 @@ fn a_new_process_that_does_not_serve_is_ended_and_the_old_one_goes_on() {
         assert!(matches!(error, ApplyError::Verify(_)), "{error}");
         assert_eq!(home.config(), before);
         traffic.flows(50).await;
-        // What it had accepted before it hung is lost: one of each client at most.
+        // Connections that the new process accepted before it hung are lost, at most one per client.
         let lost = traffic.end().await;
         assert!(lost.len() <= 4, "{lost:?}");
         until_alone(&mut proxy).await;
@@ -132,20 +132,20 @@ fn a_new_process_that_does_not_serve_is_ended_and_the_old_one_goes_on() {
 }
 
 #[test]
-fn an_apply_that_is_cut_short_is_mended_by_the_next() {
+fn cancelled_apply_is_repaired_by_the_next() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, a, _) = serving(home.settings()).await;
         let traffic = Traffic::begin(web(), 4);
         for step in 1..12_u16 {
-            let wanted = rendered(&proxy, &spec(a, &format!(", {{port: {}}}", 9000 + step)));
-            let cut = Duration::from_millis(10 * u64::from(step));
-            let _ = tokio::time::timeout(cut, proxy.apply(&wanted, revision(2))).await;
+            let desired = rendered(&proxy, &spec(a, &format!(", {{port: {}}}", 9000 + step)));
+            let cancel_after = Duration::from_millis(10 * u64::from(step));
+            let _ = tokio::time::timeout(cancel_after, proxy.apply(&desired, revision(2))).await;
         }
         let last = apply(&mut proxy, &spec(a, ", {port: 9100}"), 3).await;
         until("one process is left", async || {
-            let seen = proxy.observe().await;
-            (seen.pid, seen.old_processes) == (Some(last.pid), 0)
+            let status = proxy.observe().await;
+            (status.pid, status.old_processes) == (Some(last.pid), 0)
         })
         .await;
         assert_eq!(traffic.end().await, Vec::<String>::new());
@@ -163,14 +163,14 @@ fn an_apply_that_is_cut_short_is_mended_by_the_next() {
 }
 
 #[test]
-fn a_crashed_haproxy_is_seen_and_started_again() {
+fn crashed_haproxy_is_detected_and_restarted() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, a, first) = serving(home.settings()).await;
         kill(first.pid, Signal::KILL);
         until("HAProxy exits", async || !is_running(first.pid)).await;
-        let seen = proxy.observe().await;
-        assert_eq!((seen.health, seen.pid), (DataPlaneHealth::Down, None));
+        let status = proxy.observe().await;
+        assert_eq!((status.health, status.pid), (DataPlaneHealth::Down, None));
         assert_eq!(proxy.applied_revision(), None);
         let again = apply(&mut proxy, &spec(a, ""), 1).await;
         assert_eq!(again.change, Change::Start);
@@ -179,7 +179,7 @@ fn a_crashed_haproxy_is_seen_and_started_again() {
 }
 
 #[test]
-fn a_hung_haproxy_is_down() {
+fn haproxy_without_runtime_socket_is_down() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, a, first) = serving(home.settings()).await;
@@ -189,16 +189,16 @@ fn a_hung_haproxy_is_down() {
             DataPlaneHealth::Down,
             "the runtime socket is unreachable"
         );
-        let mended = apply(&mut proxy, &spec(a, ""), 2).await;
-        assert_eq!(mended.change, Change::Reload);
-        assert!(!mended.handover.unwrap().starts_with("pass-fds"));
+        let repaired = apply(&mut proxy, &spec(a, ""), 2).await;
+        assert_eq!(repaired.change, Change::Reload);
+        assert!(!repaired.handover.unwrap().starts_with("pass-fds"));
         until("the old process exits", async || !is_running(first.pid)).await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
     });
 }
 
 #[test]
-fn a_handover_that_cannot_be_had_is_refused_before_anything_is_touched() {
+fn unavailable_handover_is_rejected_before_any_change() {
     sandboxed(async || {
         let home = Home::new();
         let a = application("a").await;
@@ -217,19 +217,18 @@ fn a_handover_that_cannot_be_had_is_refused_before_anything_is_touched() {
     });
 }
 
-/// What must be so after an apply that failed with `error`: the same process, file and revision, and clients that notice
-/// nothing.
+/// Asserts that a failed apply left the process, file and revision unchanged, and that clients are still served.
 async fn nothing_changed(proxy: &mut Proxy, config: &std::path::Path, before: &str, pid: u32) {
     assert_eq!(std::fs::read_to_string(config).unwrap(), before);
     assert_eq!(proxy.applied_revision(), Some(revision(1)));
-    let seen = proxy.observe().await;
-    assert_eq!((seen.health, seen.pid), (DataPlaneHealth::Up, Some(pid)));
+    let status = proxy.observe().await;
+    assert_eq!((status.health, status.pid), (DataPlaneHealth::Up, Some(pid)));
     assert_eq!(who(web(), "x", "/").await, "a");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_full_disk_costs_nothing() {
+fn full_disk_does_not_affect_traffic() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let dir = home.small_disk("1m");
@@ -237,20 +236,20 @@ fn a_full_disk_costs_nothing() {
         let config = dir.join("haproxy.cfg");
         let before = std::fs::read_to_string(&config).unwrap();
         let traffic = Traffic::begin(web(), 4);
-        // All that is left is taken, byte by byte at the end.
+        // Fill the disk to the last byte.
         let filled = std::process::Command::new("sh")
             .args(["-c", "cat /dev/zero > full; true"])
             .current_dir(&dir)
             .stderr(std::process::Stdio::null())
             .status();
         assert!(filled.unwrap().success());
-        let wanted = rendered(&proxy, &spec(a, ", {port: 8081}"));
-        let error = proxy.apply(&wanted, revision(2)).await.unwrap_err();
-        let is_typed = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
-        assert!(is_typed && !error.is_permanent(), "{error}");
+        let desired = rendered(&proxy, &spec(a, ", {port: 8081}"));
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
+        assert!(is_expected_error && !error.is_permanent(), "{error}");
         nothing_changed(&mut proxy, &config, &before, first.pid).await;
         std::fs::remove_file(dir.join("full")).unwrap();
-        let applied = proxy.apply(&wanted, revision(2)).await.unwrap();
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(applied.change, Change::Reload);
         assert_eq!(traffic.end().await, Vec::<String>::new());
         proxy.stop(Duration::from_secs(2)).await;
@@ -259,33 +258,33 @@ fn a_full_disk_costs_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_file_that_cannot_be_written_costs_nothing() {
+fn unwritable_directory_does_not_affect_traffic() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let dir = home.small_disk("1m");
         let (mut proxy, a, first) = serving(settings_in(&dir)).await;
         let config = dir.join("haproxy.cfg");
         let before = std::fs::read_to_string(&config).unwrap();
-        let remount = |how: &str| {
-            let mut mount = std::process::Command::new("chattr");
-            mount.arg(how).arg(&dir);
-            mount.status().is_ok_and(|status| status.success())
+        let chattr = |flag: &str| {
+            let mut command = std::process::Command::new("chattr");
+            command.arg(flag).arg(&dir);
+            command.status().is_ok_and(|status| status.success())
         };
-        if !remount("+i") {
+        if !chattr("+i") {
             eprintln!("skipped: chattr cannot make a directory immutable here");
             return;
         }
         let error = refusal(&mut proxy, &spec(a, ", {port: 8081}")).await;
-        let is_typed = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
-        assert!(is_typed, "{error}");
-        assert!(remount("-i"));
+        let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
+        assert!(is_expected_error, "{error}");
+        assert!(chattr("-i"));
         nothing_changed(&mut proxy, &config, &before, first.pid).await;
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
 
 #[test]
-fn a_program_that_was_replaced_is_used_or_refused() {
+fn replaced_binary_is_used_or_rejected() {
     sandboxed(async || {
         let home = Home::new();
         let program = home.path().join("haproxy");
@@ -303,24 +302,24 @@ fn a_program_that_was_replaced_is_used_or_refused() {
         let (mut proxy, a, first) = serving(settings).await;
         let before = home.config();
         let config = home.path().join("haproxy.cfg");
-        let wanted = rendered(&proxy, &spec(a, ", {port: 8081}"));
+        let desired = rendered(&proxy, &spec(a, ", {port: 8081}"));
 
         replace("echo 'HA-Proxy version 1.8.0 2017/11/26'");
-        let error = proxy.apply(&wanted, revision(2)).await.unwrap_err();
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         assert!(matches!(error, ApplyError::Binary(_)), "{error}");
         nothing_changed(&mut proxy, &config, &before, first.pid).await;
 
-        // One that passes the check, listens, and dies at once.
-        let dying = "case \"$*\" in *-v*|*-c*) exec haproxy \"$@\";; esac\nhaproxy \"$@\" && kill -9 $(cat \"$5\")";
-        replace(dying);
-        let error = proxy.apply(&wanted, revision(2)).await.unwrap_err();
-        let is_typed = matches!(error, ApplyError::Start(_) | ApplyError::Verify(_));
-        assert!(is_typed, "{error}");
+        // This binary passes the check, binds, and is then killed immediately.
+        let crashing = "case \"$*\" in *-v*|*-c*) exec haproxy \"$@\";; esac\nhaproxy \"$@\" && kill -9 $(cat \"$5\")";
+        replace(crashing);
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        let is_expected_error = matches!(error, ApplyError::Start(_) | ApplyError::Verify(_));
+        assert!(is_expected_error, "{error}");
         nothing_changed(&mut proxy, &config, &before, first.pid).await;
 
         let newer = "case \"$1\" in -v) echo 'HAProxy version 2.8.1 2023/07/03';; *) exec haproxy \"$@\";; esac";
         replace(newer);
-        let applied = proxy.apply(&wanted, revision(2)).await.unwrap();
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(applied.change, Change::Reload);
         proxy.stop(Duration::from_secs(2)).await;
     });

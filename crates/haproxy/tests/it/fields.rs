@@ -1,4 +1,4 @@
-//! A server that comes at run time is what its line in the file would make of it, whatever field is used.
+//! For every server field, a server added at runtime behaves like one loaded from the file.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use hafleet_model::report::Change;
 use crate::sandbox::{Home, apply, sandboxed, until};
 use crate::web::ask;
 
-/// Fields of a server, and of its backend's health check. The interval is a check's timeout too.
+/// Pairs of server fields and health check fields. The check interval is also the check's timeout.
 const CASES: [(&str, &str); 15] = [
     ("port: 9000, weight: 50", ""),
     ("port: 9000, maxconn: {fleet: 6}", ""),
@@ -44,7 +44,7 @@ const CASES: [(&str, &str); 15] = [
         "port: 9443, tls: {verify: false, server_name: app.example.com}",
         "type: http, interval: 250ms",
     ),
-    // Clients ask for another name than its certificate has.
+    // Clients request a hostname that the server's certificate does not cover.
     (
         "port: 9443, tls: {ca: app.pem}",
         "type: http, interval: 250ms",
@@ -59,7 +59,7 @@ const CASES: [(&str, &str); 15] = [
     ),
 ];
 
-/// The spec with one server; another `maxconn` takes a reload.
+/// Builds a spec with one server. Changing `maxconn` forces a reload.
 fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
     let check = match check {
         "" => String::new(),
@@ -75,16 +75,16 @@ fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
     )
 }
 
-/// What HAProxy has of the server, what its checks found, and what a client is answered through it.
+/// Collects the server's state, its check results, and the response to a request through it.
 async fn seen(socket: &RuntimeSocket, name: &str, is_checked: bool) -> BTreeMap<String, String> {
-    let mut seen = BTreeMap::new();
+    let mut values = BTreeMap::new();
     until("the health checks settle", async || {
         let stats = socket.stat().await.unwrap();
         let stat = stats.server("app", name).unwrap();
-        let word = stat.field("check_status").unwrap_or_default().to_owned();
-        let is_told = !is_checked || !(word.is_empty() || word == "INI" || word.starts_with('*'));
-        // Up or down is decided by several checks.
-        let is_decided = ["UP", "DOWN", "no check"].contains(&stat.status());
+        let check_status = stat.field("check_status").unwrap_or_default().to_owned();
+        let has_result = !is_checked || !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
+        // It takes several checks to reach UP or DOWN.
+        let is_settled = ["UP", "DOWN", "no check"].contains(&stat.status());
         let fields = [
             "status",
             "uweight",
@@ -103,38 +103,38 @@ async fn seen(socket: &RuntimeSocket, name: &str, is_checked: bool) -> BTreeMap<
                 stat.field(field).unwrap_or_default().to_owned(),
             )
         });
-        seen = BTreeMap::from(fields);
-        is_told && is_decided
+        values = BTreeMap::from(fields);
+        has_result && is_settled
     })
     .await;
     let states = socket.servers_state().await.unwrap();
     let state = states.iter().find(|state| state.name == name).unwrap();
-    seen.insert("is checked".into(), state.is_check_on().to_string());
+    values.insert("is checked".into(), state.is_check_on().to_string());
     let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
-    let answer = ask(web, "x", "/", "").await.unwrap();
-    seen.insert(
+    let response = ask(web, "x", "/", "").await.unwrap();
+    values.insert(
         "answer".into(),
-        format!("{} {}", answer.status, answer.body),
+        format!("{} {}", response.status, response.body),
     );
-    seen
+    values
 }
 
 #[test]
-fn every_field_means_the_same_by_the_file_and_by_the_socket() {
+fn server_fields_behave_the_same_from_file_and_runtime_api() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("app.pem", "app.example.com");
         let mut sequence = 0;
         for case in CASES {
             let is_checked = !case.1.is_empty();
-            // The server of the case before has another name, so that nothing of it is carried over.
-            let (written, added) = (format!("w{sequence}"), format!("a{sequence}"));
+            // Each case uses new server names, so that no state is carried over.
+            let (file_server, runtime_server) = (format!("w{sequence}"), format!("a{sequence}"));
             sequence += 1;
-            let by_file = apply(&mut proxy, &spec(1000 + sequence, &written, case), sequence).await;
+            let by_file = apply(&mut proxy, &spec(1000 + sequence, &file_server, case), sequence).await;
             assert_ne!(by_file.change, Change::Runtime, "{case:?}");
             let socket =
                 RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
-            let expected = seen(&socket, &written, is_checked).await;
+            let expected = seen(&socket, &file_server, is_checked).await;
             let is_served = expected["answer"].starts_with("200");
             assert_eq!(
                 is_served,
@@ -143,13 +143,13 @@ fn every_field_means_the_same_by_the_file_and_by_the_socket() {
             );
             let by_socket = apply(
                 &mut proxy,
-                &spec(1000 + sequence, &added, case),
+                &spec(1000 + sequence, &runtime_server, case),
                 sequence + 100,
             )
             .await;
             assert_eq!(by_socket.change, Change::Runtime, "{case:?}: {by_socket:?}");
             assert_eq!(
-                seen(&socket, &added, is_checked).await,
+                seen(&socket, &runtime_server, is_checked).await,
                 expected,
                 "{case:?}"
             );

@@ -1,4 +1,4 @@
-//! Files that come with the spec: HAProxy finds them by their names, and gets what is changed in them.
+//! Files included in a spec: HAProxy finds them by name and picks up changes to them.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Lines of a frontend that name a file of each kind, with and without quotes.
+/// Frontend lines that refer to each kind of file, with and without quotes.
 const LINES: [&str; 10] = [
     "errorfile 503 503.http",
     "http-request deny deny_status 403 if { path -m beg -f 'paths.lst' }",
@@ -47,7 +47,7 @@ fn files() -> Value {
     })
 }
 
-/// A spec with `files` that has [`LINES`] in its frontend.
+/// Builds a structured spec with `files` and with [`LINES`] in its frontend.
 fn in_fields(files: &Value) -> String {
     let spec = json!({
         "version": 1,
@@ -59,7 +59,7 @@ fn in_fields(files: &Value) -> String {
     spec.to_string()
 }
 
-/// The same as a whole configuration, in the field `field`.
+/// Builds the equivalent spec with a verbatim configuration in `field`.
 fn in_text(field: &str, files: &Value) -> String {
     let text = format!(
         "global\n  lua-load say.lua\n  hard-stop-after 1h\ndefaults\n  mode http\n  timeout client 9s\n  timeout server 9s\n  \
@@ -69,9 +69,9 @@ fn in_text(field: &str, files: &Value) -> String {
     json!({"version": 1, "files": files, field: text}).to_string()
 }
 
-/// Asks for all that is in [`files`].
+/// Sends requests that exercise each of the [`files`], and returns the responses.
 async fn answers() -> Vec<String> {
-    let asked = [
+    let requests = [
         ("a.example", "/map"),
         ("x.example", "/map"),
         ("x.b.net", "/end"),
@@ -83,12 +83,12 @@ async fn answers() -> Vec<String> {
         ("x", "/hidden/a"),
         ("x", "/seen"),
     ];
-    let mut answers = Vec::new();
-    for (host, path) in asked {
-        answers.push(who(web(), host, path).await.trim_end().to_owned());
+    let mut responses = Vec::new();
+    for (host, path) in requests {
+        responses.push(who(web(), host, path).await.trim_end().to_owned());
     }
-    answers.push(ask(web(), "x", "/", "").await.unwrap().body);
-    answers
+    responses.push(ask(web(), "x", "/", "").await.unwrap().body);
+    responses
 }
 
 const ANSWERS: [&str; 11] = [
@@ -106,7 +106,7 @@ const ANSWERS: [&str; 11] = [
 ];
 
 #[test]
-fn files_are_found_by_their_names_wherever_they_are_named() {
+fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
     sandboxed(async || {
         for spec in [
             in_fields(&files()),
@@ -119,7 +119,7 @@ fn files_are_found_by_their_names_wherever_they_are_named() {
             proxy.check(&rendered(&proxy, &spec)).await.unwrap();
             apply(&mut proxy, &spec, 1).await;
             assert_eq!(answers().await, ANSWERS, "{spec}");
-            // Another agent finds them as they are.
+            // A restarted agent finds the files unchanged.
             drop(proxy);
             let mut proxy = Proxy::open(settings_in(&dir)).await.unwrap();
             assert_eq!(apply(&mut proxy, &spec, 1).await.change, Change::Nothing);
@@ -129,7 +129,7 @@ fn files_are_found_by_their_names_wherever_they_are_named() {
 }
 
 #[test]
-fn fields_that_take_a_file_take_one_of_the_spec() {
+fn file_fields_accept_spec_files() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let ca = home.certify("a.pem", "a");
@@ -155,32 +155,32 @@ fn fields_that_take_a_file_take_one_of_the_spec() {
     });
 }
 
-/// Asks for `path` on a connection that stays.
+/// Requests `path` on a keep-alive connection and returns the body.
 async fn asked_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
+    let mut response = String::new();
     loop {
-        let mut part = vec![0; 4096];
-        let length = stream.read(&mut part).await.unwrap();
-        assert!(length > 0, "the connection was closed: {answer:?}");
-        answer.push_str(std::str::from_utf8(&part[..length]).unwrap());
-        let whole = answer.split_once("\r\n\r\n").filter(|(head, body)| {
+        let mut chunk = vec![0; 4096];
+        let length = stream.read(&mut chunk).await.unwrap();
+        assert!(length > 0, "the connection was closed: {response:?}");
+        response.push_str(std::str::from_utf8(&chunk[..length]).unwrap());
+        let complete = response.split_once("\r\n\r\n").filter(|(head, body)| {
             let length = format!("content-length: {}", body.len());
             head.to_ascii_lowercase().lines().any(|line| line == length)
         });
-        if let Some((_, body)) = whole {
+        if let Some((_, body)) = complete {
             return body.to_owned();
         }
     }
 }
 
 #[test]
-fn a_changed_file_costs_no_request_and_maps_and_lists_no_reload() {
+fn file_changes_lose_no_requests_and_maps_need_no_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let app = application("x").await;
-        let with = |name: &str, content: &str| {
+        let spec_with = |name: &str, content: &str| {
             let mut files = files();
             files[name] = content.into();
             let mut spec: Value = serde_json::from_str(&in_fields(&files)).unwrap();
@@ -188,13 +188,13 @@ fn a_changed_file_costs_no_request_and_maps_and_lists_no_reload() {
                 json!([{"name": "a", "address": "127.0.0.1", "port": app.port()}]);
             spec.to_string()
         };
-        let first = apply(&mut proxy, &with("page.txt", "a page\n"), 1).await;
-        let (traffic, kept) = (Traffic::begin(web(), 4), Traffic::begin_kept(web(), 4));
-        let mut open = TcpStream::connect(web()).await.unwrap();
-        assert_eq!(asked_on(&mut open, "c.example", "/map").await, "none");
-        asked_on(&mut open, "x", "/set").await;
-        // What comes, what changes, what goes, and what has to stand before others.
-        let at_run_time = [
+        let first = apply(&mut proxy, &spec_with("page.txt", "a page\n"), 1).await;
+        let (traffic, keep_alive) = (Traffic::begin(web(), 4), Traffic::begin_kept(web(), 4));
+        let mut connection = TcpStream::connect(web()).await.unwrap();
+        assert_eq!(asked_on(&mut connection, "c.example", "/map").await, "none");
+        asked_on(&mut connection, "x", "/set").await;
+        // Entries are added, changed, removed, and inserted before others.
+        let runtime_cases = [
             (
                 "hosts.map",
                 "a.example 1\nc.example new \\; one\nb.example three\n",
@@ -211,8 +211,8 @@ fn a_changed_file_costs_no_request_and_maps_and_lists_no_reload() {
             ("paths.lst", "/no;\\ne\n/map\n", "/end", "none"),
             ("seen.map", "/more yes\n/seen yes\n", "/kept", "seen"),
         ];
-        for (index, (name, content, path, expected)) in at_run_time.into_iter().enumerate() {
-            let applied = apply(&mut proxy, &with(name, content), index as u64 + 2).await;
+        for (index, (name, content, path, expected)) in runtime_cases.into_iter().enumerate() {
+            let applied = apply(&mut proxy, &spec_with(name, content), index as u64 + 2).await;
             assert_eq!(
                 (applied.change, applied.pid),
                 (Change::Runtime, first.pid),
@@ -221,24 +221,24 @@ fn a_changed_file_costs_no_request_and_maps_and_lists_no_reload() {
             let steps = applied.plan.steps.iter().map(ToString::to_string);
             assert!(steps.collect::<String>().contains(name), "{applied:?}");
             assert_eq!(
-                asked_on(&mut open, "c.example", path).await,
+                asked_on(&mut connection, "c.example", path).await,
                 expected,
                 "{name}"
             );
             let is_denied = who(web(), "x", "/map").await == "403";
             assert_eq!(is_denied, name == "paths.lst");
-            kept.flows(5).await;
+            keep_alive.flows(5).await;
         }
-        drop(open);
-        let read_once = [
+        drop(connection);
+        let reload_cases = [
             ("page.txt", "another", "/page", "another"),
             ("words.lua", "return {hello = 'bye'}", "/lua", "bye"),
         ];
-        for (index, (name, content, path, expected)) in read_once.into_iter().enumerate() {
-            let wanted = with(name, content);
-            let plan = proxy.plan(&rendered(&proxy, &wanted)).await.unwrap();
+        for (index, (name, content, path, expected)) in reload_cases.into_iter().enumerate() {
+            let desired = spec_with(name, content);
+            let plan = proxy.plan(&rendered(&proxy, &desired)).await.unwrap();
             assert!(plan.reason.contains(name), "{plan:?}");
-            let applied = apply(&mut proxy, &wanted, index as u64 + 9).await;
+            let applied = apply(&mut proxy, &desired, index as u64 + 9).await;
             assert_eq!(applied.change, Change::Reload);
             until("the new process responds", async || {
                 who(web(), "x", path).await == expected
@@ -247,21 +247,21 @@ fn a_changed_file_costs_no_request_and_maps_and_lists_no_reload() {
             traffic.flows(20).await;
         }
         assert_eq!(traffic.end().await, Vec::<String>::new());
-        assert_eq!(kept.end().await, Vec::<String>::new());
+        assert_eq!(keep_alive.end().await, Vec::<String>::new());
     });
 }
 
 #[test]
-fn what_haproxy_says_of_a_file_is_said_with_its_line() {
+fn errors_in_spec_files_report_file_and_line() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let refused = async |proxy: &Proxy, name: &str, content: &str, line: &str| {
+        let first_error = async |proxy: &Proxy, name: &str, content: &str, line: &str| {
             let mut files = files();
             files[name] = content.into();
             let mut spec: Value = serde_json::from_str(&in_fields(&files)).unwrap();
             spec["frontends"][0]["raw"][0] = line.into();
             match proxy.check(&rendered(proxy, &spec.to_string())).await {
-                Err(CheckError::Invalid(findings)) => findings.0.into_iter().next().unwrap(),
+                Err(CheckError::Invalid(diagnostics)) => diagnostics.0.into_iter().next().unwrap(),
                 other => panic!("{other:?}"),
             }
         };
@@ -282,38 +282,38 @@ fn what_haproxy_says_of_a_file_is_said_with_its_line() {
             ),
         ];
         for (name, content, line, expected) in cases {
-            let found = refused(&proxy, name, content, line).await;
-            assert_eq!(found.path, format!("files.{name}"), "{found:?}");
-            assert!(found.message.starts_with(expected), "{found:?}");
+            let diagnostic = first_error(&proxy, name, content, line).await;
+            assert_eq!(diagnostic.path, format!("files.{name}"), "{diagnostic:?}");
+            assert!(diagnostic.message.starts_with(expected), "{diagnostic:?}");
             assert!(
-                !found.message.contains(&*home.path().to_string_lossy()),
-                "{found:?}"
+                !diagnostic.message.contains(&*home.path().to_string_lossy()),
+                "{diagnostic:?}"
             );
         }
-        let found = refused(
+        let diagnostic = first_error(
             &proxy,
             "a.lst",
             "a",
             "http-request deny if { path,map(paths.lst) a }",
         )
         .await;
-        assert!(found.path.starts_with("frontends[0].raw["), "{found:?}");
-        // What HAProxy would refuse is not told to it, nor kept.
+        assert!(diagnostic.path.starts_with("frontends[0].raw["), "{diagnostic:?}");
+        // Invalid content is neither sent to HAProxy nor written to disk.
         let spec = |list: &str| {
             json!({"version": 1, "files": {"a.lst": list},
                 "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": [line]}], "backends": [{"name": "app"}]}).to_string()
         };
         apply(&mut proxy, &spec("192.0.2.1\n"), 1).await;
         let before = home.config();
-        let wanted = rendered(&proxy, &spec("192.0.2.1\nnowhere\n"));
-        let failed = proxy.apply(&wanted, crate::sandbox::revision(2)).await;
-        assert!(failed.unwrap_err().to_string().contains("files.a.lst"));
+        let desired = rendered(&proxy, &spec("192.0.2.1\nnowhere\n"));
+        let result = proxy.apply(&desired, crate::sandbox::revision(2)).await;
+        assert!(result.unwrap_err().to_string().contains("files.a.lst"));
         assert_eq!(home.config(), before);
     });
 }
 
 #[test]
-fn one_line_more_among_a_hundred_thousand() {
+fn one_entry_in_large_map_changes_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let mut text = String::new();
@@ -325,7 +325,7 @@ fn one_line_more_among_a_hundred_thousand() {
             "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": [LINES[5]]}], "backends": [{"name": "app"}]}).to_string()
         };
         let first = apply(&mut proxy, &spec(&text), 1).await;
-        let ends = [
+        let variants = [
             format!("new.example.com one\n{text}"),
             format!("{text}new.example.com two\n"),
             text.replacen(
@@ -334,15 +334,15 @@ fn one_line_more_among_a_hundred_thousand() {
                 1,
             ),
         ];
-        for (sequence, (text, expected)) in ends.iter().zip(["one", "two", "three"]).enumerate() {
-            let wanted = spec(text);
-            let wanted = rendered(&proxy, &wanted);
-            let begun = Instant::now();
-            let plan = proxy.plan_soon(&wanted).await.unwrap();
+        for (sequence, (text, expected)) in variants.iter().zip(["one", "two", "three"]).enumerate() {
+            let desired = spec(text);
+            let desired = rendered(&proxy, &desired);
+            let start = Instant::now();
+            let plan = proxy.plan_soon(&desired).await.unwrap();
             let applied =
-                proxy.carry_out(plan, &wanted, crate::sandbox::revision(sequence as u64 + 2));
+                proxy.carry_out(plan, &desired, crate::sandbox::revision(sequence as u64 + 2));
             let applied = applied.await.unwrap();
-            eprintln!("{expected}: {:?} {:?}", begun.elapsed(), proxy.take_steps());
+            eprintln!("{expected}: {:?} {:?}", start.elapsed(), proxy.take_steps());
             assert_eq!(
                 (applied.change, applied.pid),
                 (Change::Runtime, first.pid),
@@ -354,7 +354,7 @@ fn one_line_more_among_a_hundred_thousand() {
     });
 }
 
-/// Keys and values, some of which are there twice, or written in another way, or comments.
+/// Generates map entries, including duplicate keys, equivalent spellings and comments.
 fn any_entries() -> impl Strategy<Value = String> {
     let key = prop::sample::select(vec![
         "a",
@@ -372,68 +372,68 @@ fn any_entries() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn a_map_is_the_same_by_commands_and_by_a_fresh_start() {
+fn map_updated_at_runtime_equals_fresh_start() {
     sandboxed(async || {
-        let uses = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
-        let answer = "http-request return status 200 content-type text/plain lf-string";
+        let converters = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
+        let return_rule = "http-request return status 200 content-type text/plain lf-string";
         let spec = |texts: &[String]| {
             let mut files = json!({});
             let mut lines = Vec::new();
-            for (index, name) in uses.iter().enumerate() {
-                // Only addresses are keys of this one.
+            for (index, name) in converters.iter().enumerate() {
+                // `map_ip` accepts only addresses as keys.
                 let keys = texts[index]
                     .lines()
                     .filter(|line| *name != "map_ip" || line.starts_with("10"));
                 let text: String = keys.map(|line| format!("{line}\n")).collect();
                 files[format!("{name}.map")] = text.into();
                 lines.push(format!(
-                    "{answer} %[req.hdr(host),{name}({name}.map,-)] if {{ path /{name} }}"
+                    "{return_rule} %[req.hdr(host),{name}({name}.map,-)] if {{ path /{name} }}"
                 ));
             }
-            let keys = texts[uses.len()]
+            let keys = texts[converters.len()]
                 .lines()
                 .map(|line| &line[..line.len() - 2]);
             let list: String = keys.map(|key| format!("{key}\n")).collect();
             files["list.lst"] = list.into();
             lines.push(format!(
-                "{answer} found if {{ path /list }} {{ req.hdr(host) -m sub -f list.lst }}"
+                "{return_rule} found if {{ path /list }} {{ req.hdr(host) -m sub -f list.lst }}"
             ));
             json!({"version": 1, "files": files,
                 "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": lines}], "backends": [{"name": "app"}]}).to_string()
         };
-        let seen = async || {
-            let mut seen = Vec::new();
-            for path in uses.iter().chain(&["list"]) {
+        let snapshot = async || {
+            let mut responses = Vec::new();
+            for path in converters.iter().chain(&["list"]) {
                 for host in ["a", "b", "a.b", "x.b.a", "10.0.0.1", "10.9.9.9", "z"] {
-                    seen.push(format!(
+                    responses.push(format!(
                         "{path} {host} {}",
                         who(web(), host, &format!("/{path}")).await
                     ));
                 }
             }
-            seen
+            responses
         };
         let mut runner = TestRunner::deterministic();
-        let mut any = || {
-            let many = prop::collection::vec(any_entries(), uses.len() + 1);
-            many.new_tree(&mut runner).unwrap().current()
+        let mut generate = || {
+            let strategy = prop::collection::vec(any_entries(), converters.len() + 1);
+            strategy.new_tree(&mut runner).unwrap().current()
         };
         let (home, mut proxy) = Home::opened().await;
-        let mut last = apply(&mut proxy, &spec(&any()), 1).await;
+        let mut last = apply(&mut proxy, &spec(&generate()), 1).await;
         for case in 0..16 {
-            let wanted = spec(&any());
-            let applied = apply(&mut proxy, &wanted, case + 2).await;
+            let desired = spec(&generate());
+            let applied = apply(&mut proxy, &desired, case + 2).await;
             assert_eq!(applied.pid, last.pid, "{applied:?}");
-            let by_commands = seen().await;
+            let by_commands = snapshot().await;
             let fresh_home = Home::new();
             proxy.stop(Duration::ZERO).await;
             drop(proxy);
             let mut fresh = fresh_home.open().await;
-            apply(&mut fresh, &wanted, 1).await;
-            assert_eq!(by_commands, seen().await, "{wanted}");
+            apply(&mut fresh, &desired, 1).await;
+            assert_eq!(by_commands, snapshot().await, "{desired}");
             fresh.stop(Duration::ZERO).await;
             proxy = home.open().await;
-            last = apply(&mut proxy, &wanted, case + 2).await;
+            last = apply(&mut proxy, &desired, case + 2).await;
         }
     });
 }

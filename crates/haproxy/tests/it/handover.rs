@@ -1,4 +1,5 @@
-//! Each strategy under traffic, with each firewall: clients lose nothing, and nothing is left behind.
+//! Runs each handover strategy under traffic with each firewall. No connection may be lost, and no rule may be left
+//! behind.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -38,7 +39,7 @@ fn with(mut settings: Settings, choice: HandoverChoice, firewall: FirewallChoice
     settings
 }
 
-/// An HAProxy that serves an application; the port of that, and what was applied first.
+/// Starts an HAProxy with one server. Returns the proxy, the server's port and the result of the first apply.
 async fn serving(settings: Settings, global: &str) -> (Proxy, u16, Applied) {
     let mut proxy = Proxy::open(settings).await.unwrap();
     let a = application("a").await.port();
@@ -46,31 +47,31 @@ async fn serving(settings: Settings, global: &str) -> (Proxy, u16, Applied) {
     (proxy, a, first)
 }
 
-/// Five reloads under traffic of both families; what is said of the last handover.
+/// Reloads five times under IPv4 and IPv6 traffic, and returns the description of the last handover.
 async fn reload_under_traffic(settings: Settings, global: &str) -> String {
     let dir = settings.config_dir.clone();
     let (mut proxy, a, _) = serving(settings, global).await;
-    let (four, six) = (Traffic::begin(v4(), 6), Traffic::begin(v6(), 2));
-    let mut words = String::new();
+    let (ipv4, ipv6) = (Traffic::begin(v4(), 6), Traffic::begin(v6(), 2));
+    let mut handover = String::new();
     for sequence in 2..7 {
-        four.flows(60).await;
-        six.flows(20).await;
+        ipv4.flows(60).await;
+        ipv6.flows(20).await;
         let applied = apply(&mut proxy, &spec(a, 100 + sequence, global), sequence).await;
         assert_eq!(applied.change, Change::Reload);
-        words = applied.handover.unwrap();
-        assert!(!words.contains("; but "), "{words}");
+        handover = applied.handover.unwrap();
+        assert!(!handover.contains("; but "), "{handover}");
     }
-    four.flows(60).await;
-    assert_eq!(four.end().await, Vec::<String>::new());
-    assert_eq!(six.end().await, Vec::<String>::new());
+    ipv4.flows(60).await;
+    assert_eq!(ipv4.end().await, Vec::<String>::new());
+    assert_eq!(ipv6.end().await, Vec::<String>::new());
     assert_eq!(rules(), "", "the rules are removed after the reload");
     assert!(!dir.join("drop-syn").exists());
     until_alone(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
-    words
+    handover
 }
 
-/// A test for each strategy with each firewall, where its programs are installed.
+/// Defines a test for each strategy and firewall. A test is skipped if its programs are not installed.
 macro_rules! firewalls {
     ($($name:ident: $choice:ident, $firewall:ident, $programs:expr;)+) => {$(
         #[test]
@@ -99,48 +100,48 @@ firewalls! {
 
 #[test]
 #[ignore = "needs root"]
-fn migrate_sets_the_kernels_switch_and_loses_nothing() {
+fn migrate_enables_sysctl_and_loses_no_connections() {
     sandboxed_as_root(async || {
-        let switch = || std::fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req");
-        if switch().is_err() {
+        let sysctl = || std::fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req");
+        if sysctl().is_err() {
             eprintln!("skipped: the kernel has no tcp_migrate_req");
             return;
         }
         let home = Home::new();
         let settings = with(home.settings(), Migrate, FirewallChoice::Auto);
-        assert_eq!(switch().unwrap().trim(), "0");
-        let words = reload_under_traffic(settings, "").await;
-        assert!(words.starts_with("migrate: "), "{words}");
-        assert_eq!(switch().unwrap().trim(), "1");
+        assert_eq!(sysctl().unwrap().trim(), "0");
+        let handover = reload_under_traffic(settings, "").await;
+        assert!(handover.starts_with("migrate: "), "{handover}");
+        assert_eq!(sysctl().unwrap().trim(), "1");
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn auto_passes_sockets_and_has_the_kernel_move_the_rest() {
+fn auto_passes_sockets_and_enables_migration() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let words = reload_under_traffic(home.settings(), "").await;
+        let handover = reload_under_traffic(home.settings(), "").await;
         assert!(
-            words.starts_with("pass-fds: ") && words.contains("the kernel moves"),
-            "{words}"
+            handover.starts_with("pass-fds: ") && handover.contains("the kernel moves"),
+            "{handover}"
         );
         let home = Home::new();
-        // HAProxy 2.6 does not find an IPv6 address among the sockets that it is passed.
-        let words = reload_under_traffic(home.settings(), "noreuseport").await;
-        let is_known = words.starts_with("pass-fds: ") || words.starts_with("hold-syn: ");
-        assert!(is_known, "{words}");
+        // HAProxy 2.6 does not recognise an IPv6 address among the sockets passed to it.
+        let handover = reload_under_traffic(home.settings(), "noreuseport").await;
+        let is_expected = handover.starts_with("pass-fds: ") || handover.starts_with("hold-syn: ");
+        assert!(is_expected, "{handover}");
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn where_ports_cannot_be_shared_connections_wait_for_the_next_process() {
+fn noreuseport_allows_hold_syn_but_not_migrate() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let settings = with(home.settings(), HoldSyn, FirewallChoice::Auto);
-        let words = reload_under_traffic(settings, "noreuseport").await;
-        assert!(words.starts_with("hold-syn: "), "{words}");
+        let handover = reload_under_traffic(settings, "noreuseport").await;
+        assert!(handover.starts_with("hold-syn: "), "{handover}");
         let home = Home::new();
         let settings = with(home.settings(), Migrate, FirewallChoice::Auto);
         let mut proxy = Proxy::open(settings).await.unwrap();
@@ -156,7 +157,7 @@ fn where_ports_cannot_be_shared_connections_wait_for_the_next_process() {
 
 #[test]
 #[ignore = "needs root"]
-fn where_ports_cannot_be_shared_a_failed_start_brings_the_last_one_back() {
+fn noreuseport_failed_start_restores_last_configuration() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let settings = with(home.settings(), HoldSyn, FirewallChoice::Auto);
@@ -174,18 +175,18 @@ fn where_ports_cannot_be_shared_a_failed_start_brings_the_last_one_back() {
         assert_eq!(traffic.end().await, Vec::<String>::new());
         assert_eq!(home.config(), before);
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
-        let again = proxy.observe().await.pid.unwrap();
-        assert_ne!(again, first.pid);
+        let restored_pid = proxy.observe().await.pid.unwrap();
+        assert_ne!(restored_pid, first.pid);
         drop(proxy);
         let mut proxy = home.open().await;
-        assert_eq!(proxy.observe().await.pid, Some(again), "the restored process was recorded");
+        assert_eq!(proxy.observe().await.pid, Some(restored_pid), "the restored process was recorded");
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn clients_that_keep_their_connections_lose_nothing() {
+fn keep_alive_clients_lose_no_requests() {
     sandboxed_as_root(async || {
         for choice in [Auto, Migrate] {
             let home = Home::new();
@@ -205,7 +206,7 @@ fn clients_that_keep_their_connections_lose_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_firewall_that_cannot_hold_is_an_error_that_costs_nothing() {
+fn firewall_without_queue_support_fails_harmlessly() {
     sandboxed_as_root(async || {
         if !has(&["nft"]) {
             return;
@@ -213,15 +214,15 @@ fn a_firewall_that_cannot_hold_is_an_error_that_costs_nothing() {
         let home = Home::new();
         let settings = with(home.settings(), HoldSyn, FirewallChoice::Nft);
         let (mut proxy, a, first) = serving(settings, "").await;
-        let wanted = rendered(&proxy, &spec(a, 101, ""));
-        match proxy.apply(&wanted, revision(2)).await {
+        let desired = rendered(&proxy, &spec(a, 101, ""));
+        match proxy.apply(&desired, revision(2)).await {
             Ok(_) => eprintln!("this kernel's nft has queues"),
             Err(error) => {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
-                let words = hafleet_model::with_causes(&error);
-                let is_kernels = words.contains("could not") || words.contains("Could not");
-                assert!(is_kernels && !words.contains("syntax"), "{words}");
+                let message = hafleet_model::with_causes(&error);
+                let is_kernel_error = message.contains("could not") || message.contains("Could not");
+                assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }
         }
         assert_eq!(who(v4(), "x", "/").await, "a");
@@ -232,12 +233,12 @@ fn a_firewall_that_cannot_hold_is_an_error_that_costs_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_lock_that_another_program_holds_costs_nothing() {
+fn held_xtables_lock_fails_harmlessly() {
     sandboxed_as_root(async || {
         if !has(&["iptables-legacy", "ip6tables-legacy", "flock"]) {
             return;
         }
-        // A lock of our own, so that other tests do not wait for it.
+        // Use a private /run, so that other tests do not wait for this lock.
         let mount = ["-t", "tmpfs", "none", "/run"];
         assert!(
             Command::new("mount")
@@ -255,16 +256,16 @@ fn a_lock_that_another_program_holds_costs_nothing() {
             .spawn()
             .unwrap();
         let is_held = async || {
-            let mut tried = Command::new("flock");
-            tried.args(["-n", "/run/xtables.lock", "true"]);
-            !tried.status().unwrap().success()
+            let mut probe = Command::new("flock");
+            probe.args(["-n", "/run/xtables.lock", "true"]);
+            !probe.status().unwrap().success()
         };
         until("the lock is held", is_held).await;
         let traffic = Traffic::begin(v4(), 4);
-        let wanted = rendered(&proxy, &spec(a, 101, ""));
-        let begun = Instant::now();
-        let error = proxy.apply(&wanted, revision(2)).await.unwrap_err();
-        assert!(begun.elapsed() < Duration::from_secs(10));
+        let desired = rendered(&proxy, &spec(a, 101, ""));
+        let start = Instant::now();
+        let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
+        assert!(start.elapsed() < Duration::from_secs(10));
         let is_transient = matches!(error, ApplyError::Handover(_)) && !error.is_permanent();
         assert!(is_transient, "{error}");
         assert_eq!(traffic.end().await, Vec::<String>::new());
@@ -272,7 +273,7 @@ fn a_lock_that_another_program_holds_costs_nothing() {
         holder.kill().unwrap();
         holder.wait().unwrap();
         until("the lock is free", async || !is_held().await).await;
-        let applied = proxy.apply(&wanted, revision(2)).await.unwrap();
+        let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert!(applied.handover.unwrap().starts_with("drop-syn: "));
         assert_eq!(rules(), "");
         assert!(!home.path().join("drop-syn").exists());
@@ -280,12 +281,12 @@ fn a_lock_that_another_program_holds_costs_nothing() {
     });
 }
 
-/// Where the agent that lacks a capability lives.
+/// The environment variable that passes the directory to the agent without `CAP_NET_ADMIN`.
 const POWERLESS: &str = "HAFLEET_TEST_POWERLESS";
 
 #[test]
 #[ignore = "needs root"]
-fn without_the_capability_it_is_said_and_nothing_is_touched() {
+fn missing_cap_net_admin_is_reported_and_changes_nothing() {
     sandboxed_as_root(async || {
         if !has(&["setpriv"]) {
             return;
@@ -301,7 +302,7 @@ fn without_the_capability_it_is_said_and_nothing_is_touched() {
     });
 }
 
-/// The agent of [`without_the_capability_it_is_said_and_nothing_is_touched`]; nothing by itself.
+/// The agent that [`missing_cap_net_admin_is_reported_and_changes_nothing`] starts. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of another test"]
 fn powerless() {
@@ -313,15 +314,15 @@ fn powerless() {
             let settings = with(settings_in(dir.as_ref()), choice, FirewallChoice::Auto);
             let (mut proxy, a, first) = serving(settings, "").await;
             let error = refusal(&mut proxy, &spec(a, 101, "")).await;
-            let words = error.to_string();
+            let message = error.to_string();
             assert!(
-                error.is_permanent() && words.contains("CAP_NET_ADMIN"),
-                "{words}"
+                error.is_permanent() && message.contains("CAP_NET_ADMIN"),
+                "{message}"
             );
             assert!(is_running(first.pid));
             assert_eq!(who(v4(), "x", "/").await, "a");
-            let seen = proxy.observe().await;
-            assert!(seen.handover.contains("CAP_NET_ADMIN"), "{}", seen.handover);
+            let status = proxy.observe().await;
+            assert!(status.handover.contains("CAP_NET_ADMIN"), "{}", status.handover);
             proxy.stop(Duration::from_secs(2)).await;
         }
         let (mut proxy, a, _) = serving(settings_in(dir.as_ref()), "").await;

@@ -1,4 +1,4 @@
-//! Health checks that come and go, and what is known of servers when a new process takes over.
+//! Enabling and disabling health checks, and carrying server state over a reload.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// The runtime socket of the HAProxy that a generation of the configuration started.
+/// Returns the runtime socket of the process of `generation`.
 pub(crate) fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
@@ -31,7 +31,7 @@ async fn becomes(socket: &RuntimeSocket, server: &str, status: &str) {
     .await;
 }
 
-/// A backend whose server `up` is there and whose server `down` is not.
+/// Builds a spec with a reachable server `up` and an unreachable server `down`.
 fn spec(up: SocketAddr, seconds: u16, more: &str) -> String {
     let port = up.port();
     format!(
@@ -43,7 +43,7 @@ fn spec(up: SocketAddr, seconds: u16, more: &str) -> String {
 const CHECK: &str = ", health_check: {type: http, interval: 20ms}";
 
 #[test]
-fn a_check_that_is_loaded_is_turned_off_and_on_in_the_running_process() {
+fn loaded_check_is_toggled_at_runtime() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let up = application("up").await;
@@ -52,20 +52,20 @@ fn a_check_that_is_loaded_is_turned_off_and_on_in_the_running_process() {
         for sequence in [2, 4] {
             becomes(&running, "down", "DOWN").await;
             let off = apply(&mut proxy, &spec(up, 10, ""), sequence).await;
-            let told = (off.change, off.pid);
-            assert_eq!(told, (Change::Runtime, first.pid), "{off:?}");
+            let outcome = (off.change, off.pid);
+            assert_eq!(outcome, (Change::Runtime, first.pid), "{off:?}");
             assert_eq!(proxy.drift(), Vec::<String>::new());
             let config = home.config();
             assert!(!config.contains(" check ") && !config.contains("httpchk"));
             for server in ["up", "down"] {
                 assert_eq!(stat(&running, server, "status").await, "no check");
             }
-            // An agent that comes anew knows what the process has loaded.
+            // A restarted agent knows which checks the process has loaded.
             drop(proxy);
             proxy = home.open().await;
             let on = apply(&mut proxy, &spec(up, 10, CHECK), sequence + 1).await;
-            let told = (on.change, on.pid);
-            assert_eq!(told, (Change::Runtime, first.pid), "{on:?}");
+            let outcome = (on.change, on.pid);
+            assert_eq!(outcome, (Change::Runtime, first.pid), "{on:?}");
             assert!(home.config().contains(" check "));
         }
         becomes(&running, "down", "DOWN").await;
@@ -82,30 +82,30 @@ fn a_check_that_is_loaded_is_turned_off_and_on_in_the_running_process() {
     });
 }
 
-/// How much of its share a server gets, in percent: weights are 100.
+/// Returns the server's effective weight. The configured weight is 100, so this is a percentage.
 async fn share(socket: &RuntimeSocket, server: &str) -> u64 {
     stat(socket, server, "weight").await.parse().unwrap()
 }
 
 #[test]
-fn a_slow_start_goes_on_over_a_reload_and_a_server_that_moved_begins_afresh() {
+fn slow_start_continues_across_reload_unless_server_moved() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let other = application("other").await.port();
-        let [(one, one_at), (two, two_at)] = [unheard(), unheard()];
-        let spec = |seconds: u16, two_at: u16| {
+        let [(one, one_port), (two, two_port)] = [unheard(), unheard()];
+        let spec = |seconds: u16, two_port: u16| {
             format!(
                 "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
-                 - {{name: app, health_check: {{type: tcp, interval: 50ms, slow_start: 6s}}, servers: [{{name: one, address: 127.0.0.1, port: {one_at}}}, \
-                 {{name: two, address: 127.0.0.1, port: {two_at}}}]}}\n"
+                 - {{name: app, health_check: {{type: tcp, interval: 50ms, slow_start: 6s}}, servers: [{{name: one, address: 127.0.0.1, port: {one_port}}}, \
+                 {{name: two, address: 127.0.0.1, port: {two_port}}}]}}\n"
             )
         };
-        apply(&mut proxy, &spec(10, two_at), 1).await;
+        apply(&mut proxy, &spec(10, two_port), 1).await;
         let before = socket(&home, 1);
         for server in ["one", "two"] {
             becomes(&before, server, "DOWN").await;
         }
-        let _heard = [one.listen(64).unwrap(), two.listen(64).unwrap()];
+        let _listeners = [one.listen(64).unwrap(), two.listen(64).unwrap()];
         for server in ["one", "two"] {
             becomes(&before, server, "UP").await;
         }
@@ -117,28 +117,28 @@ fn a_slow_start_goes_on_over_a_reload_and_a_server_that_moved_begins_afresh() {
         let applied = apply(&mut proxy, &spec(11, other), 2).await;
         assert_eq!(applied.change, Change::Reload);
         let after = socket(&home, 2);
-        let goes_on = share(&after, "one").await;
-        assert!((30..100).contains(&goes_on), "{goes_on} %");
+        let weight_after_reload = share(&after, "one").await;
+        assert!((30..100).contains(&weight_after_reload), "{weight_after_reload} %");
         assert_eq!(share(&after, "two").await, 100, "the moved server's state is reset");
-        let same = apply(&mut proxy, &spec(11, other), 2).await;
-        assert_eq!(same.change, Change::Nothing, "slow start is not drift");
+        let unchanged = apply(&mut proxy, &spec(11, other), 2).await;
+        assert_eq!(unchanged.change, Change::Nothing, "slow start is not drift");
         let applied = apply(&mut proxy, &spec(12, other), 3).await;
         assert_eq!(applied.change, Change::Reload);
         let last = socket(&home, 3);
-        let again = share(&last, "one").await;
-        assert!((goes_on..100).contains(&again), "{again} %");
+        let weight_after_second_reload = share(&last, "one").await;
+        assert!((weight_after_reload..100).contains(&weight_after_second_reload), "{weight_after_second_reload} %");
         until("server one reaches its full weight", async || {
             proxy.observe().await;
             share(&last, "one").await == 100
         })
         .await;
-        let took = up_at.elapsed();
+        let elapsed = up_at.elapsed();
         let expected = Duration::from_millis(4_500)..Duration::from_millis(9_000);
-        assert!(expected.contains(&took), "{took:?}");
+        assert!(expected.contains(&elapsed), "{elapsed:?}");
     });
 }
 
-/// A socket that holds its port, on which nobody listens yet.
+/// Reserves a port without listening on it.
 fn unheard() -> (tokio::net::TcpSocket, u16) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -146,15 +146,15 @@ fn unheard() -> (tokio::net::TcpSocket, u16) {
     (socket, port)
 }
 
-/// How the last check of a server went, by HAProxy's word for it (`L7OK`, `L4CON` …); none before the first has ended.
+/// Returns the result of the server's last check, such as `L7OK` or `L4CON`, or `None` if no result is available yet.
 async fn checked(socket: &RuntimeSocket, server: &str) -> Option<String> {
-    let word = stat(socket, server, "check_status").await;
-    let is_told = !(word.is_empty() || word == "INI" || word.starts_with('*'));
-    is_told.then_some(word)
+    let check_status = stat(socket, server, "check_status").await;
+    let has_result = !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
+    has_result.then_some(check_status)
 }
 
 #[test]
-fn a_server_with_tls_is_checked_by_tls_also_where_it_came_without_a_reload() {
+fn tls_server_added_at_runtime_is_checked_over_tls() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("app.pem", "app.example.com");
@@ -174,13 +174,13 @@ fn a_server_with_tls_is_checked_by_tls_also_where_it_came_without_a_reload() {
         assert_eq!((grown.change, grown.pid), (Change::Runtime, first.pid));
         let socket = socket(&home, 1);
         for name in ["one", "two"] {
-            let mut word = None;
+            let mut check_status = None;
             until("the server is checked", async || {
-                word = checked(&socket, name).await;
-                word.is_some()
+                check_status = checked(&socket, name).await;
+                check_status.is_some()
             })
             .await;
-            assert_eq!(word.as_deref(), Some("L7OK"), "{name}");
+            assert_eq!(check_status.as_deref(), Some("L7OK"), "{name}");
         }
     });
 }

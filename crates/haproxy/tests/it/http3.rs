@@ -1,4 +1,4 @@
-//! HTTP/3, by an HAProxy that speaks it as a client too.
+//! HTTP/3, with a second HAProxy as the client.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -8,20 +8,20 @@ use hafleet_model::report::Change;
 use crate::sandbox::{Home, apply, sandboxed};
 use crate::web::{Traffic, curl, who};
 
-/// Whether the installed HAProxy can be server and client.
+/// Returns whether the installed HAProxy can act as both HTTP/3 server and client.
 fn speaks_http3() -> bool {
-    let told = Command::new("haproxy").arg("-vv").output().unwrap();
-    let told = String::from_utf8_lossy(&told.stdout).into_owned();
-    let version = told.split(' ').nth(2).unwrap_or_default();
+    let output = Command::new("haproxy").arg("-vv").output().unwrap();
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let version = output.split(' ').nth(2).unwrap_or_default();
     let mut numbers = version
         .split('.')
         .map_while(|number| number.parse::<u16>().ok());
-    let is_new = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
-    let speaks = is_new && told.contains("+QUIC");
-    if !speaks {
+    let is_recent = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
+    let is_supported = is_recent && output.contains("+QUIC");
+    if !is_supported {
         eprintln!("skipped: HAProxy {version} has no HTTP/3 client");
     }
-    speaks
+    is_supported
 }
 
 fn server(maxconn: u16) -> String {
@@ -40,7 +40,7 @@ backends: [{name: app, raw: ['server app quic4@127.0.0.1:443 ssl verify none alp
 ";
 
 #[test]
-fn clients_of_http3_are_served_over_reloads() {
+fn http3_clients_are_served_across_reloads() {
     if !speaks_http3() {
         return;
     }
@@ -48,8 +48,8 @@ fn clients_of_http3_are_served_over_reloads() {
         let (home, mut proxy) = Home::opened().await;
         home.certify("app.pem", "app.example.com");
         apply(&mut proxy, &server(100), 1).await;
-        let told = curl(&["https://127.0.0.1/"]);
-        assert_eq!(told.headers["alt-svc"], "h3=\":443\"; ma=3600");
+        let response = curl(&["https://127.0.0.1/"]);
+        assert_eq!(response.headers["alt-svc"], "h3=\":443\"; ma=3600");
 
         let (_client_home, mut client) = Home::opened().await;
         apply(&mut client, CLIENT, 1).await;
@@ -62,7 +62,8 @@ fn clients_of_http3_are_served_over_reloads() {
             assert_eq!(reloaded.change, Change::Reload, "{reloaded:?}");
             traffic.flows(50).await;
         }
-        // Both processes read from the socket for a moment, and a connection that begins then may be split between them.
+        // Both processes briefly read from the same UDP socket, so a connection that starts then may be split between
+        // them.
         let lost = traffic.end().await;
         assert!(lost.len() <= 2 * CLIENTS, "{lost:?}");
     });

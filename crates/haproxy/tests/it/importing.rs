@@ -1,4 +1,4 @@
-//! A haproxy.cfg and the spec that was made of it are the same to HAProxy.
+//! A haproxy.cfg and the spec imported from it behave identically in HAProxy.
 
 use std::collections::BTreeSet;
 
@@ -54,17 +54,17 @@ listen origin
     http-request return status 200 content-type text/plain string site
 ";
 
-/// What HAProxy has of each proxy and server, and what clients are answered.
+/// Collects the state of each proxy and server, and the responses to requests.
 async fn seen(home: &Home, generation: u64) -> BTreeSet<String> {
     let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")));
     until("both servers were checked", async || {
         let stats = socket.stat().await.unwrap();
-        let checked =
+        let is_checked =
             |name| stats.server("site", name).unwrap().field("check_status") == Some("L7OK");
-        checked("a") && checked("b")
+        is_checked("a") && is_checked("b")
     })
     .await;
-    let mut seen = BTreeSet::new();
+    let mut rows = BTreeSet::new();
     for stat in socket.stat().await.unwrap().rows() {
         let fields = [
             "mode",
@@ -80,20 +80,20 @@ async fn seen(home: &Home, generation: u64) -> BTreeSet<String> {
             "check_fall",
         ];
         let fields = fields.map(|name| stat.field(name).filter(|value| !value.starts_with('*')));
-        seen.insert(format!("{} {} {fields:?}", stat.proxy(), stat.service()));
+        rows.insert(format!("{} {} {fields:?}", stat.proxy(), stat.service()));
     }
     for path in ["/", "/api"] {
-        seen.insert(who("127.0.0.1:8080".parse().unwrap(), "x", path).await);
+        rows.insert(who("127.0.0.1:8080".parse().unwrap(), "x", path).await);
     }
-    seen
+    rows
 }
 
 #[test]
-fn what_is_imported_is_the_same_to_haproxy_and_to_clients() {
+fn imported_spec_behaves_like_original_configuration() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let whole = json!({"version": 1, "haproxy_cfg": TEXT});
-        apply(&mut proxy, &whole.to_string(), 1).await;
+        let verbatim = json!({"version": 1, "haproxy_cfg": TEXT});
+        apply(&mut proxy, &verbatim.to_string(), 1).await;
         let before = seen(&home, 1).await;
         let import = import(TEXT, &settings_in(home.path()).node, &Sandbox::none());
         assert!(import.spec.get("backends").is_some(), "{import:?}");
@@ -106,14 +106,14 @@ fn what_is_imported_is_the_same_to_haproxy_and_to_clients() {
             "http://a:9000/up",
         ];
         let tests = urls.map(RouteTest::asking);
-        let [before_it, behind_it] = [whole.to_string(), import.spec.to_string()];
-        let ends = async |spec: &str| -> Vec<_> {
-            let ways = ways(&home, spec, &tests).await.into_iter();
-            ways.map(|way| (way.frontend.clone(), way.to_string()))
+        let [original_spec, imported_spec] = [verbatim.to_string(), import.spec.to_string()];
+        let outcomes = async |spec: &str| -> Vec<_> {
+            let traces = ways(&home, spec, &tests).await.into_iter();
+            traces.map(|trace| (trace.frontend.clone(), trace.to_string()))
                 .collect()
         };
-        let found = ends(&before_it).await;
-        assert_eq!(found, ends(&behind_it).await);
+        let actual = outcomes(&original_spec).await;
+        assert_eq!(actual, outcomes(&imported_spec).await);
         let expected = [
             "backend site",
             "status 200 in backend api",
@@ -121,7 +121,7 @@ fn what_is_imported_is_the_same_to_haproxy_and_to_clients() {
             "status 200",
         ];
         assert_eq!(
-            found.iter().map(|(_, way)| way).collect::<Vec<_>>(),
+            actual.iter().map(|(_, way)| way).collect::<Vec<_>>(),
             expected
         );
         let differences: Vec<_> = before.symmetric_difference(&after).collect();

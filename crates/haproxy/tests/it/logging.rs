@@ -1,4 +1,4 @@
-//! What HAProxy logs for its agent arrives: whoever HAProxy has become, over reloads, and when an agent comes back.
+//! The agent receives HAProxy's log from a chroot without root, across reloads, and after the agent restarts.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,23 +12,23 @@ use tokio::sync::mpsc;
 use crate::sandbox::{Home, apply, sandboxed_as_root, until_alone};
 use crate::web::{application, who};
 
-/// Waits for the line; when it was logged.
-async fn hear(logged: &mut mpsc::Receiver<Logged>, line: &str) -> String {
-    let heard = async {
+/// Waits for `line` and returns its timestamp.
+async fn hear(log: &mut mpsc::Receiver<Logged>, line: &str) -> String {
+    let received = async {
         loop {
-            let logged = logged.recv().await.expect("the log follower is running");
-            if logged.line == line {
-                return logged.at;
+            let entry = log.recv().await.expect("the log follower is running");
+            if entry.line == line {
+                return entry.at;
             }
         }
     };
-    let heard = tokio::time::timeout(Duration::from_secs(20), heard).await;
-    heard.unwrap_or_else(|_| panic!("{line} was not logged"))
+    let received = tokio::time::timeout(Duration::from_secs(20), received).await;
+    received.unwrap_or_else(|_| panic!("{line} was not logged"))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_hears_what_is_logged_out_of_a_chroot() {
+fn agent_receives_logs_from_chroot() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let app = application("a").await;
@@ -50,15 +50,15 @@ fn an_agent_hears_what_is_logged_out_of_a_chroot() {
         let inspector = proxy.inspector();
         let follow = |since: String| {
             let inspector = inspector.clone();
-            let (lines, logged) = mpsc::channel(10);
-            let following = async move { inspector.follow_logs(since, lines).await };
-            (tokio::spawn(following), logged)
+            let (lines, log) = mpsc::channel(10);
+            let follower = async move { inspector.follow_logs(since, lines).await };
+            (tokio::spawn(follower), log)
         };
-        let (following, mut logged) = follow(String::new());
+        let (follower, mut log) = follow(String::new());
         who(web, "x", "/before").await;
-        hear(&mut logged, "/before").await;
+        hear(&mut log, "/before").await;
 
-        // A request that is under way over a reload is logged by the old process, which ends then.
+        // The old process logs a request that spans a reload, and then exits.
         let mut slow = TcpStream::connect(web).await.unwrap();
         slow.write_all(b"GET /slow HTTP/1.1\r\nHost: x\r\n")
             .await
@@ -66,16 +66,16 @@ fn an_agent_hears_what_is_logged_out_of_a_chroot() {
         let applied = apply(&mut proxy, &spec(101), 2).await;
         assert_eq!(applied.change, Change::Reload);
         who(web, "x", "/after").await;
-        hear(&mut logged, "/after").await;
+        hear(&mut log, "/after").await;
         slow.write_all(b"Connection: close\r\n\r\n").await.unwrap();
         slow.read_to_end(&mut Vec::new()).await.unwrap();
-        let last = hear(&mut logged, "/slow").await;
+        let last = hear(&mut log, "/slow").await;
         until_alone(&mut proxy).await;
 
-        // Whoever comes back hears what was logged meanwhile, and nothing twice.
-        following.abort();
+        // A follower that resumes receives the lines logged in the meantime, without duplicates.
+        follower.abort();
         who(web, "x", "/alone").await;
-        let (_following, mut logged) = follow(last);
-        assert_eq!(logged.recv().await.unwrap().line, "/alone");
+        let (_follower, mut log) = follow(last);
+        assert_eq!(log.recv().await.unwrap().line, "/alone");
     });
 }

@@ -1,4 +1,4 @@
-//! From one configuration to the next: nothing, commands, or a new process, with clients on the line.
+//! Applying a configuration under traffic results in no change, a runtime change or a reload.
 
 use std::net::SocketAddr;
 
@@ -15,11 +15,11 @@ fn web() -> SocketAddr {
 fn spec(extra: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
     let servers: Vec<_> = servers
         .iter()
-        .map(|(name, at, weight)| {
+        .map(|(name, address, weight)| {
             format!(
                 "{{name: {name}, address: '{}', port: {}, weight: {weight}}}",
-                at.ip(),
-                at.port()
+                address.ip(),
+                address.port()
             )
         })
         .collect();
@@ -30,7 +30,7 @@ fn spec(extra: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
 }
 
 #[test]
-fn the_least_that_is_needed_is_done() {
+fn least_disruptive_change_is_chosen() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Idle);
@@ -40,8 +40,8 @@ fn the_least_that_is_needed_is_done() {
         assert_eq!(first.change, Change::Start);
         assert_eq!(who(web(), "x", "/").await, "a");
 
-        let same = apply(&mut proxy, &spec("", &[("one", a, 100)]), 2).await;
-        assert_eq!((same.change, same.pid), (Change::Nothing, first.pid));
+        let unchanged = apply(&mut proxy, &spec("", &[("one", a, 100)]), 2).await;
+        assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, first.pid));
         assert_eq!(proxy.applied_revision(), Some(revision(2)));
 
         let moved = apply(&mut proxy, &spec("", &[("one", b, 50)]), 3).await;
@@ -52,31 +52,31 @@ fn the_least_that_is_needed_is_done() {
         assert!(home.config().contains(&line), "the file matches the running process");
 
         let timeouts = ", timeouts: {client: 77s}";
-        let grown = apply(&mut proxy, &spec(timeouts, &[("one", a, 50)]), 4).await;
-        assert_eq!(grown.change, Change::Reload);
-        assert_ne!(grown.pid, first.pid);
-        assert!(grown.handover.unwrap().starts_with("pass-fds"));
+        let reloaded = apply(&mut proxy, &spec(timeouts, &[("one", a, 50)]), 4).await;
+        assert_eq!(reloaded.change, Change::Reload);
+        assert_ne!(reloaded.pid, first.pid);
+        assert!(reloaded.handover.unwrap().starts_with("pass-fds"));
         until("the old process exits", async || !is_running(first.pid)).await;
-        let seen = proxy.observe().await;
+        let status = proxy.observe().await;
         assert_eq!(
-            (seen.health, seen.pid, seen.old_processes),
-            (DataPlaneHealth::Up, Some(grown.pid), 0)
+            (status.health, status.pid, status.old_processes),
+            (DataPlaneHealth::Up, Some(reloaded.pid), 0)
         );
-        assert!(seen.handover.starts_with("pass-fds"), "{}", seen.handover);
+        assert!(status.handover.starts_with("pass-fds"), "{}", status.handover);
     });
 }
 
 #[test]
-fn a_change_by_hand_is_set_back() {
+fn manual_changes_are_reverted() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let a = application("a").await;
         let text = spec("", &[("one", a, 100)]);
         apply(&mut proxy, &text, 1).await;
         let socket = hafleet_haproxy::RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
-        let by_hand =
+        let manual_command =
             hafleet_haproxy::runtime::Command::new(&["set", "server", "app/one", "weight", "7"]);
-        socket.tell(&by_hand.unwrap()).await.unwrap();
+        socket.tell(&manual_command.unwrap()).await.unwrap();
         std::fs::write(home.path().join("haproxy.cfg"), "edited\n").unwrap();
         let applied = apply(&mut proxy, &text, 2).await;
         assert_eq!(
@@ -120,19 +120,19 @@ async fn reload_under_traffic(choice: HandoverChoice) -> (Vec<String>, u64) {
         assert_eq!(applied.change, Change::Reload);
     }
     traffic.flows(100).await;
-    let answered = traffic.answered();
+    let responses = traffic.answered();
     let failures = traffic.end().await;
     proxy.stop(std::time::Duration::from_secs(2)).await;
-    (failures, answered)
+    (failures, responses)
 }
 
 #[test]
-fn reloads_under_traffic_lose_nothing() {
+fn reloads_under_traffic_lose_no_requests() {
     sandboxed(async || {
-        let (failures, answered) = reload_under_traffic(HandoverChoice::Auto).await;
+        let (failures, responses) = reload_under_traffic(HandoverChoice::Auto).await;
         assert!(
             failures.is_empty(),
-            "{} of {answered}: {:?}",
+            "{} of {responses}: {:?}",
             failures.len(),
             failures.first()
         );
@@ -140,40 +140,40 @@ fn reloads_under_traffic_lose_nothing() {
 }
 
 #[test]
-fn a_forced_handover_of_none_still_serves() {
+fn handover_none_loses_few_requests() {
     sandboxed(async || {
-        let (failures, answered) = reload_under_traffic(HandoverChoice::None).await;
-        // Without a round trip to speak of almost nothing is lost, but what waits in a queue may be.
+        let (failures, responses) = reload_under_traffic(HandoverChoice::None).await;
+        // With a negligible RTT, only connections in the accept queue can be lost.
         assert!(
-            u64::try_from(failures.len()).unwrap() < answered / 20,
+            u64::try_from(failures.len()).unwrap() < responses / 20,
             "{failures:?}"
         );
     });
 }
 
 #[test]
-fn looking_does_not_wait_for_a_reload() {
+fn inspector_works_during_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let a = application("a").await;
         apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
         let inspector = proxy.inspector();
-        let wanted = rendered(
+        let desired = rendered(
             &proxy,
             &spec(", timeouts: {client: 7s}", &[("one", a, 100)]),
         );
         let candidate = rendered(&proxy, &spec("", &[("one", a, 3)]));
-        let (applied, looked) = tokio::join!(proxy.apply(&wanted, revision(2)), async {
+        let (applied, plan) = tokio::join!(proxy.apply(&desired, revision(2)), async {
             inspector.check(&candidate).await.unwrap();
             inspector.plan(&candidate).await.unwrap()
         });
         assert_eq!(applied.unwrap().change, Change::Reload);
-        assert!(matches!(looked.change, Change::Runtime | Change::Reload));
+        assert!(matches!(plan.change, Change::Runtime | Change::Reload));
     });
 }
 
 #[test]
-fn a_template_runs_as_it_is() {
+fn template_is_applied_verbatim() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let a = application("a").await;

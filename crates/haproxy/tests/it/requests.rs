@@ -1,4 +1,4 @@
-//! What a frontend does with requests beside sending them on, asked of a real HAProxy.
+//! Frontend request processing: forwarding headers, access control, rate limits, header rules, redirects and logging.
 
 use hafleet_model::report::Change;
 use tokio::net::UdpSocket;
@@ -8,7 +8,7 @@ use crate::web::{Answer, curl};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
-/// A site that answers with what an application is told, and that also has `fields`.
+/// Builds a spec whose backend echoes request headers, with `fields` added to the frontend.
 fn spec(fields: &str) -> String {
     format!(
         r#"version: 1
@@ -27,20 +27,20 @@ backends:
     )
 }
 
-fn header<'a>(answer: &'a Answer, name: &str) -> &'a str {
-    answer.headers.get(name).map_or("", String::as_str)
+fn header<'a>(response: &'a Answer, name: &str) -> &'a str {
+    response.headers.get(name).map_or("", String::as_str)
 }
 
-/// The status that a client at `address` gets, by the word of a trusted proxy.
+/// Returns the status for a client at `address`, as reported by a trusted proxy.
 fn status(address: &str, more: &[&str], path: &str) -> u16 {
-    let told = format!("X-Forwarded-For: {address}");
+    let forwarded_for = format!("X-Forwarded-For: {address}");
     let url = format!("{WEB}{path}");
-    let arguments = [&["-H", &told], more, &[&url]].concat();
+    let arguments = [&["-H", &forwarded_for], more, &[&url]].concat();
     curl(&arguments).status
 }
 
 #[test]
-fn applications_are_told_who_asks_and_only_trusted_proxies_are_believed() {
+fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -54,26 +54,26 @@ fn applications_are_told_who_asks_and_only_trusted_proxies_are_believed() {
             "-H",
             "Host: shop.example",
         ];
-        let seen = |url: &str| curl(&[&forged[..], &[url]].concat()).body;
+        let echoed = |url: &str| curl(&[&forged[..], &[url]].concat()).body;
         apply(&mut proxy, &spec(""), 1).await;
         assert_eq!(
-            seen(WEB),
+            echoed(WEB),
             "6.6.6.6, 192.0.2.9, 10.1.1.1 https  |for=6.6.6.6|",
             "headers are unchanged without `forwarded`"
         );
         apply(&mut proxy, &spec("forwarded: {}"), 2).await;
-        assert_eq!(seen(WEB), "127.0.0.1 http shop.example 8080||");
-        let by_tls = seen("https://127.0.0.1:8443");
-        assert_eq!(by_tls, "127.0.0.1 https shop.example 8443||");
+        assert_eq!(echoed(WEB), "127.0.0.1 http shop.example 8080||");
+        let over_tls = echoed("https://127.0.0.1:8443");
+        assert_eq!(over_tls, "127.0.0.1 https shop.example 8443||");
         apply(&mut proxy, &spec("forwarded: {trusted: [10.0.0.0/8]}"), 3).await;
-        assert_eq!(seen(WEB), "127.0.0.1 http shop.example 8080||");
+        assert_eq!(echoed(WEB), "127.0.0.1 http shop.example 8080||");
         let trusting = "forwarded: {trusted: [10.0.0.0/8, 127.0.0.1]}";
         let applied = apply(&mut proxy, &spec(trusting), 4).await;
         assert_eq!(applied.change, Change::Runtime, "{applied:?}");
-        assert_eq!(seen(WEB), "192.0.2.9 https shop.example 443||");
-        // Clients of one proxy share its connections.
+        assert_eq!(echoed(WEB), "192.0.2.9 https shop.example 443||");
+        // A proxy sends the requests of different clients over one connection.
         let second = format!("{WEB}/2");
-        let two = [
+        let two_requests = [
             &forged[..],
             &[
                 WEB,
@@ -84,7 +84,7 @@ fn applications_are_told_who_asks_and_only_trusted_proxies_are_believed() {
                 &second,
             ],
         ];
-        let both = curl(&two.concat()).body;
+        let both = curl(&two_requests.concat()).body;
         assert!(both.contains("192.0.2.10 http 127.0.0.1:8080"), "{both}");
     });
 }
@@ -92,7 +92,7 @@ fn applications_are_told_who_asks_and_only_trusted_proxies_are_believed() {
 const TRUSTING: &str = "forwarded: {trusted: [127.0.0.1]}\n  ";
 
 #[test]
-fn who_may_ask_is_said_by_network_and_by_password() {
+fn access_is_controlled_by_cidr_and_password() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -121,14 +121,14 @@ fn who_may_ask_is_said_by_network_and_by_password() {
         ] {
             assert_eq!(status(client, &[], path), expected, "{client} {path}");
         }
-        let with = |password| status("203.0.113.1", &["-u", password], "/staff/x");
-        assert_eq!((with("ada:s3cret word"), with("ada:other")), (200, 401));
-        let asked = curl(&[
+        let status_with = |password| status("203.0.113.1", &["-u", password], "/staff/x");
+        assert_eq!((status_with("ada:s3cret word"), status_with("ada:other")), (200, 401));
+        let response = curl(&[
             "-H",
             "X-Forwarded-For: 203.0.113.1",
             &format!("{WEB}/staff"),
         ]);
-        assert!(header(&asked, "www-authenticate").contains("Staff's"));
+        assert!(header(&response, "www-authenticate").contains("Staff's"));
         let applied = apply(&mut proxy, &access("192.0.2.0/24"), 2).await;
         assert_eq!(applied.change, Change::Runtime, "{applied:?}");
         assert_eq!(status("192.0.2.200", &[], "/"), 403);
@@ -138,37 +138,37 @@ fn who_may_ask_is_said_by_network_and_by_password() {
 const HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURxPmbT7v6cX9TZmFz664wGl7n5afmCpoMx5bAHeJNR7bkjf51";
 
 #[test]
-fn those_who_ask_too_often_are_told_so() {
+fn rate_limits_return_429() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
-        let limits = |most: u32| {
+        let limits = |max_requests: u32| {
             spec(&format!(
-                "{TRUSTING}rate_limits:\n  - {{requests: {most}, per: 1m, except_networks: [10.0.0.0/8], except_paths: [/assets]}}\n  \
+                "{TRUSTING}rate_limits:\n  - {{requests: {max_requests}, per: 1m, except_networks: [10.0.0.0/8], except_paths: [/assets]}}\n  \
                  - {{requests: 1, per: 1m, by: header, header: X-Key, path_prefix: /api}}\n  \
                  - {{requests: 2, per: 1m, by: path, path_prefix: /search}}"
             ))
         };
         apply(&mut proxy, &limits(3), 1).await;
-        let times = |client: &str, more: &[&str], path: &str, times: usize| -> Vec<u16> {
-            (0..times).map(|_| status(client, more, path)).collect()
+        let statuses = |client: &str, more: &[&str], path: &str, statuses: usize| -> Vec<u16> {
+            (0..statuses).map(|_| status(client, more, path)).collect()
         };
-        assert_eq!(times("192.0.2.1", &[], "/", 5), [200, 200, 200, 429, 429]);
-        assert_eq!(times("192.0.2.2", &[], "/", 1), [200], "another client");
-        assert_eq!(times("10.0.0.1", &[], "/", 5), [200; 5], "exempt");
-        assert_eq!(times("192.0.2.3", &[], "/assets/x", 5), [200; 5]);
+        assert_eq!(statuses("192.0.2.1", &[], "/", 5), [200, 200, 200, 429, 429]);
+        assert_eq!(statuses("192.0.2.2", &[], "/", 1), [200], "another client");
+        assert_eq!(statuses("10.0.0.1", &[], "/", 5), [200; 5], "exempt");
+        assert_eq!(statuses("192.0.2.3", &[], "/assets/x", 5), [200; 5]);
         let key = ["-H", "X-Key: a, b"];
-        assert_eq!(times("10.0.0.1", &key, "/api", 2), [200, 429]);
-        assert_eq!(times("10.0.0.1", &["-H", "X-Key: b"], "/api", 1), [200]);
-        assert_eq!(times("10.0.0.1", &[], "/search?q=1", 3), [200, 200, 429]);
+        assert_eq!(statuses("10.0.0.1", &key, "/api", 2), [200, 429]);
+        assert_eq!(statuses("10.0.0.1", &["-H", "X-Key: b"], "/api", 1), [200]);
+        assert_eq!(statuses("10.0.0.1", &[], "/search?q=1", 3), [200, 200, 429]);
         let applied = apply(&mut proxy, &limits(100), 2).await;
         assert_eq!(applied.change, Change::Runtime, "{applied:?}");
-        assert_eq!(times("192.0.2.1", &[], "/", 1), [200]);
+        assert_eq!(statuses("192.0.2.1", &[], "/", 1), [200]);
     });
 }
 
 #[test]
-fn headers_are_what_the_spec_says_whatever_is_in_them() {
+fn header_rules_apply_and_values_are_literal() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -182,45 +182,45 @@ fn headers_are_what_the_spec_says_whatever_is_in_them() {
         let page = "- {name: page, servers: [{name: a, address: 127.0.0.1, port: 9000}]}\n";
         let text = spec(fields).replace("backends:\n", &format!("{origin}backends:\n{page}"));
         apply(&mut proxy, &text, 1).await;
-        let answer = curl(&["-H", "Accept-Encoding: gzip", WEB]);
+        let response = curl(&["-H", "Accept-Encoding: gzip", WEB]);
         assert!(
-            answer.body.ends_with(r#"|it's # "5%" $HOME \n { }"#),
-            "{answer:?}"
+            response.body.ends_with(r#"|it's # "5%" $HOME \n { }"#),
+            "{response:?}"
         );
-        assert_eq!(header(&answer, "x-frame-options"), "DENY");
-        assert_eq!(header(&answer, "x-more2"), "-f /x");
-        assert_eq!(header(&answer, "content-type"), "");
-        assert_eq!(header(&answer, "strict-transport-security"), "");
-        assert_eq!(header(&answer, "access-control-allow-origin"), "");
-        // HAProxy's own answers are as they are: this one comes from a server.
+        assert_eq!(header(&response, "x-frame-options"), "DENY");
+        assert_eq!(header(&response, "x-more2"), "-f /x");
+        assert_eq!(header(&response, "content-type"), "");
+        assert_eq!(header(&response, "strict-transport-security"), "");
+        assert_eq!(header(&response, "access-control-allow-origin"), "");
+        // HAProxy does not compress its own responses, so this one comes from a server.
         let served = curl(&["-H", "Accept-Encoding: gzip", &format!("{WEB}/page")]);
         assert_eq!(header(&served, "content-encoding"), "gzip");
-        let by_tls = curl(&["https://127.0.0.1:8443"]);
+        let over_tls = curl(&["https://127.0.0.1:8443"]);
         let expected = "max-age=31536000; includeSubDomains";
-        assert_eq!(header(&by_tls, "strict-transport-security"), expected);
+        assert_eq!(header(&over_tls, "strict-transport-security"), expected);
         let origin = "Origin: https://app.example";
-        let asked = curl(&["-H", origin, WEB]);
-        let allowed = |answer: &Answer| header(answer, "access-control-allow-origin").to_owned();
-        assert_eq!(allowed(&asked), "https://app.example");
-        assert_eq!(header(&asked, "access-control-allow-credentials"), "true");
-        assert_eq!(header(&asked, "vary"), "Origin");
-        let before = ["-X", "OPTIONS", "-H", "Access-Control-Request-Method: PUT"];
+        let cors_response = curl(&["-H", origin, WEB]);
+        let allowed = |response: &Answer| header(response, "access-control-allow-origin").to_owned();
+        assert_eq!(allowed(&cors_response), "https://app.example");
+        assert_eq!(header(&cors_response, "access-control-allow-credentials"), "true");
+        assert_eq!(header(&cors_response, "vary"), "Origin");
+        let preflight_arguments = ["-X", "OPTIONS", "-H", "Access-Control-Request-Method: PUT"];
         let headers = ["-H", "Access-Control-Request-Headers: x-a, x-b"];
-        let preflight = |origin| curl(&[&before[..], &headers, &["-H", origin, WEB]].concat());
-        let answer = preflight(origin);
+        let preflight = |origin| curl(&[&preflight_arguments[..], &headers, &["-H", origin, WEB]].concat());
+        let response = preflight(origin);
         assert_eq!(
-            (answer.status, allowed(&answer).as_str()),
+            (response.status, allowed(&response).as_str()),
             (204, "https://app.example")
         );
-        assert_eq!(header(&answer, "access-control-allow-headers"), "x-a, x-b");
-        assert!(header(&answer, "access-control-allow-methods").contains("PUT"));
+        assert_eq!(header(&response, "access-control-allow-headers"), "x-a, x-b");
+        assert!(header(&response, "access-control-allow-methods").contains("PUT"));
         let other = preflight("Origin: https://evil.example");
         assert_eq!((other.status, allowed(&other).as_str()), (200, ""));
     });
 }
 
 #[test]
-fn redirects_lead_where_they_say_and_nowhere_else() {
+fn redirects_have_expected_location_and_are_not_open() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -234,17 +234,17 @@ fn redirects_lead_where_they_say_and_nowhere_else() {
              - {{scheme: https, except_paths: [/.well-known/acme-challenge, /start], except_hosts: [plain.example]}}"
         );
         apply(&mut proxy, &spec(&fields), 1).await;
-        let led = |host: &str, path: &str, scheme: &str| {
+        let redirect_for = |host: &str, path: &str, scheme: &str| {
             let host = format!("Host: {host}");
             let scheme = format!("X-Forwarded-Proto: {scheme}");
             let url = format!("{WEB}{path}");
-            let answer = curl(&["--path-as-is", "-H", &host, "-H", &scheme, &url]);
-            match header(&answer, "location") {
-                "" => answer.status.to_string(),
-                place => place.to_owned(),
+            let response = curl(&["--path-as-is", "-H", &host, "-H", &scheme, &url]);
+            match header(&response, "location") {
+                "" => response.status.to_string(),
+                location => location.to_owned(),
             }
         };
-        for (host, path, scheme, place) in [
+        for (host, path, scheme, location) in [
             (
                 "example.com",
                 "/a?b",
@@ -280,13 +280,13 @@ fn redirects_lead_where_they_say_and_nowhere_else() {
             ("x.example", "/.well-known/acme-challenge/t", "http", "200"),
             ("plain.example", "/a", "http", "200"),
         ] {
-            assert_eq!(led(host, path, scheme), place, "{host}{path} over {scheme}");
+            assert_eq!(redirect_for(host, path, scheme), location, "{host}{path} over {scheme}");
         }
     });
 }
 
 #[test]
-fn each_request_is_a_line_of_json() {
+fn requests_are_logged_as_json_or_clf() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -295,9 +295,9 @@ fn each_request_is_a_line_of_json() {
         let fields = format!("{TRUSTING}log: {{target: '{target}', format: json}}");
         apply(&mut proxy, &spec(&fields), 1).await;
         let url = format!("{WEB}/a%22?q=\"x\\{}", "y".repeat(1500));
-        let agent = "Mozilla/5.0 (KHTML, like \"Gecko\") \\";
-        let asked = curl(&["-g", "-A", agent, "-H", "X-Forwarded-For: 192.0.2.9", &url]);
-        assert_eq!(asked.status, 200);
+        let user_agent = "Mozilla/5.0 (KHTML, like \"Gecko\") \\";
+        let response = curl(&["-g", "-A", user_agent, "-H", "X-Forwarded-For: 192.0.2.9", &url]);
+        assert_eq!(response.status, 200);
         let mut bytes = vec![0; 65536];
         let mut line = String::new();
         until("the request is logged", async || {
@@ -309,7 +309,7 @@ fn each_request_is_a_line_of_json() {
         let json = &line[line.find('{').unwrap()..];
         let entry: serde_json::Value = serde_json::from_str(json.trim()).expect(json);
         assert_eq!(entry["client"], "192.0.2.9");
-        assert_eq!(entry["user_agent"], agent);
+        assert_eq!(entry["user_agent"], user_agent);
         assert_eq!(
             (&entry["status"], &entry["method"]),
             (&200.into(), &"GET".into())

@@ -1,4 +1,4 @@
-//! What a spec's routes, redirects, cookies and TLS mean, asked of a real HAProxy.
+//! The behaviour of a spec's routes, redirects, cookies and TLS in a real HAProxy.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -28,7 +28,7 @@ async fn backends(names: &[&'static str]) -> String {
 }
 
 #[test]
-fn the_first_route_that_matches_decides() {
+fn first_matching_route_wins() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let spec = format!(
@@ -75,7 +75,7 @@ fn the_first_route_that_matches_decides() {
 }
 
 #[test]
-fn redirects_go_where_they_say() {
+fn redirects_have_configured_status_and_location() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let spec = format!(
@@ -93,9 +93,9 @@ fn redirects_go_where_they_say() {
             ("x", "/secure/y", 308, "https://x/secure/y"),
         ];
         for (host, path, status, location) in cases {
-            let answer = ask(web(), host, path, "").await.unwrap();
-            assert_eq!(answer.status, status);
-            assert_eq!(answer.headers["location"], location);
+            let response = ask(web(), host, path, "").await.unwrap();
+            assert_eq!(response.status, status);
+            assert_eq!(response.headers["location"], location);
         }
         assert_eq!(
             who(web(), "x", "/plain").await,
@@ -106,7 +106,7 @@ fn redirects_go_where_they_say() {
 }
 
 #[test]
-fn a_cookie_keeps_a_client_on_its_server() {
+fn cookie_makes_sessions_sticky() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let (a, b) = (application("a").await, application("b").await);
@@ -124,16 +124,16 @@ fn a_cookie_keeps_a_client_on_its_server() {
             "{cookie}"
         );
         for server in ["a", "b", "a", "a", "b"] {
-            let answer = ask(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
+            let response = ask(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
                 .await
                 .unwrap();
-            assert_eq!(answer.body, server);
+            assert_eq!(response.body, server);
         }
     });
 }
 
 #[test]
-fn tls_is_spoken_with_the_nodes_certificate() {
+fn tls_uses_node_certificate() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let certificate = home.certify("shop.pem", "shop.example.com");
@@ -164,20 +164,20 @@ fn tls_is_spoken_with_the_nodes_certificate() {
             "503",
             "the certificate does not match server_name"
         );
-        let shown = Command::new("openssl")
+        let output = Command::new("openssl")
             .args(["s_client", "-connect", "127.0.0.1:8443", "-alpn", "h2"])
             .output()
             .unwrap();
-        let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
+        let output = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
-            shown.contains("ALPN protocol: h2") && shown.contains("TLSv1.3"),
-            "{shown}"
+            output.contains("ALPN protocol: h2") && output.contains("TLSv1.3"),
+            "{output}"
         );
     });
 }
 
 #[test]
-fn a_name_that_does_not_resolve_leaves_its_server_down_and_no_more() {
+fn unresolvable_hostname_affects_only_its_server() {
     sandboxed(async || {
         let home = Home::new();
         let mut settings = home.settings();

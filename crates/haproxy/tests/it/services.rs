@@ -1,4 +1,4 @@
-//! HAProxy as a service that others start: a stand-in for systemctl that drives a real master, an init script, commands.
+//! HAProxy under a service manager: a fake systemctl that drives a real master, an init script, and custom commands.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -30,7 +30,7 @@ fn script(path: &Path, text: &str) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// The directory of a service, with a blank in its name, and where it reads its configuration.
+/// Creates a service directory with a space in its name. Returns it and the configuration path.
 fn service(home: &Home) -> (PathBuf, PathBuf) {
     let dir = home.path().canonicalize().unwrap().join("the service");
     std::fs::create_dir(&dir).unwrap();
@@ -45,10 +45,10 @@ fn settings(home: &Home, config: &Path, process: ProcessMode) -> Settings {
     settings
 }
 
-/// A master that puts itself into the background.
+/// Starts a master that daemonizes.
 const DAEMON: &str = "exec haproxy -W -D -f \"$1\" -p master.pid -S \"$PWD/master.sock\"";
 
-/// A master as systemd runs it (`Type=notify`): in the foreground, ready when it says so on a socket.
+/// Starts a master as systemd does (`Type=notify`): in the foreground, waiting for its readiness notification.
 const NOTIFYING: &str = "python3 - \"$1\" <<'END'\n\
     import os, socket, subprocess, sys\n\
     said = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n\
@@ -63,18 +63,19 @@ const NOTIFYING: &str = "python3 - \"$1\" <<'END'\n\
     \x20   pass\n\
     END";
 
-/// Puts a systemctl, whose `start` is a script of a shell, where it is found before any other; whether that can be done.
+/// Installs a fake systemctl that runs the shell script `start` to start the service. Returns false if it cannot shadow
+/// the real one in `PATH`.
 fn stand_in(dir: &Path, config: &Path, start: &str) -> bool {
-    let place = "/usr/local/sbin";
+    let install_dir = "/usr/local/sbin";
     let is_first = std::env::var("PATH").is_ok_and(|path| {
-        let here = path.split(':').position(|dir| dir == place);
+        let position = path.split(':').position(|dir| dir == install_dir);
         let real = path
             .split(':')
             .position(|dir| Path::new(dir).join("systemctl").exists());
-        here.is_some_and(|here| real.is_none_or(|real| here < real))
+        position.is_some_and(|position| real.is_none_or(|real| position < real))
     });
     if !is_first {
-        eprintln!("skipped: {place} is not in PATH before systemctl");
+        eprintln!("skipped: {install_dir} is not in PATH before systemctl");
         return false;
     }
     let bin = dir.join("bin");
@@ -86,18 +87,18 @@ fn stand_in(dir: &Path, config: &Path, start: &str) -> bool {
     );
     script(&bin.join("systemctl"), &text);
     let mut mount = Command::new("mount");
-    mount.arg("--bind").arg(&bin).arg(place);
+    mount.arg("--bind").arg(&bin).arg(install_dir);
     mount.status().unwrap().success()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn systemd_reloads_a_master_and_its_worker_is_asked() {
+fn systemd_reloads_daemonized_master() {
     sandboxed_as_root(async || a_master_serves(DAEMON).await);
 }
 
 #[test]
-fn systemd_reloads_a_master_that_notifies_it() {
+fn systemd_reloads_notifying_master() {
     let build = Command::new("haproxy").arg("-vv").output().unwrap();
     if String::from_utf8_lossy(&build.stdout).contains("-SYSTEMD") {
         eprintln!("skipped: this HAProxy was built without systemd");
@@ -125,9 +126,9 @@ async fn a_master_serves(start: &str) {
     let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
     let master: u32 = master.trim().parse().unwrap();
     assert_ne!(first.pid, master, "the worker serves");
-    let words = std::fs::read_to_string(format!("/proc/{master}/cmdline")).unwrap();
-    let is_notifying = words.split('\0').any(|word| word == "-Ws");
-    assert_eq!(is_notifying, start == NOTIFYING, "{words}");
+    let command_line = std::fs::read_to_string(format!("/proc/{master}/cmdline")).unwrap();
+    let is_notifying = command_line.split('\0').any(|word| word == "-Ws");
+    assert_eq!(is_notifying, start == NOTIFYING, "{command_line}");
 
     let traffic = Traffic::begin(web(), 6);
     let mut last = first.pid;
@@ -149,65 +150,65 @@ async fn a_master_serves(start: &str) {
         format!("start haproxy.service\n{reload}{reload}{reload}")
     );
 
-    // An agent that comes anew finds the worker, and touches nothing.
+    // A restarted agent finds the worker and changes nothing.
     drop(proxy);
     let mut proxy = Proxy::open(settings).await.unwrap();
     assert_eq!(proxy.observe().await.pid, Some(last));
-    let same = apply(&mut proxy, &spec(a, 104, ""), 4).await;
-    assert_eq!((same.change, same.pid), (Change::Nothing, last));
+    let unchanged = apply(&mut proxy, &spec(a, 104, ""), 4).await;
+    assert_eq!((unchanged.change, unchanged.pid), (Change::Nothing, last));
 
-    // What a worker can be told takes no reload.
-    let weighed = spec(a, 104, "").replace(&format!("port: {a}"), &format!("port: {a}, weight: 7"));
-    let told = apply(&mut proxy, &weighed, 5).await;
-    assert_eq!((told.change, told.pid), (Change::Runtime, last));
+    // A runtime change needs no reload.
+    let reweighted = spec(a, 104, "").replace(&format!("port: {a}"), &format!("port: {a}, weight: 7"));
+    let applied_at_runtime = apply(&mut proxy, &reweighted, 5).await;
+    assert_eq!((applied_at_runtime.change, applied_at_runtime.pid), (Change::Runtime, last));
 
-    // So it does when somebody else reloads the service.
-    let by_hand = Command::new("systemctl")
+    // The agent also finds the new worker after a manual reload.
+    let manual_reload = Command::new("systemctl")
         .args(["reload", "haproxy"])
         .status();
-    assert!(by_hand.unwrap().success());
+    assert!(manual_reload.unwrap().success());
     until("the next worker is found", async || {
-        let seen = proxy.observe().await;
-        seen.health == DataPlaneHealth::Up && seen.pid != Some(last)
+        let status = proxy.observe().await;
+        status.health == DataPlaneHealth::Up && status.pid != Some(last)
     })
     .await;
 
-    // A bind that fails inside the master shows only in `show proc`.
+    // A bind failure in the master is visible only in `show proc`.
     let before = std::fs::read_to_string(&config).unwrap();
     let failing = format!(
         "{}raw: |\n  frontend other\n    bind unix@/nowhere/at/all.sock\n    default_backend app\n",
         spec(a, 105, "")
     );
-    let wanted = rendered(&proxy, &failing);
-    let error = proxy.apply(&wanted, revision(6)).await.unwrap_err();
-    let words = error.to_string();
-    let is_typed = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
-    assert!(is_typed && words.contains("failed reloads"), "{words}");
+    let desired = rendered(&proxy, &failing);
+    let error = proxy.apply(&desired, revision(6)).await.unwrap_err();
+    let message = error.to_string();
+    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
+    assert!(is_expected_error && message.contains("failed reloads"), "{message}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     until("HAProxy serves again", async || who(web(), "x", "/").await == "a").await;
 
-    // A service that says yes and does nothing is found out.
+    // A reload command that succeeds without effect is detected.
     std::fs::write(dir.join("broken"), "").unwrap();
-    let wanted = rendered(&proxy, &spec(a, 106, ""));
-    let error = proxy.apply(&wanted, revision(7)).await.unwrap_err();
-    let is_typed = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
-    assert!(is_typed, "{error}");
+    let desired = rendered(&proxy, &spec(a, 106, ""));
+    let error = proxy.apply(&desired, revision(7)).await.unwrap_err();
+    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::NotTaken { .. }));
+    assert!(is_expected_error, "{error}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     std::fs::remove_file(dir.join("broken")).unwrap();
     assert_eq!(
-        proxy.apply(&wanted, revision(8)).await.unwrap().change,
+        proxy.apply(&desired, revision(8)).await.unwrap().change,
         Change::Reload
     );
     proxy.stop(Duration::from_secs(1)).await;
     assert_eq!(who(web(), "x", "/").await, "a", "the agent does not stop a service's HAProxy");
 }
 
-/// A script that starts and reloads as plainly as can be (`-sf`).
+/// Writes a minimal init script that reloads with `-sf`.
 fn plain(dir: &Path, config: &Path) -> PathBuf {
     let path = dir.join("init script");
-    let (at, config) = (dir.display(), config.display());
+    let (dir, config) = (dir.display(), config.display());
     let text = format!(
-        "cd '{at}'\ncase $1 in\nstart) exec haproxy -D -f '{config}' -p its.pid ;;\n\
+        "cd '{dir}'\ncase $1 in\nstart) exec haproxy -D -f '{config}' -p its.pid ;;\n\
          reload) haproxy -c -q -f '{config}' && exec haproxy -D -f '{config}' -p its.pid -sf $(cat its.pid) ;;\n\
          *) echo \"$1 is unknown\" >&2; exit 3 ;;\nesac\n"
     );
@@ -229,26 +230,26 @@ async fn starts_and_reloads(home: &Home, settings: Settings) {
     traffic.flows(50).await;
     assert_eq!(traffic.end().await, Vec::<String>::new());
     until_alone(&mut proxy).await;
-    let seen = proxy.observe().await;
+    let status = proxy.observe().await;
     drop(proxy);
     let mut proxy = Proxy::open(settings).await.unwrap();
-    assert_eq!(proxy.observe().await.pid, seen.pid);
+    assert_eq!(proxy.observe().await.pid, status.pid);
 
-    // An address that is not this machine's is refused before the service is asked.
+    // A non-local address is rejected before the service is reloaded.
     let before = proxy.applied_revision();
     let error = refusal(
         &mut proxy,
         &spec(a, 107, ", {port: 8085, address: 192.0.2.77}"),
     )
     .await;
-    let words = error.to_string();
+    let message = error.to_string();
     assert!(
-        words.contains("frontends[0].binds[1]") && words.contains("192.0.2.77"),
-        "{words}"
+        message.contains("frontends[0].binds[1]") && message.contains("192.0.2.77"),
+        "{message}"
     );
     assert_eq!(
         (proxy.applied_revision(), proxy.observe().await.pid),
-        (before, seen.pid)
+        (before, status.pid)
     );
     assert!(home.path().join("applied.json").exists());
 }
@@ -267,7 +268,7 @@ fn an_init_script_starts_and_reloads() {
 
 #[test]
 #[ignore = "needs root"]
-fn commands_start_and_reload_and_no_shell_sees_them() {
+fn custom_commands_start_and_reload_without_shell() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let (dir, config) = service(&home);
@@ -285,15 +286,15 @@ fn commands_start_and_reload_and_no_shell_sees_them() {
         let mut proxy = Proxy::open(settings(&home, &config, mode)).await.unwrap();
         let before = std::fs::read_to_string(&config).unwrap();
         let error = refusal(&mut proxy, &spec(9, 200, "")).await;
-        let words = error.to_string();
-        assert!(words.contains("$(reboot) is unknown"), "{words}");
+        let message = error.to_string();
+        assert!(message.contains("$(reboot) is unknown"), "{message}");
         assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn another_haproxy_is_never_taken_for_the_services() {
+fn foreign_haproxy_is_not_mistaken_for_the_service() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let (dir, config) = service(&home);
@@ -306,13 +307,13 @@ fn another_haproxy_is_never_taken_for_the_services() {
         assert!(start.status().unwrap().success());
         let settings = settings(&home, &config, ProcessMode::Sysvinit { script });
         let mut proxy = Proxy::open(settings).await.unwrap();
-        let seen = proxy.observe().await;
-        assert_eq!((seen.health, seen.pid), (DataPlaneHealth::Idle, None));
-        let wanted = rendered(&proxy, &spec(9, 100, ", {port: 8099}"));
-        let first = proxy.apply(&wanted, revision(1)).await.unwrap();
+        let status = proxy.observe().await;
+        assert_eq!((status.health, status.pid), (DataPlaneHealth::Idle, None));
+        let desired = rendered(&proxy, &spec(9, 100, ", {port: 8099}"));
+        let first = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(first.change, Change::Start);
-        let left_out = proxy.inspector().left_out().join("\n");
-        assert!(left_out.contains("port 8099 is taken"), "{left_out}");
+        let omitted = proxy.inspector().left_out().join("\n");
+        assert!(omitted.contains("port 8099 is taken"), "{omitted}");
         assert!(
             tokio::net::TcpStream::connect("127.0.0.1:8099")
                 .await

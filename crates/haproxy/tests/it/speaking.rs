@@ -1,4 +1,4 @@
-//! How servers are spoken to and checked, and what clients get when none is up.
+//! The protocols used for server connections and health checks, and the response when no server is up.
 
 use std::net::SocketAddr;
 
@@ -24,7 +24,7 @@ async fn becomes(home: &Home, generation: u64, server: &str, status: &str) {
 }
 
 #[test]
-fn servers_speak_http2_with_tls_and_without_and_are_checked_so() {
+fn http2_servers_work_with_and_without_tls() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -73,12 +73,12 @@ backends:
 }
 
 #[test]
-fn a_socket_a_backup_that_is_not_checked_and_a_page_when_nothing_is_up() {
+fn unix_socket_server_error_page_and_unchecked_backup_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
-        let path = home.path().join("it's app.sock");
-        let plain = home.path().join("app.sock");
-        let listener = UnixListener::bind(&plain).unwrap();
+        let quoted_path = home.path().join("it's app.sock");
+        let socket_path = home.path().join("app.sock");
+        let listener = UnixListener::bind(&socket_path).unwrap();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(serve(stream, "socket"));
@@ -87,7 +87,7 @@ fn a_socket_a_backup_that_is_not_checked_and_a_page_when_nothing_is_up() {
         assert!(
             hafleet_model::spec::load(&format!(
                 "version: 1\nbackends: [{{name: a, servers: [{{name: a, address: \"{}\"}}]}}]",
-                path.display()
+                quoted_path.display()
             ))
             .is_err()
         );
@@ -99,18 +99,18 @@ fn a_socket_a_backup_that_is_not_checked_and_a_page_when_nothing_is_up() {
                  100 % \"sure\" $HOME\n  servers:\n{servers}"
             )
         };
-        let plain = plain.display();
-        let on_socket = spec(&format!("  - {{name: a, address: {plain}}}\n"));
+        let socket_path = socket_path.display();
+        let on_socket = spec(&format!("  - {{name: a, address: {socket_path}}}\n"));
         apply(&mut proxy, &on_socket, 1).await;
         becomes(&home, 1, "app/a", "UP").await;
         assert_eq!(curl(&[WEB]).body, "socket");
         let dead = "  - {name: a, address: 127.0.0.1, port: 1}\n";
         apply(&mut proxy, &spec(dead), 2).await;
         becomes(&home, 2, "app/a", "DOWN").await;
-        let answer = curl(&[WEB]);
+        let response = curl(&[WEB]);
         let page = "<h1>It's back soon</h1>\n100 % \"sure\" $HOME\n";
-        assert_eq!((answer.status, answer.body.as_str()), (503, page));
-        assert_eq!(answer.headers["content-type"], "text/html; charset=utf-8");
+        assert_eq!((response.status, response.body.as_str()), (503, page));
+        assert_eq!(response.headers["content-type"], "text/html; charset=utf-8");
         let port = sorry.port();
         let backup = format!(
             "{dead}  - {{name: b, address: 127.0.0.1, port: {port}, backup: true, check: false}}\n"
@@ -125,17 +125,17 @@ fn a_socket_a_backup_that_is_not_checked_and_a_page_when_nothing_is_up() {
     });
 }
 
-/// Starts a server that says `greeting`, and answers whatever it is told with `answer`.
-async fn server(greeting: &'static [u8], answer: &'static [u8]) -> SocketAddr {
+/// Starts a server that sends `greeting`, and then `reply` after each read.
+async fn server(greeting: &'static [u8], reply: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
                 stream.write_all(greeting).await?;
-                let mut heard = [0; 1024];
-                while stream.read(&mut heard).await? > 0 {
-                    stream.write_all(answer).await?;
+                let mut buffer = [0; 1024];
+                while stream.read(&mut buffer).await? > 0 {
+                    stream.write_all(reply).await?;
                 }
                 std::io::Result::Ok(())
             });
@@ -144,11 +144,11 @@ async fn server(greeting: &'static [u8], answer: &'static [u8]) -> SocketAddr {
     address
 }
 
-/// What a MySQL server greets with: protocol 10, version, thread, salt and capabilities.
+/// A MySQL handshake packet: protocol 10, version, thread ID, salt and capabilities.
 const MYSQL: &[u8] = b"\x4a\0\0\0\x0a8.0.36\0\x08\0\0\0abcdefgh\0\xff\xf7\xff\x02\0\xff\xdf\x15\0\0\0\0\0\0\0\0\0\0abcdefghijkl\0mysql_native_password\0";
 
 #[test]
-fn servers_of_other_protocols_are_checked_in_their_own() {
+fn protocol_specific_health_checks_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let cases: [(&str, &[u8], &[u8]); 7] = [
@@ -169,12 +169,12 @@ fn servers_of_other_protocols_are_checked_in_their_own() {
             ("postgres", b"", b"R\0\0\0\x08\0\0\0\0"),
         ];
         let mut spec = "version: 1\nbackends:\n".to_owned();
-        let mute = server(b"", b"?\r\n").await.port();
-        for (index, (check, greeting, answer)) in cases.into_iter().enumerate() {
-            let port = server(greeting, answer).await.port();
+        let broken_port = server(b"", b"?\r\n").await.port();
+        for (index, (check, greeting, reply)) in cases.into_iter().enumerate() {
+            let port = server(greeting, reply).await.port();
             spec += &format!(
                 "- {{name: b{index}, mode: tcp, timeouts: {{check: 1s}}, health_check: {{type: {check}, interval: 100ms}}, \
-                 servers: [{{name: up, address: 127.0.0.1, port: {port}}}, {{name: down, address: 127.0.0.1, port: {mute}}}]}}\n"
+                 servers: [{{name: up, address: 127.0.0.1, port: {port}}}, {{name: down, address: 127.0.0.1, port: {broken_port}}}]}}\n"
             );
         }
         apply(&mut proxy, &spec, 1).await;
@@ -186,7 +186,7 @@ fn servers_of_other_protocols_are_checked_in_their_own() {
 }
 
 #[test]
-fn servers_learn_the_clients_address_and_the_clients_certificate() {
+fn servers_receive_client_address_and_certificate() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         home.certify("site.pem", "site.example");
@@ -228,8 +228,8 @@ backends:
             assert_eq!(curl(&[&forged[..], &clear].concat()).body, "127.0.0.7 ");
         }
         assert_eq!(curl(&[&forged[..], &[tls]].concat()).body, "127.0.0.1 ");
-        let known = curl(&[&forged[..], &["--cert", &ada, tls]].concat());
-        assert_eq!(known.body, "127.0.0.1 CN=rcgen self signed cert");
+        let authenticated = curl(&[&forged[..], &["--cert", &ada, tls]].concat());
+        assert_eq!(authenticated.body, "127.0.0.1 CN=rcgen self signed cert");
         assert!(fails(&["--cert", &eve]), "the client certificate is untrusted");
         apply(&mut proxy, &spec("required"), 2).await;
         assert!(fails(&[]));

@@ -1,4 +1,4 @@
-//! Routes that take their prefix off the path, asked of a real HAProxy.
+//! Routes with `strip_prefix` in a real HAProxy.
 
 use std::net::SocketAddr;
 
@@ -7,13 +7,13 @@ use hafleet_model::report::Change;
 use crate::sandbox::{Home, apply, sandboxed};
 use crate::web::ask;
 
-/// Two backends that answer with their name and the path and query that they see.
+/// Builds a spec with two backends that respond with their name and the path and query that they receive.
 fn spec(routes: &str) -> String {
     let backend = |name: &str| {
-        let answer = format!(
+        let return_rule = format!(
             "http-request return status 200 content-type text/plain lf-string '{name} %[pathq]'"
         );
-        format!("- name: {name}\n  raw: [\"{answer}\"]\n")
+        format!("- name: {name}\n  raw: [\"{return_rule}\"]\n")
     };
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: rest, routes: [{routes}]}}\n\
@@ -35,7 +35,7 @@ const ROUTES: &str = "{host: a.com, path_prefix: /api/, backend: api, strip_pref
     {path_prefix: /, host: d.com, backend: api, strip_prefix: true}";
 
 #[test]
-fn a_prefix_is_taken_off_by_the_route_that_says_so() {
+fn only_the_matching_route_strips_its_prefix() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         apply(&mut proxy, &spec(ROUTES), 1).await;
@@ -57,14 +57,14 @@ fn a_prefix_is_taken_off_by_the_route_that_says_so() {
             ("d.com", "/x", "api /x"),
             ("x.com", "/", "rest /"),
         ] {
-            let found = seen(host, path).await;
-            assert_eq!(found, expected, "{host} {path}");
+            let actual = seen(host, path).await;
+            assert_eq!(actual, expected, "{host} {path}");
         }
     });
 }
 
 #[test]
-fn routes_that_take_prefixes_of_one_length_off_come_and_go_in_the_running_process() {
+fn strip_routes_of_existing_prefix_length_change_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let first = apply(&mut proxy, &spec(ROUTES), 1).await;

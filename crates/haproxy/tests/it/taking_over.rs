@@ -1,4 +1,4 @@
-//! Servers that somebody has taken out of service stay out of it when an agent comes.
+//! Servers that were taken out of service manually stay out of service when an agent takes over.
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::sandbox::{
     Home, is_running, kill, rendered, revision, sandboxed, sandboxed_as_root, until,
 };
 
-async fn tell(socket: &RuntimeSocket, words: &str) {
-    let words: Vec<_> = words.split(' ').collect();
-    socket.tell(&Words::new(&words).unwrap()).await.unwrap();
+async fn tell(socket: &RuntimeSocket, command: &str) {
+    let arguments: Vec<_> = command.split(' ').collect();
+    socket.tell(&Words::new(&arguments).unwrap()).await.unwrap();
 }
 
 async fn state(socket: &RuntimeSocket, server: &str) -> AdminState {
@@ -30,16 +30,16 @@ fn spec(seconds: u16) -> String {
     )
 }
 
-/// Brings `proxy` to the spec as an agent's loop does: it looks at the servers first.
+/// Applies the spec as the data plane does, inspecting the servers first.
 async fn bring(proxy: &mut Proxy, seconds: u16, sequence: u64) -> Change {
     proxy.look_at_servers().await;
-    let wanted = rendered(proxy, &spec(seconds));
-    let applied = proxy.apply(&wanted, revision(sequence)).await.unwrap();
+    let desired = rendered(proxy, &spec(seconds));
+    let applied = proxy.apply(&desired, revision(sequence)).await.unwrap();
     applied.change
 }
 
 #[test]
-fn what_somebody_did_while_no_agent_ran_stays_until_somebody_ends_it() {
+fn manual_state_set_without_agent_persists_until_cleared() {
     sandboxed(async || {
         let home = Home::new();
         let socket = |generation: u64| {
@@ -47,7 +47,7 @@ fn what_somebody_did_while_no_agent_ran_stays_until_somebody_ends_it() {
         };
         let mut proxy = home.open().await;
         bring(&mut proxy, 100, 1).await;
-        // While an agent runs, it is put right.
+        // While an agent runs, a manual change is reverted.
         tell(&socket(1), "set server app/three state maint").await;
         assert_eq!(bring(&mut proxy, 100, 1).await, Change::Runtime);
         assert_eq!(state(&socket(1), "three").await, AdminState::Ready);
@@ -66,7 +66,7 @@ fn what_somebody_did_while_no_agent_ran_stays_until_somebody_ends_it() {
         assert_eq!(state(&socket(3), "one").await, AdminState::Maint);
         assert_eq!(state(&socket(3), "two").await, AdminState::Drain);
 
-        // To HAProxy, or to hafleet.
+        // The state can be cleared through HAProxy or through hafleet.
         tell(&socket(3), "set server app/one state ready").await;
         bring(&mut proxy, 102, 3).await;
         assert_eq!(state(&socket(3), "one").await, AdminState::Ready);
@@ -77,7 +77,7 @@ fn what_somebody_did_while_no_agent_ran_stays_until_somebody_ends_it() {
     });
 }
 
-/// The settings of a service that others have set up, with a configuration of theirs.
+/// Sets up an existing service with its own configuration, and returns the agent's settings for it.
 fn service(home: &Home) -> Settings {
     let dir = home.path().canonicalize().unwrap();
     let config = dir.join("theirs.cfg");
@@ -97,8 +97,8 @@ fn service(home: &Home) -> Settings {
     );
     let text = text.replace("-f theirs.cfg", &format!("-f {}", config.display()));
     std::fs::write(&script, text).unwrap();
-    let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(&script, open).unwrap();
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(&script, executable).unwrap();
     let mut settings = home.settings();
     settings.config_file = Some(config);
     settings.process = ProcessMode::Sysvinit { script };
@@ -107,34 +107,34 @@ fn service(home: &Home) -> Settings {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_that_is_taken_over_keeps_its_servers_out_of_service() {
+fn adopted_service_keeps_servers_out_of_service() {
     sandboxed_as_root(async || {
-        for runs in [true, false] {
+        for keeps_running in [true, false] {
             let home = Home::new();
             let settings = service(&home);
-            let theirs = RuntimeSocket::new(home.path().join("theirs.sock"));
+            let service_socket = RuntimeSocket::new(home.path().join("theirs.sock"));
             let init = || Command::new(home.path().join("init"));
             assert!(init().arg("start").status().unwrap().success());
-            tell(&theirs, "set server app/one state maint").await;
-            if !runs {
-                // As units do that save the state of their servers.
-                let saved = "echo 'show servers state' | python3 -c \"import socket,sys; s=socket.socket(socket.AF_UNIX); \
+            tell(&service_socket, "set server app/one state maint").await;
+            if !keeps_running {
+                // Save the server state before stopping, as some systemd units do.
+                let save_and_kill = "echo 'show servers state' | python3 -c \"import socket,sys; s=socket.socket(socket.AF_UNIX); \
                              s.connect('theirs.sock'); s.sendall(sys.stdin.buffer.read()); \
                              open('theirs.state','wb').write(s.makefile('rb').read())\" && kill -9 $(cat its.pid)";
                 let mut save = Command::new("sh");
-                save.current_dir(home.path()).args(["-c", saved]);
+                save.current_dir(home.path()).args(["-c", save_and_kill]);
                 assert!(save.status().unwrap().success());
-                until("the service's HAProxy exits", async || theirs.info().await.is_err()).await;
+                until("the service's HAProxy exits", async || service_socket.info().await.is_err()).await;
             }
             let mut proxy = Proxy::open(settings).await.unwrap();
             bring(&mut proxy, 100, 1).await;
-            let ours = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
+            let agent_socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
             for (server, expected) in [
                 ("one", AdminState::Maint),
                 ("two", AdminState::Ready),
                 ("three", AdminState::Maint),
             ] {
-                assert_eq!(state(&ours, server).await, expected, "{server} {runs}");
+                assert_eq!(state(&agent_socket, server).await, expected, "{server} {keeps_running}");
             }
             assert_eq!(bring(&mut proxy, 100, 1).await, Change::Nothing);
             let pid = proxy.observe().await.pid.unwrap();

@@ -1,4 +1,4 @@
-//! A configuration that people wrote as a whole: what changes without a new process, and what is read anew.
+//! Specs with a verbatim `haproxy_cfg`: which changes need no reload, and when referenced files are reloaded.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -10,7 +10,6 @@ use hafleet_model::report::Change;
 use crate::sandbox::{Home, apply, sandboxed};
 use crate::web::{application, who};
 
-/// Where the frontend is.
 fn web() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 8080))
 }
@@ -30,7 +29,7 @@ fn server(name: &str, address: SocketAddr, options: &str) -> String {
 }
 
 #[test]
-fn servers_change_without_a_new_process() {
+fn verbatim_servers_change_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::opened().await;
         let (a, b) = (application("a").await, application("b").await);
@@ -49,8 +48,8 @@ fn servers_change_without_a_new_process() {
         for (sequence, (servers, expected)) in (2..).zip(changes) {
             let text = spec(&servers, "maxconn 100");
             let applied = apply(&mut proxy, &text, sequence).await;
-            let seen = (applied.change, applied.pid);
-            assert_eq!(seen, (Change::Runtime, first.pid), "{applied:?}");
+            let outcome = (applied.change, applied.pid);
+            assert_eq!(outcome, (Change::Runtime, first.pid), "{applied:?}");
             assert_eq!(who(web(), "x", "/").await, expected, "{servers}");
             let again = apply(&mut proxy, &text, sequence).await;
             assert_eq!(again.change, Change::Nothing, "{again:?}");
@@ -67,12 +66,12 @@ fn servers_change_without_a_new_process() {
 fn write(path: &Path, text: &str) {
     fs::write(path, text).unwrap();
     let file = fs::File::options().write(true).open(path).unwrap();
-    let then = SystemTime::now() - Duration::from_secs(5);
-    file.set_modified(then).unwrap();
+    let mtime = SystemTime::now() - Duration::from_secs(5);
+    file.set_modified(mtime).unwrap();
 }
 
 #[test]
-fn a_file_that_it_names_is_read_anew_unless_haproxy_refuses_it() {
+fn changed_referenced_file_is_reloaded_unless_invalid() {
     sandboxed(async || {
         let (home, mut proxy) = Home::opened().await;
         let script = home.path().join("site.lua");

@@ -1,4 +1,4 @@
-//! What an ordinary HAProxy with servers does with a request is what a dry run says.
+//! Helpers that verify that a dry run predicts what a real HAProxy with servers does with a request.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use hafleet_model::spec::{RouteTest, Standing, load};
 
 use crate::sandbox::{Home, settings_in};
 
-/// The hafleet that this was built with, or that `HAFLEET_BIN` names: HAProxy answers in its sandbox.
+/// Returns the hafleet binary that provides the sandbox: `HAFLEET_BIN`, or the one in this test's target directory.
 fn hafleet() -> PathBuf {
-    let named = std::env::var_os("HAFLEET_BIN").map(PathBuf::from);
-    let own = std::env::current_exe().unwrap();
-    let beside = || own.ancestors().nth(2).unwrap().join("hafleet");
-    let program = named.unwrap_or_else(beside);
+    let from_env = std::env::var_os("HAFLEET_BIN").map(PathBuf::from);
+    let test_binary = std::env::current_exe().unwrap();
+    let in_target_dir = || test_binary.ancestors().nth(2).unwrap().join("hafleet");
+    let program = from_env.unwrap_or_else(in_target_dir);
     assert!(program.is_file(), "{program:?} is missing: build hafleet first");
     program
 }
 
-/// The ways that the requests of `tests` take by `spec`.
+/// Traces the requests of `tests` through `spec`.
 pub(crate) async fn ways(home: &Home, spec: &str, tests: &[RouteTest]) -> Vec<Way> {
     let loaded = load(spec).unwrap();
     let node = settings_in(home.path()).node;
@@ -36,61 +36,61 @@ pub(crate) async fn ways(home: &Home, spec: &str, tests: &[RouteTest]) -> Vec<Wa
         hidden: &[],
         deadline: Duration::from_secs(30),
     };
-    let subject = Subject {
+    let input = Subject {
         rendered: &rendered,
         frontends: &loaded.spec.frontends,
         standing: Standing::MayApply,
     };
-    let ways = checker.ways(subject, tests).await.unwrap();
-    ways.into_iter().map(Result::unwrap).collect()
+    let traces = checker.ways(input, tests).await.unwrap();
+    traces.into_iter().map(Result::unwrap).collect()
 }
 
-/// A request, and what became of it with servers.
+/// A request and its result in a real HAProxy.
 pub(crate) struct Asked {
     pub(crate) test: RouteTest,
     became: Became,
 }
 
 enum Became {
-    /// The status, where the client was sent, and the body.
+    /// The status, the redirect location and the body.
     Answer(String),
-    /// The backend whose server was reached; none for a connection that was closed.
+    /// The backend that was reached, or `None` if the connection was closed.
     Connection(Option<String>),
 }
 
 impl Asked {
-    /// What `curl` was told when it had these arguments.
-    pub(crate) fn of_curl(arguments: &str, answer: String) -> Self {
+    /// Records the `response` that `curl` received with `arguments`.
+    pub(crate) fn of_curl(arguments: &str, response: String) -> Self {
         let mut test = RouteTest {
             from: Some("127.0.0.1".parse().unwrap()),
             ..RouteTest::default()
         };
-        let mut words = arguments.split(' ');
-        while let Some(word) = words.next() {
-            match word {
-                "--interface" => test.from = words.next().map(|from| from.parse().unwrap()),
-                "-X" => test.method = words.next().map(str::to_owned),
+        let mut tokens = arguments.split(' ');
+        while let Some(token) = tokens.next() {
+            match token {
+                "--interface" => test.from = tokens.next().map(|from| from.parse().unwrap()),
+                "-X" => test.method = tokens.next().map(str::to_owned),
                 "-H" => {
-                    let (name, value) = words.next().unwrap().split_once(':').unwrap();
+                    let (name, value) = tokens.next().unwrap().split_once(':').unwrap();
                     test.headers.insert(name.into(), value.into());
                 }
                 "-u" => {
-                    assert_eq!(words.next(), Some("ada:change-me"));
+                    assert_eq!(tokens.next(), Some("ada:change-me"));
                     let value = "Basic YWRhOmNoYW5nZS1tZQ==".to_owned();
                     test.headers.insert("Authorization".into(), value);
                 }
-                "--cert" => drop(words.next()),
+                "--cert" => drop(tokens.next()),
                 "--http2" => {}
                 url => test.url = url.to_owned(),
             }
         }
         Self {
             test,
-            became: Became::Answer(answer),
+            became: Became::Answer(response),
         }
     }
 
-    /// A connection to `port`, which reached `backend` or was closed.
+    /// Records a connection to `port` that reached `backend` or was closed.
     pub(crate) fn of_tcp(from: &str, port: u16, backend: Option<String>) -> Self {
         Self {
             test: RouteTest {
@@ -101,42 +101,42 @@ impl Asked {
         }
     }
 
-    /// Expects the same of `way`, by the servers of `spec`.
-    pub(crate) fn expect(&self, spec: &Spec, way: &Way) {
-        let said = || format!("{:?}: {way:?}", self.test);
-        let answer = match &self.became {
-            Became::Answer(answer) => answer,
+    /// Asserts that `trace` predicts the observed result. `spec` provides the server names.
+    pub(crate) fn expect(&self, spec: &Spec, trace: &Way) {
+        let context = || format!("{:?}: {trace:?}", self.test);
+        let response = match &self.became {
+            Became::Answer(response) => response,
             Became::Connection(backend) => {
-                let is_served = way.end == End::Server;
-                assert_eq!(way.backend.as_ref(), backend.as_ref(), "{}", said());
-                assert_eq!(is_served, backend.is_some(), "{}", said());
+                let is_served = trace.end == End::Server;
+                assert_eq!(trace.backend.as_ref(), backend.as_ref(), "{}", context());
+                assert_eq!(is_served, backend.is_some(), "{}", context());
                 return;
             }
         };
-        let counts = way
+        let depends_on_counters = trace
             .differences
             .iter()
             .any(|(_, difference)| *difference == Difference::Count);
-        if answer.starts_with("429") && counts {
+        if response.starts_with("429") && depends_on_counters {
             return;
         }
-        match &way.end {
+        match &trace.end {
             End::Server => {
                 let mut backends = spec.backends.iter();
-                let backend = backends.find(|one| Some(&one.name) == way.backend.as_ref());
+                let backend = backends.find(|candidate| Some(&candidate.name) == trace.backend.as_ref());
                 let mut servers = backend.unwrap().servers.iter();
-                let is_there = |name: &str| answer.starts_with(&format!("200 {name}/"));
+                let is_from_server = |name: &str| response.starts_with(&format!("200 {name}/"));
                 assert!(
-                    servers.any(|one| is_there(&one.name)),
-                    "{answer}: {}",
-                    said()
+                    servers.any(|one| is_from_server(&one.name)),
+                    "{response}: {}",
+                    context()
                 );
             }
             End::Answer { status, .. } => {
-                let expected = format!("{status} {}", way.redirect().unwrap_or_default());
-                assert!(answer.starts_with(&expected), "{answer}: {}", said());
+                let expected = format!("{status} {}", trace.redirect().unwrap_or_default());
+                assert!(response.starts_with(&expected), "{response}: {}", context());
             }
-            End::Refused => panic!("{answer}: {}", said()),
+            End::Refused => panic!("{response}: {}", context()),
         }
     }
 }
