@@ -10,9 +10,9 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-const STANDING: &str = r#"#[serde(serialize_with = "crate::answer::in_json")]"#;
+const STANDING: &str = r#"#[serde(serialize_with = "crate::answer::serialize_standing")]"#;
 const LB: &str = r#"#[serde(rename = "lb")]"#;
-const PROBLEMS: &str = r#"#[serde(serialize_with = "crate::problem::in_json", skip_serializing_if = "Vec::is_empty")]"#;
+const PROBLEMS: &str = r#"#[serde(serialize_with = "crate::problem::serialize_problems", skip_serializing_if = "Vec::is_empty")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");

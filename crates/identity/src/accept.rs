@@ -31,7 +31,7 @@ use crate::principal::Identity;
 use crate::stream::PeerStream;
 use crate::verify::Refusal;
 
-pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a client has to start HTTP/2 after the TLS handshake.
 pub const GREETING_DEADLINE: Duration = Duration::from_secs(5);
 /// The length of the HTTP/2 client preface and the header of its SETTINGS frame (RFC 9113 section 3.4).
@@ -100,7 +100,7 @@ pub(crate) enum HandshakeError {
     Refused(Refusal),
     #[error("{0}")]
     TurnedAway(TurnedAway),
-    #[error("TLS handshake timed out after {HANDSHAKE_DEADLINE:?}")]
+    #[error("TLS handshake timed out after {HANDSHAKE_TIMEOUT:?}")]
     TimedOut,
     #[error("connection failed: {0}")]
     Broken(io::Error),
@@ -226,7 +226,7 @@ pub(crate) async fn shake_hands(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, HandshakeError> {
-    let result = timeout(HANDSHAKE_DEADLINE, acceptor.accept(stream)).await;
+    let result = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
     result
         .map_err(|_| HandshakeError::TimedOut)?
         .map_err(|error| {

@@ -44,8 +44,8 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
         handshakes_per_address: 2,
         ..wide()
     });
-    let known = admission.admit(address(1)).unwrap();
-    drop(known.belongs_to(&somebody("lb1")).unwrap());
+    let permit = admission.admit(address(1)).unwrap();
+    drop(permit.belongs_to(&somebody("lb1")).unwrap());
     let mut permits = Vec::new();
     for last in 10..30 {
         permits.extend(admission.admit(address(last)));

@@ -208,7 +208,7 @@ impl Issued {
 
 impl std::fmt::Debug for Issued {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issued")
+        f.debug_struct("IssuedCertificate")
             .field("certificate_pem", &self.certificate_pem)
             .finish_non_exhaustive()
     }
@@ -223,7 +223,7 @@ pub struct Authority {
 
 impl std::fmt::Debug for Authority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority")
+        f.debug_struct("RootCa")
             .field("fleet", &self.fleet)
             .finish_non_exhaustive()
     }

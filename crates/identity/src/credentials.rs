@@ -61,12 +61,12 @@ impl fmt::Debug for Credentials {
 
 /// An attempt to replace credentials with those of another node or user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the new certificate belongs to {found}, not to {own}; issue one for the correct identity")]
+#[error("the new certificate belongs to {found}, not to {expected}; issue one for the correct identity")]
 pub struct OtherHolder {
     /// The identity in the new certificate.
     pub found: Identity,
     /// The identity in the current certificate.
-    pub own: Identity,
+    pub expected: Identity,
 }
 
 impl Credentials {
@@ -130,7 +130,7 @@ impl Credentials {
         if renewed.identity != self.identity {
             return Err(OtherHolder {
                 found: renewed.identity.clone(),
-                own: self.identity.clone(),
+                expected: self.identity.clone(),
             });
         }
         self.shared.replace(renewed.shared.material());

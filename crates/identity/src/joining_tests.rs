@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tonic::transport::Server;
 
 use super::*;
-use crate::accept::HANDSHAKE_DEADLINE;
+use crate::accept::HANDSHAKE_TIMEOUT;
 use crate::authority::Authority;
 use crate::handshake_tests::{authority, issue, node};
 
@@ -79,7 +79,7 @@ async fn one_address_cannot_exhaust_the_join_port() {
     }
     let valid_token = token("shop", &shop, address);
     let target = address.to_string();
-    let joined = timeout(HANDSHAKE_DEADLINE, join_channel(&valid_token, &target));
+    let joined = timeout(HANDSHAKE_TIMEOUT, join_channel(&valid_token, &target));
     joined.await.unwrap().unwrap();
     task.abort();
 }

@@ -74,8 +74,8 @@ async fn client_cert_is_optional_but_verified() {
     let mut config = showing_none(&ada);
     config.client_auth_cert_resolver = showing(&foreign).client_auth_cert_resolver;
     tokio::select! {
-        said = call(address, config) => assert!(said.is_err()),
-        visitor = answer(&mut incoming) => panic!("{visitor:?} was accepted"),
+        response = call(address, config) => assert!(response.is_err()),
+        peer = answer(&mut incoming) => panic!("{peer:?} was accepted"),
     }
 }
 

@@ -70,7 +70,7 @@ impl fmt::Display for Standing {
 }
 
 /// Serialises a status in the released JSON format, such as `ok`.
-pub(crate) fn in_json<S: Serializer>(standing: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_standing<S: Serializer>(standing: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     let standing = Standing::try_from(*standing).unwrap_or_default();
     serializer.serialize_str(&standing.as_str().to_lowercase())
 }

@@ -64,8 +64,8 @@ mod tests {
 
     #[test]
     fn backend_is_emptied_if_any_node_has_no_other_server() {
-        let emptied_with = |emptied_with: &[&[&str]]| {
-            let serving: Vec<_> = emptied_with.iter().map(|names| servers(names)).collect();
+        let emptied_with = |serving: &[&[&str]]| {
+            let serving: Vec<_> = serving.iter().map(|names| servers(names)).collect();
             let removed = servers(&["app/s1", "app/s2", "api/s1"]);
             let emptied = emptied(&removed, &serving).into_iter();
             emptied.collect::<Vec<_>>().join(" ")

@@ -119,7 +119,7 @@ impl Problem {
 }
 
 /// Serialises the problems of a check result in the released JSON format.
-pub(crate) fn in_json<S: Serializer>(problems: &[v1::Problem], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_problems<S: Serializer>(problems: &[v1::Problem], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(problems.iter().cloned().map(Problem::from))
 }
 
@@ -189,12 +189,12 @@ mod tests {
             .map(|node| problem("common", Level::Warning, node));
         let others = [
             problem("rare", Level::Warning, "lb1"),
-            problem("wanted", Level::Information, "lb1"),
+            problem("intended", Level::Information, "lb1"),
             problem("bad", Level::Critical, "lb2"),
         ];
         let merged = Problem::merge(common.into_iter().chain(others));
         let ids: Vec<_> = merged.iter().map(|problem| problem.id.as_str()).collect();
-        assert_eq!(ids, ["bad", "common", "rare", "wanted"]);
+        assert_eq!(ids, ["bad", "common", "rare", "intended"]);
         assert_eq!(merged[1].named_nodes(), "lb1, lb2, lb3, lb4 and 2 more");
     }
 

@@ -60,9 +60,9 @@ proptest! {
         order in Just(vec![0, 1, 2, 3]).prop_shuffle(),
         is_one_file in any::<bool>(),
     ) {
-        let made = three();
-        let parts = [&made[0].key, &made[0].certificate, &made[1].certificate, &made[2].certificate];
-        let texts: Vec<_> = order.iter().map(|at| parts[*at].as_str()).collect();
+        let generated = three();
+        let parts = [&generated[0].key, &generated[0].certificate, &generated[1].certificate, &generated[2].certificate];
+        let texts: Vec<_> = order.iter().map(|index| parts[*index].as_str()).collect();
         let bundle = if is_one_file {
             Bundle::read([texts.join("# a remark\n\n").as_str()])
         } else {
@@ -72,8 +72,8 @@ proptest! {
         prop_assert_eq!(&bundle.leaf().subject, "CN=www");
         let chain: Vec<_> = bundle.chain().iter().map(|signer| signer.subject.as_str()).collect();
         prop_assert_eq!(chain, ["CN=middle", "CN=root"]);
-        let wanted: String = [1, 2, 3, 0].iter().map(|at| parts[*at].as_str()).collect();
-        prop_assert_eq!(bundle.pem().expose(), wanted.replace('\r', ""));
+        let expected: String = [1, 2, 3, 0].iter().map(|index| parts[*index].as_str()).collect();
+        prop_assert_eq!(bundle.pem().expose(), expected.replace('\r', ""));
         // Reading an already ordered bundle changes nothing.
         prop_assert_eq!(Bundle::read([bundle.pem().expose()]).unwrap(), bundle);
     }

@@ -13,7 +13,7 @@ use super::{FleetKey, KeyId, NodeKey, Recipient, SealedKey, SealingError};
 /// The public keys of the nodes that can decrypt a text.
 pub type Addressees = BTreeMap<NodeId, Recipient>;
 
-/// A text that only the nodes of a fleet can read.
+/// An encrypted text, with the fleet key sealed to each node that may decrypt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedText {
     key: KeyId,

@@ -302,15 +302,15 @@ fn certificates_warn_before_they_expire() {
         };
         check(by_life).answer(&gathered, 0)
     };
-    let expiries = |expiries: &[Option<&str>]| run_with(false, None, expiries);
+    let run = |expiries: &[Option<&str>]| run_with(false, None, expiries);
     let later = Some("2026-06-01T00:00:00Z");
-    let answer = expiries(&[later, later]);
+    let answer = run(&[later, later]);
     assert_eq!(
         (answer.standing(), answer.verdicts.len()),
         (Standing::Ok, 0)
     );
     assert_eq!(answer.summary, "2 certificates valid for more than 21 days");
-    let answer = expiries(&[later, Some("2026-01-15T00:00:00Z")]);
+    let answer = run(&[later, Some("2026-01-15T00:00:00Z")]);
     assert_eq!(answer.standing(), Standing::Warning);
     assert!(
         answer.summary.contains("c1 expires in 14 days"),
@@ -318,11 +318,11 @@ fn certificates_warn_before_they_expire() {
         answer.summary
     );
     assert_eq!(
-        expiries(&[Some("2026-01-05T00:00:00Z")]).standing(),
+        run(&[Some("2026-01-05T00:00:00Z")]).standing(),
         Standing::Critical
     );
     assert_eq!(
-        expiries(&[Some("2025-12-31T00:00:00Z")]).standing(),
+        run(&[Some("2025-12-31T00:00:00Z")]).standing(),
         Standing::Critical
     );
     // A ten-day certificate is OK with three days left, and CRITICAL in the last twelfth of its lifetime.
@@ -336,8 +336,8 @@ fn certificates_warn_before_they_expire() {
         let short_lived = run_with(true, Some(&not_before), &[Some(&not_after)]);
         assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
-    assert_eq!(expiries(&[None]).standing(), Standing::Unknown);
-    assert_eq!(expiries(&[]).standing(), Standing::Unknown);
+    assert_eq!(run(&[None]).standing(), Standing::Unknown);
+    assert_eq!(run(&[]).standing(), Standing::Unknown);
 }
 
 #[test]

@@ -146,7 +146,7 @@ impl<'a> Checker<'a> {
                     let hint = suggestion(field, &record.field_names());
                     return Err(self.error(
                         node,
-                        format!("{record} has no field {field}; {hint}", article(record)),
+                        format!("{record} has no field {field}; {hint}"),
                     ));
                 }
             },
@@ -413,7 +413,7 @@ impl<'a> Checker<'a> {
                         let hint = suggestion(name, &record.field_names());
                         Err(self.error(
                             arguments[1],
-                            format!("{record} has no field {name}; {hint}", article(record)),
+                            format!("{record} has no field {name}; {hint}"),
                         ))
                     }
                 }

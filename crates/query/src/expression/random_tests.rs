@@ -68,8 +68,8 @@ proptest! {
             }
             Ok(expression) => {
                 let answer = expression.answer(&asked(&expression, &["lb1", "lb2"]), 0);
-                if let Err(words) = answer.outcome {
-                    prop_assert!(!words.is_empty());
+                if let Err(message) = answer.outcome {
+                    prop_assert!(!message.is_empty());
                 }
             }
         }
@@ -213,17 +213,17 @@ proptest! {
     /// The budgeted evaluator must agree with the `cel` crate's evaluator.
     #[test]
     fn evaluator_matches_the_cel_crate(choices in prop::collection::vec(any::<u8>(), 1..40)) {
-        let written = Author(choices.into_iter()).bool(4);
-        let source = format!("[1,2].map(x,{written})");
+        let condition = Author(choices.into_iter()).bool(4);
+        let source = format!("[1,2].map(x,{condition})");
         let expression = Expression::compile(&source).unwrap();
-        let asked = asked(&expression, &["lb1", "lb2"]);
-        let mut budget = Budget::of(asked.rows());
-        let lbs = snapshot::lbs(&asked.parts, &expression.needs, &mut budget).unwrap();
+        let gathered = asked(&expression, &["lb1", "lb2"]);
+        let mut budget = Budget::of(gathered.rows());
+        let lbs = snapshot::lbs(&gathered.parts, &expression.needs, &mut budget).unwrap();
         let mut context = cel::Context::with_env(Arc::new(cel::Env::stdlib()));
         context.add_variable_from_value("lbs", lbs);
         let expected = cel::Value::resolve(&expression.root, &context);
-        let mut evaluation = evaluate::Evaluation::begin(&expression.needs, &asked, &mut budget).unwrap();
-        let found = evaluation.value(&expression.root);
-        prop_assert_eq!(found.ok(), expected.ok(), "{}", source);
+        let mut evaluator = evaluate::Evaluation::begin(&expression.needs, &gathered, &mut budget).unwrap();
+        let actual = evaluator.value(&expression.root);
+        prop_assert_eq!(actual.ok(), expected.ok(), "{}", source);
     }
 }
