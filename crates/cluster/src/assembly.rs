@@ -45,6 +45,7 @@ const SAMPLES: usize = 100;
 /// How long gossip retains a dead node. This is long enough for every node to learn of the failure, and short enough
 /// that a crash-looping agent does not fill the digests with its old generations.
 const GOSSIP_GRACE: Duration = Duration::from_secs(300);
+
 /// Starts the cluster's tasks on this node.
 pub(crate) async fn start(
     config: ClusterConfig,
@@ -303,14 +304,14 @@ fn spawn_watched(
     tokio::spawn(async move {
         let mut driver_task = tokio::spawn(driver.run());
         let error = tokio::select! {
-            ended = &mut driver_task => match ended {
+            result = &mut driver_task => match result {
                 Ok(Ok(())) if stop.is_cancelled() => None,
                 Ok(Ok(())) => Some(ClusterError::Driver { reason: "the task returned unexpectedly".to_owned() }),
                 Ok(Err(error)) => Some(error),
                 Err(error) => Some(ClusterError::Driver { reason: error.to_string() }),
             },
-            ended = chitchat.termination_watcher() => Some(ClusterError::Gossip {
-                reason: ended.err().map_or_else(|| "the task returned unexpectedly".to_owned(), |error| error.to_string()),
+            result = chitchat.termination_watcher() => Some(ClusterError::Gossip {
+                reason: result.err().map_or_else(|| "the task returned unexpectedly".to_owned(), |error| error.to_string()),
             }),
         };
         if let Some(error) = error {

@@ -1,5 +1,5 @@
 //! Tests of the gossip encoding of node reports.
-//!
+
 use hafleet_model::report::{
     Answers, BackendPace, BackendTrouble, Change, ClockOffset, EndingCertificate, NamelessFrontend,
     Standstill, Tries, Unanswered,

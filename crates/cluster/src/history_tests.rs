@@ -1,5 +1,5 @@
 //! Tests of fork detection and convergence in [`History`].
-//!
+
 use std::collections::BTreeSet;
 
 use hafleet_model::{Digest, Revision, Term};

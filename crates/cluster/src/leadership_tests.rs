@@ -1,5 +1,5 @@
 //! Tests of the election state machine with simulated time.
-//!
+
 use super::*;
 
 /// One node's election state and its observation of the peers. Times are in milliseconds since `start`.

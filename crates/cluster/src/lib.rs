@@ -32,7 +32,7 @@
 //! | Failure detection | [`view`] | `links`, `gossip` |
 //! | Peer protocol | `facts`, `exchange::handlers` | `exchange` |
 //!
-//! # Terms
+//! # Glossary
 //!
 //! - A *generation* identifies one run of an agent, and increases at each start.
 //! - A node *claims* a term by announcing in gossip that it is the leader of that term.
@@ -45,7 +45,7 @@
     test,
     allow(
         clippy::disallowed_methods,
-        reason = "tests have directories of their own"
+        reason = "tests use their own temporary directories"
     )
 )]
 

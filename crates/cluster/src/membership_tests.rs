@@ -1,5 +1,5 @@
 //! Tests of admission, term plausibility and succession in [`Membership`].
-//!
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hafleet_model::{Document, Revision, Stamp};

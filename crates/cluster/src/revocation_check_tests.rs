@@ -1,5 +1,5 @@
 //! Tests of when the startup revocation check is complete.
-//!
+
 use std::collections::BTreeMap;
 
 use super::*;

@@ -1,5 +1,5 @@
 //! Tests of appending, adopting and evicting revisions in a real store.
-//!
+
 use std::collections::BTreeMap;
 
 use hafleet_model::{Digest, Header, Origin, Revision};

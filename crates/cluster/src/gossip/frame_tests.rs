@@ -1,5 +1,5 @@
-//! Tests of gossip frame validation, with messages built by hand.
-//!
+//! Tests of gossip frame validation, with manually encoded messages.
+
 use chitchat::Serializable;
 use proptest::prelude::*;
 

@@ -161,7 +161,7 @@ impl Runner {
         tokio::pin!(receive);
         loop {
             tokio::select! {
-                ended = &mut receive => return ended,
+                result = &mut receive => return result,
                 Some(frame) = self.frames.recv() => {
                     // Gossip tolerates loss, so the frame is dropped if the queue is full.
                     let _ = outgoing.try_send(gossip_frame(frame));
@@ -178,7 +178,7 @@ impl Runner {
         tokio::pin!(call);
         loop {
             tokio::select! {
-                ended = &mut call => return match ended {
+                result = &mut call => return match result {
                     Ok(_) => ENDED.to_owned(),
                     Err(status) => status.message().to_owned(),
                 },

@@ -1,5 +1,5 @@
 //! Tests of backfilling and error selection in the repair state machine.
-//!
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

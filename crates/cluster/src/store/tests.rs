@@ -1,5 +1,5 @@
 //! Tests of the store's durability, corruption detection and recovery from disk errors.
-//!
+
 use std::fs;
 
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, Stamp, Texts};

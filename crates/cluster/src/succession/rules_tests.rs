@@ -1,5 +1,5 @@
 //! Tests of the succession state machine.
-//!
+
 use std::collections::BTreeMap;
 
 use tempfile::TempDir;

@@ -1,5 +1,5 @@
 //! Tests of promises, commitment and fleet identity in the write state machine.
-//!
+
 use std::collections::BTreeMap;
 
 use super::*;
