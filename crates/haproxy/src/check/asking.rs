@@ -75,10 +75,10 @@ impl Answer {
             return None;
         }
         Some(match Ending::of(self.status, &self.words, self.limits) {
-            Ending::Limit(limit) => format!("HAProxy did not come to the end of it: {limit}"),
+            Ending::Limit(limit) => format!("HAProxy did not finish the check: {limit}"),
             Ending::ByItself | Ending::NotDone(_) => {
                 format!(
-                    "HAProxy refused it ({}): {}",
+                    "HAProxy rejected the configuration ({}): {}",
                     self.status,
                     self.words.trim()
                 )

@@ -36,11 +36,11 @@ const MAX_ROUNDS: usize = 3;
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
     /// This node runs no HAProxy.
-    #[error("this node is a witness, and has no HAProxy to ask")]
+    #[error("this node is a witness and does not run HAProxy")]
     Absent,
     /// The candidate could not be written beside the configuration.
     #[error(
-        "the configuration to check could not be written in {} (where the disk is full or read-only, make room or mend it)",
+        "failed to write the configuration to check in {} (if the disk is full or read-only, free space or repair it)",
         dir.display()
     )]
     Write {
@@ -66,7 +66,7 @@ pub enum ToolError {
         reason: String,
     },
     /// It took too long; perhaps a host name in the configuration does not resolve in time.
-    #[error("{} -c did not end within {} s", binary.display(), deadline.as_secs())]
+    #[error("{} -c timed out after {} s", binary.display(), deadline.as_secs())]
     TimedOut {
         /// The program.
         binary: PathBuf,
@@ -79,7 +79,7 @@ pub enum ToolError {
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// HAProxy refuses it. Permanent until the spec changes.
-    #[error("HAProxy refuses the configuration: {0}")]
+    #[error("HAProxy rejects the configuration: {0}")]
     Invalid(Findings),
     /// HAProxy could not be asked.
     #[error(transparent)]

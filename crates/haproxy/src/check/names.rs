@@ -112,7 +112,7 @@ impl Names {
             .filter(|_| !self.are_looked_up)
             .map(|name| {
                 let message = format!(
-                    "the name {name} was not looked up: that is done for who may apply a spec"
+                    "hostname {name} was not resolved: that requires permission to apply a spec"
                 );
                 (Severity::Warning, Finding::new("", message))
             });

@@ -12,7 +12,7 @@ use crate::render::{GivenFile, Rendered};
 /// In the place of what is left out.
 const LEFT_OUT: &str = "…";
 /// Whether a file is there is not told either.
-const UNREADABLE: &str = "it is not there, or may not be read";
+const UNREADABLE: &str = "it does not exist or is not readable";
 
 /// Keywords that HAProxy's messages advise or explain.
 const KEYWORDS: [&str; 62] = [
@@ -214,7 +214,7 @@ mod tests {
             ("near \"s3cret\"", "near \"…\""),
             (
                 "'/certs/a.pem' : No such file or directory",
-                "'/certs/a.pem' : it is not there, or may not be read",
+                "'/certs/a.pem' : it does not exist or is not readable",
             ),
         ];
         for (message, expected) in cases {

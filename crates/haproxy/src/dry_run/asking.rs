@@ -124,7 +124,7 @@ impl Clients {
         let spoken = timeout(PATIENCE, self.speak(test, target, (socket, to), port)).await;
         let Ok(spoken) = spoken else {
             return Err(format!(
-                "HAProxy gave no answer within {} s",
+                "HAProxy did not respond within {} s",
                 PATIENCE.as_secs()
             ));
         };
@@ -140,7 +140,7 @@ impl Clients {
         (socket, to): (usize, Option<IpAddr>),
         port: u16,
     ) -> Result<Option<Answer>, Box<dyn std::error::Error + Send + Sync>> {
-        let path = self.sockets.get(socket).ok_or("there is no such socket")?;
+        let path = self.sockets.get(socket).ok_or("socket index out of range")?;
         let mut stream = UnixStream::connect(path).await?;
         let from = test.from.unwrap_or(CLIENT);
         let head = introduction(from, to, port, target.port);

@@ -46,13 +46,13 @@ pub fn untested(mut rules: Vec<Finding>) -> Vec<Finding> {
     let more = rules.len().saturating_sub(MOST_NAMED);
     let told = rules.into_iter().take(MOST_NAMED).map(|rule| {
         let message = match rule.message.as_str() {
-            "" => "no test reaches it".to_owned(),
-            text => format!("no test reaches it: {text}"),
+            "" => "not covered by any test".to_owned(),
+            text => format!("not covered by any test: {text}"),
         };
         Finding { message, ..rule }
     });
     let rest = (more > 0).then(|| {
-        let message = format!("{more} more rules choose a backend, and no test reaches them");
+        let message = format!("{more} more backend selection rules are not covered by any test");
         Finding::new("tests", message)
     });
     told.chain(rest).collect()

@@ -112,7 +112,7 @@ impl Checker<'_> {
         });
         let mut child = question.begin(&order, Stdio::piped()).await?;
         let (Some(log), Some(errors)) = (child.stdout.take(), child.stderr.take()) else {
-            return Err(own("it has no output".to_owned()));
+            return Err(own("the child's output was not captured".to_owned()));
         };
         let trust = WebTrust::anybody().map_err(|error| own(error.to_string()))?;
         let clients = Clients::of(sockets, trust);

@@ -86,7 +86,7 @@ impl Way {
             }
         }
         if let Some(status) = test.status.filter(|status| self.status() != Some(*status)) {
-            wanted.push(format!("status {status} from HAProxy itself"));
+            wanted.push(format!("status {status} from HAProxy"));
         }
         let redirect = test.redirect.as_deref();
         if let Some(redirect) = redirect.filter(|redirect| self.redirect() != Some(*redirect)) {
@@ -95,7 +95,7 @@ impl Way {
         for (name, value) in &test.response_headers {
             match self.header(name) {
                 Some(found) if found == value => {}
-                Some(found) => wanted.push(format!("{name}: {value} (it is {found:?})")),
+                Some(found) => wanted.push(format!("{name}: {value} (actual: {found:?})")),
                 None => wanted.push(format!("{name}: {value}")),
             }
         }
@@ -103,9 +103,9 @@ impl Way {
             let by: Vec<_> = self.rules.iter().map(words).collect();
             let by = match by.is_empty() {
                 true => String::new(),
-                false => format!(", by {}", by.join(" and ")),
+                false => format!(", decided by {}", by.join(" and ")),
             };
-            format!("wanted {}, found {self}{by}", wanted.join(" and "))
+            format!("expected {}, got {self}{by}", wanted.join(" and "))
         })
     }
 }
@@ -128,7 +128,7 @@ impl fmt::Display for Way {
         let backend = self.backend.as_deref();
         match (&self.end, backend) {
             (End::Server, backend) => write!(f, "backend {}", backend.unwrap_or_default()),
-            (End::Refused, _) => f.write_str("a connection that HAProxy closes"),
+            (End::Refused, _) => f.write_str("a connection closed by HAProxy"),
             (End::Answer { status, .. }, backend) => {
                 write!(f, "status {status}")?;
                 if let Some(place) = self.redirect() {

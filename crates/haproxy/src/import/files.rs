@@ -49,14 +49,14 @@ impl FoundFile {
     /// Why a spec cannot have it, such as `it is a directory`.
     pub fn read(&self, readers: Readers) -> Result<String, String> {
         if self.name.contains('$') {
-            return Err("its name has a variable".to_owned());
+            return Err("its name contains a variable".to_owned());
         }
         let mut options = File::options();
         // A pipe would be waited for.
         let flags = OFlags::NONBLOCK.bits().cast_signed();
         let file = options.read(true).custom_flags(flags).open(&self.path);
         let file = file.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => "it is not there".to_owned(),
+            io::ErrorKind::NotFound => "it does not exist".to_owned(),
             _ => format!("it cannot be read: {error}"),
         })?;
         let found = file.metadata().map_err(|error| error.to_string())?;
@@ -64,20 +64,20 @@ impl FoundFile {
             let what = if found.is_dir() {
                 "a directory"
             } else {
-                "no file"
+                "not a regular file"
             };
             return Err(format!("it is {what}"));
         }
         if readers == Readers::Everybody && found.mode() & 0o004 == 0 {
             return Err(
-                "not everybody may read it there (`chmod o+r`), and everybody who looks at the fleet could read it in the spec"
+                "it is not world-readable (`chmod o+r`), and every viewer of the fleet could read it in the spec"
                     .to_owned(),
             );
         }
         let limit = SpecFile::MAX_BYTES;
         if found.size() > limit as u64 {
             return Err(format!(
-                "it has {} bytes, and {limit} are allowed",
+                "it is {} bytes, and the limit is {limit}",
                 found.size()
             ));
         }
@@ -85,7 +85,7 @@ impl FoundFile {
         let read = file.take(limit as u64 + 1).read_to_end(&mut content);
         read.map_err(|error| format!("it cannot be read: {error}"))?;
         let content =
-            String::from_utf8(content).map_err(|_| "it is no text in UTF-8".to_owned())?;
+            String::from_utf8(content).map_err(|_| "it is not UTF-8 text".to_owned())?;
         SpecFile::fault_of_content(&content).map_or(Ok(content), Err)
     }
 }
@@ -251,13 +251,13 @@ mod tests {
         large.set_len(SpecFile::MAX_BYTES as u64 + 1).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("socket")).unwrap();
         for (name, why) in [
-            ("gone", "not there"),
+            ("gone", "does not exist"),
             (".", "a directory"),
             ("socket", "cannot be read"),
             ("key.pem", "certificate put"),
             ("bytes", "UTF-8"),
             ("nul", "NUL"),
-            ("large", "allowed"),
+            ("large", "the limit is"),
             ("${DIR}/a", "variable"),
         ] {
             let told = read(name, Readers::Same);

@@ -79,7 +79,7 @@ pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
     };
     Ok(match serde_json::from_str::<AppliedState>(&text) {
         Ok(state) if state.version == AppliedState::VERSION => Restored::Applied(Box::new(state)),
-        Ok(state) => Restored::Unreadable(format!("their version is {}", state.version)),
+        Ok(state) => Restored::Unreadable(format!("unsupported format version {}", state.version)),
         Err(error) => Restored::Unreadable(error.to_string()),
     })
 }

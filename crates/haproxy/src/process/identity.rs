@@ -147,7 +147,7 @@ pub(crate) fn all() -> impl Iterator<Item = ProcessId> {
 /// A descriptor that tells when it can be read.
 #[allow(
     deprecated,
-    reason = "what succeeds it is unsafe; a descriptor that is owned keeps the contract"
+    reason = "the replacement is unsafe; an owned descriptor upholds its contract"
 )]
 fn readiness(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(descriptor, Interest::READABLE)
@@ -193,7 +193,7 @@ impl Stat {
 /// Has daemons that this process starts become its children, so that it learns how they end. When this process ends, they go on.
 pub(crate) fn adopt_daemons() {
     if let Err(error) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
-        tracing::warn!(%error, "how HAProxy ends will not be known");
+        tracing::warn!(%error, "failed to become a subreaper; HAProxy's exit status will be unknown");
     }
 }
 
@@ -240,7 +240,7 @@ mod tests {
         assert!(!later.is_alive());
         assert!(
             !later.signal(Signal::KILL).unwrap(),
-            "another process of that id"
+            "a different process with the same PID is not signalled"
         );
         assert!(process.is_alive());
         assert!(process.signal(Signal::KILL).unwrap());

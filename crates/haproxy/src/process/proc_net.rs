@@ -186,7 +186,7 @@ fn holder_of_any(inodes: &[u64]) -> Option<String> {
     Some(
         match started.as_ref().and_then(|(config, _)| config.parent()) {
             Some(dir) => format!(
-                "{name}, which an agent started whose files are in {}",
+                "{name}, started by the agent whose files are in {}",
                 dir.display()
             ),
             None => name,
@@ -310,7 +310,7 @@ mod tests {
             assert_eq!(
                 in_proc.get(&socket.inode),
                 Some(&socket.address),
-                "both ways agree"
+                "netlink and /proc agree"
             );
         }
         let port = v4.local_addr().unwrap().port();

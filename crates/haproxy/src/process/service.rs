@@ -72,17 +72,17 @@ impl ProcessMode {
         match self {
             Self::Own => None,
             Self::Systemd { unit } if unit.is_empty() || unit.starts_with('-') => {
-                Some(format!("unit is {unit:?}, which names no unit"))
+                Some(format!("unit is {unit:?}, which is not a valid unit name"))
             }
             Self::Sysvinit { script } if !script.is_absolute() => Some(format!(
-                "script is {}: give its whole path",
+                "script is {}: specify an absolute path",
                 script.display()
             )),
             Self::Command { reload, .. } if !is_program(reload) => {
-                Some("reload_command names no program".to_owned())
+                Some("reload_command does not specify a program".to_owned())
             }
             Self::Command { start, .. } if start.as_deref().is_some_and(|it| !is_program(it)) => {
-                Some("start_command names no program".to_owned())
+                Some("start_command does not specify a program".to_owned())
             }
             _ => None,
         }
@@ -131,7 +131,7 @@ pub enum ServiceError {
         source: io::Error,
     },
     /// The command did not end in time. Transient.
-    #[error("{command} did not end within {} s", deadline.as_secs())]
+    #[error("{command} timed out after {} s", deadline.as_secs())]
     TimedOut {
         /// The command.
         command: String,
@@ -149,16 +149,16 @@ pub enum ServiceError {
         words: String,
     },
     /// There is nobody to tell that the configuration is another.
-    #[error("HAProxy runs without a master (`haproxy -W`), which alone can reload")]
+    #[error("HAProxy runs without a master (`haproxy -W`), which is required for reloads")]
     NoMaster,
     /// Nobody has started it.
-    #[error("HAProxy does not run, and whoever starts it has not done so within {} s", waited.as_secs())]
+    #[error("HAProxy is not running, and its supervisor did not start it within {} s", waited.as_secs())]
     NotStarted {
         /// How long was waited.
         waited: Duration,
     },
     /// The command succeeded, and yet no process took the new configuration.
-    #[error("{command} succeeded, but no process with the new configuration answered within {} s{master}", waited.as_secs())]
+    #[error("{command} succeeded, but no process with the new configuration responded within {} s{master}", waited.as_secs())]
     NotTaken {
         /// The command.
         command: String,

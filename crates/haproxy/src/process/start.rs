@@ -22,7 +22,7 @@ pub enum StartError {
     #[error("HAProxy did not start: {0}")]
     Refused(Findings),
     /// It was not done within the deadline and was killed. Transient.
-    #[error("HAProxy did not start within {} s and was ended", deadline.as_secs())]
+    #[error("HAProxy did not start within {} s and was killed", deadline.as_secs())]
     TimedOut {
         /// How long it had.
         deadline: Duration,
@@ -36,7 +36,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// It started and was gone before it could be looked at.
-    #[error("HAProxy started and ended at once: {words}")]
+    #[error("HAProxy exited immediately after starting: {words}")]
     Vanished {
         /// What it wrote before.
         words: String,

@@ -77,7 +77,7 @@ impl Program {
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
     /// Somebody else decides what it is.
-    #[error("its program is {}, and others than root can write {}", path.display(), open.display())]
+    #[error("its executable is {}, and {} is writable by users other than root", path.display(), open.display())]
     OpenToOthers {
         /// The program.
         path: PathBuf,
@@ -85,7 +85,7 @@ pub enum ProgramError {
         open: PathBuf,
     },
     /// It has ended, or the system refuses.
-    #[error("its program cannot be looked at: {0}")]
+    #[error("its executable cannot be inspected: {0}")]
     Unseen(std::io::Error),
 }
 
@@ -398,7 +398,7 @@ mod tests {
         child.wait().unwrap();
         assert_eq!(program.path, system);
         let mut held = std::process::Command::new(program.running());
-        assert!(held.arg("0").status().unwrap().success(), "it is held");
+        assert!(held.arg("0").status().unwrap().success(), "the executable is still open");
 
         let home = tempfile::tempdir().unwrap();
         let own = home.path().join("haproxy");
@@ -407,7 +407,7 @@ mod tests {
         let refused = serving.program().unwrap_err().to_string();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(refused.contains("others than root can write"), "{refused}");
+        assert!(refused.contains("writable by users other than root"), "{refused}");
         assert!(!serving.is_haproxy());
     }
 
