@@ -1,4 +1,4 @@
-//! One run of `haproxy -c`: what it may read and use, and what it said.
+//! Runs `haproxy -c` once in the sandbox, with the file access and resource limits that the user gets.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,11 +14,11 @@ use crate::render::quote_word;
 use crate::sandbox::{CHECK, Checking, Ending, Limits, Order, Reach};
 use crate::text::plain_words;
 
-/// How much of HAProxy's words is kept, in bytes.
+/// Further output is discarded.
 const MAX_WORDS: usize = 1 << 20;
 
-/// What every HAProxy reads, besides what its configuration names: libraries, and what the system knows of users, hosts,
-/// time, and the authorities that it trusts.
+/// The paths that every HAProxy reads besides those in its configuration: shared libraries, user and host databases,
+/// the time zone, and trusted CAs.
 const SYSTEM: [&str; 27] = [
     "/usr",
     "/lib",
@@ -49,19 +49,18 @@ const SYSTEM: [&str; 27] = [
     "/etc/alternatives",
 ];
 
-/// A configuration that HAProxy is asked about.
+/// The inputs of one HAProxy run on a candidate configuration.
 pub(crate) struct Question<'a> {
     pub(crate) checker: &'a Checker<'a>,
-    /// What HAProxy is given besides.
     pub(crate) start: &'a Start,
     pub(crate) config: &'a Path,
-    /// The directory with what belongs to it.
+    /// The directory with the configuration's auxiliary files, such as maps.
     pub(crate) beside: &'a Path,
     /// The other files and variables that HAProxy may read. `None` for admins, who are not restricted in this way.
     pub(crate) grant: Option<Grant>,
 }
 
-/// What HAProxy said.
+/// The result of one run of `haproxy -c`.
 pub(super) struct Answer {
     pub(super) words: String,
     status: ExitStatus,
@@ -69,7 +68,7 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// Why it does not take the configuration, where its messages do not say it; none if it does.
+    /// Describes the failure, or returns `None` on success. The description is used if HAProxy printed no alert.
     pub(super) fn refusal(&self) -> Option<String> {
         if self.status.success() {
             return None;
@@ -88,32 +87,33 @@ impl Answer {
 }
 
 impl Question<'_> {
-    /// Asks. A server whose name does not resolve is a fault only if `needs_names`, and if the configuration has it so.
+    /// Runs the check. An unresolvable server hostname is an error only if `needs_names` is set and the configuration
+    /// does not tolerate it.
     pub(super) async fn ask(&self, needs_names: bool) -> Result<Answer, ToolError> {
-        let checking = Checking {
+        let request = Checking {
             needs_names,
             ..self.checking()
         };
-        let limits = checking.limits;
-        let mut child = self.begin(&Order::Check(checking), Stdio::null()).await?;
-        let run = |source| self.not_run(source);
-        let words = match child.stderr.take() {
-            Some(errors) => beginning_of(errors).await.map_err(run)?,
+        let limits = request.limits;
+        let mut child = self.begin(&Order::Check(request), Stdio::null()).await?;
+        let run_error = |source| self.not_run(source);
+        let stderr = match child.stderr.take() {
+            Some(pipe) => beginning_of(pipe).await.map_err(run_error)?,
             None => String::new(),
         };
-        let status = child.wait().await.map_err(run)?;
-        if let Ending::NotDone(reason) = Ending::of(status, &words, limits) {
+        let status = child.wait().await.map_err(run_error)?;
+        if let Ending::NotDone(reason) = Ending::of(status, &stderr, limits) {
             let binary = self.checker.binary.path.clone();
             return Err(ToolError::Unconfined { binary, reason });
         }
         Ok(Answer {
-            words,
+            words: stderr,
             status,
             limits,
         })
     }
 
-    /// What a child may read and use.
+    /// Builds the sandbox request, with its file access and resource limits.
     pub(crate) fn checking(&self) -> Checking {
         Checking {
             binary: self.checker.binary.path.clone(),
@@ -125,7 +125,6 @@ impl Question<'_> {
         }
     }
 
-    /// That HAProxy was not run.
     pub(crate) fn not_run(&self, source: io::Error) -> ToolError {
         ToolError::Run {
             binary: self.checker.binary.path.clone(),
@@ -133,24 +132,24 @@ impl Question<'_> {
         }
     }
 
-    /// Starts a child that does as `order` says, and writes to `output`. It ends with what is returned.
-    pub(crate) async fn begin(&self, order: &Order, output: Stdio) -> Result<Child, ToolError> {
-        let run = |source| self.not_run(source);
-        let (mut command, order) = match order {
-            Order::Check(checking) if self.checker.sandbox.is_absent() => {
-                (checking.haproxy(), Vec::new())
+    /// Starts a child that performs `request` and writes to `stdout`. Dropping the returned handle kills the child.
+    pub(crate) async fn begin(&self, request: &Order, stdout: Stdio) -> Result<Child, ToolError> {
+        let run_error = |source| self.not_run(source);
+        let (mut command, payload) = match request {
+            Order::Check(check) if self.checker.sandbox.is_absent() => {
+                (check.haproxy(), Vec::new())
             }
-            order => {
-                let order = serde_json::to_vec(order);
-                let order = order.map_err(|error| run(error.into()))?;
-                (self.checker.sandbox.command().map_err(run)?, order)
+            request => {
+                let json = serde_json::to_vec(request);
+                let json = json.map_err(|error| run_error(error.into()))?;
+                (self.checker.sandbox.command().map_err(run_error)?, json)
             }
         };
         command
             .env_clear()
             .current_dir(self.start.directory.as_deref().unwrap_or(self.checker.dir))
             .stdin(Stdio::piped())
-            .stdout(output)
+            .stdout(stdout)
             .stderr(Stdio::piped());
         // A preloaded library, such as an allocator, may need files or system calls that the sandbox denies.
         let variables = environment().filter(|(name, _)| name != "LD_PRELOAD");
@@ -166,15 +165,16 @@ impl Question<'_> {
         let mut child = Command::from(command)
             .kill_on_drop(true)
             .spawn()
-            .map_err(run)?;
+            .map_err(run_error)?;
         if let Some(mut input) = child.stdin.take() {
-            // Of a child that has ended already, the status says why.
-            let _ = input.write_all(&order).await;
+            // If the child has already exited, its status explains why.
+            let _ = input.write_all(&payload).await;
         }
         Ok(child)
     }
 
-    /// A configuration that serves a large fleet needs what such machines have.
+    /// Returns the resource limits. Admins get at least half of the machine's memory, which a large configuration may
+    /// need.
     fn limits(&self) -> Limits {
         let memory = match self.grant {
             None => {
@@ -190,12 +190,12 @@ impl Question<'_> {
     /// An admin's configuration may name any file but the agent's own. Others get the system's files and their [`Grant`].
     fn reach(&self) -> Reach {
         let checker = self.checker;
-        let resolved = |paths: &[PathBuf]| -> Vec<_> {
+        let canonicalize = |paths: &[PathBuf]| -> Vec<_> {
             let paths = paths.iter();
             paths.filter_map(|path| path.canonicalize().ok()).collect()
         };
         let (mut hidden, mut certificates) =
-            (resolved(checker.hidden), resolved(checker.certificates));
+            (canonicalize(checker.hidden), canonicalize(checker.certificates));
         let Some(grant) = &self.grant else {
             certificates.push(checker.dir.to_owned());
             return Reach::Below {
@@ -204,66 +204,68 @@ impl Question<'_> {
                 shown: certificates,
             };
         };
-        let mut shown = vec![self.config.to_owned(), self.beside.to_owned()];
-        // The grant may have a CA file in the certificate directory, but nothing of the agent's, nor a directory around either.
-        let is_agents = |file: &Path| hidden.iter().any(|own| file.starts_with(own));
-        let granted = grant.files.iter().filter(|file| !is_agents(file)).cloned();
+        let mut allowed = vec![self.config.to_owned(), self.beside.to_owned()];
+        // The grant may include a CA file in the certificate directory, but never the agent's files. Granted
+        // directories do not expose the hidden paths below them.
+        let is_agent_file = |file: &Path| hidden.iter().any(|hidden_path| file.starts_with(hidden_path));
+        let granted = grant.files.iter().filter(|file| !is_agent_file(file)).cloned();
         let (directories, files): (Vec<_>, Vec<_>) = granted.partition(|path| path.is_dir());
-        shown.extend(files);
+        allowed.extend(files);
         hidden.extend(
             certificates
                 .into_iter()
                 .chain(grant.secrets.iter().cloned()),
         );
-        let mut paths = resolved(&SYSTEM.map(PathBuf::from));
+        let mut paths = canonicalize(&SYSTEM.map(PathBuf::from));
         paths.extend(directories);
         let program = checker.binary.path.canonicalize().ok();
-        // Built by hand, HAProxy has its libraries beside the directory of programs.
+        // An HAProxy built from source has its libraries under its installation prefix, next to `sbin`.
         let prefix = program
             .as_deref()
             .and_then(Path::parent)
             .and_then(Path::parent);
         let prefix = prefix.filter(|prefix| prefix.parent().is_some());
         paths.extend(prefix.map(Path::to_owned));
-        shown.extend(program);
+        allowed.extend(program);
         Reach::Below {
             roots: paths,
             hidden,
-            shown,
+            shown: allowed,
         }
     }
 }
 
-/// The first [`MAX_WORDS`] of all that `errors` has. The rest is read as well, so that HAProxy does not wait.
-pub(crate) async fn beginning_of(mut errors: impl AsyncRead + Unpin) -> io::Result<String> {
-    let mut words = Vec::new();
-    let mut part = vec![0; 16 * 1024];
+/// Reads `stderr` to the end, so that HAProxy never blocks on it, and returns the first [`MAX_STDERR_BYTES`].
+pub(crate) async fn beginning_of(mut stderr: impl AsyncRead + Unpin) -> io::Result<String> {
+    let mut output = Vec::new();
+    let mut chunk = vec![0; 16 * 1024];
     loop {
-        let length = errors.read(&mut part).await?;
+        let length = stderr.read(&mut chunk).await?;
         if length == 0 {
-            return Ok(String::from_utf8_lossy(&words).into_owned());
+            return Ok(String::from_utf8_lossy(&output).into_owned());
         }
-        let room = MAX_WORDS - words.len();
-        words.extend_from_slice(&part[..length.min(room)]);
+        let remaining = MAX_WORDS - output.len();
+        output.extend_from_slice(&chunk[..length.min(remaining)]);
     }
 }
 
-/// The keyword that says where relative names begin (Configuration Manual, section 3.1).
+/// The keyword that sets the base of relative paths (Configuration Manual, section 3.1).
 const KEYWORD: &str = "default-path";
 
-/// What a service's HAProxy has when it reads its configuration.
+/// The environment in which a service manager starts HAProxy.
 #[derive(Debug, Default)]
 pub(crate) struct Start {
-    /// The variables that the configuration may name.
+    /// The environment variables that the configuration may refer to.
     pub(crate) variables: Vec<(OsString, OsString)>,
-    /// The directory in which it is started, where relative names begin; unknown if absent.
+    /// The working directory, against which relative paths resolve, if it is known.
     pub(crate) directory: Option<PathBuf>,
-    /// The directory of the configuration, if that is not where it is checked.
+    /// The directory of the real configuration, if the check uses a copy elsewhere.
     pub(crate) config_dir: Option<PathBuf>,
 }
 
 impl Start {
-    /// `text` with the directory spelled out that it has by where it is. All lines stay where they are.
+    /// Rewrites `default-path config` and `default-path parent` to explicit directories, so that they refer to the real
+    /// configuration's location. Line numbers are preserved.
     pub(super) fn spell_out(&self, text: String) -> String {
         let Some(dir) = self
             .config_dir
@@ -273,13 +275,13 @@ impl Start {
             return text;
         };
         let lines = text.lines().map(|line| {
-            let meant = match plain_words(line).as_slice() {
+            let origin = match plain_words(line).as_slice() {
                 [KEYWORD, "config"] => Some(dir),
                 [KEYWORD, "parent"] => dir.parent(),
                 _ => None,
             };
-            let meant = meant.and_then(Path::to_str).and_then(quote_word);
-            meant.map_or_else(
+            let origin = origin.and_then(Path::to_str).and_then(quote_word);
+            origin.map_or_else(
                 || format!("{line}\n"),
                 |dir| format!("    {KEYWORD} origin {dir}\n"),
             )
@@ -293,14 +295,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relative_names_begin_where_the_configuration_is_and_not_where_it_is_checked() {
-        let start = Start {
+    fn default_path_is_pinned_to_real_config_dir() {
+        let context = Start {
             config_dir: Some("/etc/ha proxy".into()),
             ..Start::default()
         };
         let text = "global\n  default-path config # here\n  default-path parent\n  default-path origin /x\n";
         let expected = "global\n    default-path origin '/etc/ha proxy'\n    default-path origin /etc\n  default-path origin /x\n";
-        assert_eq!(start.spell_out(text.to_owned()), expected);
+        assert_eq!(context.spell_out(text.to_owned()), expected);
         assert_eq!(Start::default().spell_out(text.to_owned()), text);
     }
 }

@@ -1,7 +1,8 @@
-//! What HAProxy may read when it evaluates a spec for a user who is not an admin.
+//! The files and environment variables that HAProxy may read when it evaluates a spec for a user who is not an admin.
 //!
-//! Such a user can propose only those verbatim lines that the stored spec has (`hafleet_model::spec::examine`). The sandbox gets the
-//! files and environment variables that these lines name, and never a private key: throwaway files stand in for those.
+//! Such a user can propose only verbatim lines that the stored spec already has (`hafleet_model::spec::examine`). The
+//! sandbox gets the files and variables that these lines refer to, but never a private key: throwaway files replace
+//! those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,7 +28,7 @@ pub(crate) struct Grant {
     /// Files with secrets that the configuration names. They stay hidden even below `/usr`.
     pub(super) secrets: BTreeSet<PathBuf>,
     pub(super) variables: BTreeSet<String>,
-    /// The directory with the files that belong to the configuration.
+    /// The directory with the configuration's auxiliary files.
     beside: PathBuf,
     /// The variables that the configuration sets.
     own_variables: BTreeMap<String, String>,
@@ -37,10 +38,10 @@ pub(crate) struct Grant {
 
 impl Grant {
     /// Collects what the verbatim lines of `rendered` need. HAProxy starts in `directory`.
-    pub(crate) fn new(rendered: &Rendered, beside: &Path, directory: &Path) -> Self {
+    pub(crate) fn new(rendered: &Rendered, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
-            beside: beside.to_owned(),
-            own_variables: [(MAPS.to_owned(), beside.display().to_string())].into(),
+            beside: aux_dir.to_owned(),
+            own_variables: [(MAPS.to_owned(), aux_dir.display().to_string())].into(),
             bases: vec![directory.to_owned()],
             ..Self::default()
         };
@@ -59,7 +60,8 @@ impl Grant {
         grant
     }
 
-    /// Returns the configuration `text` with throwaway files in place of its secrets, and allows its CA files. No line moves.
+    /// Returns the configuration `text` with throwaway files in place of its secrets, and allows its CA files. Line
+    /// numbers are preserved.
     pub(super) fn replace_secrets(&mut self, text: &str) -> io::Result<String> {
         let certificate = self.beside.join("throwaway.pem");
         let bundle = Bundle::stand_in().map_err(io::Error::other)?;
@@ -81,7 +83,7 @@ impl Grant {
         for file in files.iter().rev() {
             let word = with_quotes(line, file.range.clone());
             let keyword = keyword_before(line, file);
-            let stand_in = match (file.kind, keyword) {
+            let replacement = match (file.kind, keyword) {
                 // These belong to the real certificate, so the option is dropped.
                 (FileKind::Certificate, "issuer" | "ocsp" | "sctl") => {
                     let start = line[..word.start].rfind(keyword).unwrap_or(word.start);
@@ -100,7 +102,7 @@ impl Grant {
                 }
                 _ => None,
             };
-            let Some(path) = stand_in
+            let Some(path) = replacement
                 .as_deref()
                 .and_then(Path::to_str)
                 .and_then(quote_word)
@@ -132,8 +134,8 @@ impl Grant {
             let end = entry.find(|c: char| c.is_whitespace() || c == '[');
             let (file, options) = entry.split_at(end.unwrap_or(entry.len()));
             let as_bind = format!("bind : {}", options.replace(['[', ']'], " "));
-            for authority in named_files(&as_bind) {
-                self.allow(authority.name);
+            for ca_file in named_files(&as_bind) {
+                self.allow(ca_file.name);
             }
             match !file.is_empty() && !file.starts_with(['#', '@']) && self.hide(file) {
                 true => copy.extend([&certificate.to_string_lossy(), options]),
@@ -187,9 +189,9 @@ impl Grant {
     /// Hides the file, directory or multi-certificate bundle `name`. Returns whether it exists.
     fn hide(&mut self, name: &str) -> bool {
         let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
-        let found: Vec<_> = names.iter().flat_map(|name| self.existing(name)).collect();
-        let exists = !found.is_empty();
-        self.secrets.extend(found);
+        let paths: Vec<_> = names.iter().flat_map(|name| self.existing(name)).collect();
+        let exists = !paths.is_empty();
+        self.secrets.extend(paths);
         exists
     }
 

@@ -1,4 +1,4 @@
-//! HAProxy's messages: from `[ALERT] (pid) : config : [file:12] : words` to findings at spec paths.
+//! Parses HAProxy's messages (`[ALERT] (pid) : config : [file:12] : text`) into diagnostics at spec paths.
 
 use std::path::Path;
 
@@ -7,24 +7,23 @@ use hafleet_model::spec::Finding;
 use crate::render::{Prelude, Rendered};
 use crate::text::without_comment;
 
-/// How bad a message is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Severity {
-    /// HAProxy goes on.
+    /// HAProxy continues.
     Warning,
-    /// It does not.
+    /// HAProxy usually rejects the configuration.
     Alert,
 }
 
-/// The messages in `text`, which HAProxy wrote about `file`, a rendering with its prelude. What cannot be tied to
-/// a line keeps HAProxy's words, at the empty path.
-pub(crate) fn findings(text: &str, file: &Path, rendered: &Rendered) -> Vec<(Severity, Finding)> {
+/// Parses the messages that HAProxy printed about `file`, which contains `rendered` after its prelude. A message that
+/// cannot be mapped to the spec gets an empty path.
+pub(crate) fn findings(stderr: &str, file: &Path, rendered: &Rendered) -> Vec<(Severity, Finding)> {
     let file = file.display().to_string();
-    let all = messages(text);
-    let is_summary = |words: &str| {
-        let words = words.trim_start_matches("config : ");
-        let is_end = words.starts_with("Process ") && words.contains(" exited with code ");
-        is_end
+    let messages_found = messages(stderr);
+    let is_summary = |message: &str| {
+        let message = message.trim_start_matches("config : ");
+        let is_exit_notice = message.starts_with("Process ") && message.contains(" exited with code ");
+        is_exit_notice
             || [
                 "Error(s) found in configuration file",
                 "Fatal errors found in configuration",
@@ -32,36 +31,36 @@ pub(crate) fn findings(text: &str, file: &Path, rendered: &Rendered) -> Vec<(Sev
                 "Failed to initialize server(s) addr.",
             ]
             .iter()
-            .any(|known| words.starts_with(known))
+            .any(|prefix| message.starts_with(prefix))
     };
-    let (summaries, told): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|(_, words)| is_summary(words));
-    let kept = if told
+    let (summaries, details): (Vec<_>, Vec<_>) =
+        messages_found.into_iter().partition(|(_, message)| is_summary(message));
+    let kept = if details
         .iter()
         .any(|(severity, _)| *severity == Severity::Alert)
         || summaries.is_empty()
     {
-        told
+        details
     } else {
-        told.into_iter().chain(summaries).collect()
+        details.into_iter().chain(summaries).collect()
     };
     let lines: Vec<_> = rendered.body().lines().collect();
     kept.into_iter()
-        .map(|(severity, words)| {
-            let finding = locate(&words, &file, rendered, &lines);
+        .map(|(severity, message)| {
+            let diagnostic = locate(&message, &file, rendered, &lines);
             (
                 severity,
-                in_given(&finding.message, rendered).unwrap_or(finding),
+                in_given(&diagnostic.message, rendered).unwrap_or(diagnostic),
             )
         })
         .collect()
 }
 
-/// Parts the text into messages; lines that begin with no severity belong to the message before them.
-fn messages(text: &str) -> Vec<(Severity, String)> {
-    let mut all: Vec<(Option<Severity>, String)> = Vec::new();
-    for line in text.lines() {
-        let begun = [
+/// Splits the output into messages. A line without a severity tag continues the previous message.
+fn messages(stderr: &str) -> Vec<(Severity, String)> {
+    let mut messages: Vec<(Option<Severity>, String)> = Vec::new();
+    for line in stderr.lines() {
+        let tagged = [
             ("[ALERT]", Some(Severity::Alert)),
             ("[EMERG]", Some(Severity::Alert)),
             ("[CRIT]", Some(Severity::Alert)),
@@ -72,47 +71,47 @@ fn messages(text: &str) -> Vec<(Severity, String)> {
         ]
         .into_iter()
         .find_map(|(tag, severity)| Some((severity, line.strip_prefix(tag)?)));
-        match (begun, all.last_mut()) {
-            (Some((severity, rest)), _) => all.push((severity, without_pid(rest).to_owned())),
-            (None, Some((_, words))) if !is_closing(line) => {
-                words.push('\n');
-                words.push_str(line);
+        match (tagged, messages.last_mut()) {
+            (Some((severity, rest)), _) => messages.push((severity, without_pid(rest).to_owned())),
+            (None, Some((_, message))) if !is_closing(line) => {
+                message.push('\n');
+                message.push_str(line);
             }
             (None, _) => {}
         }
     }
-    // Later versions than 2.6 only mention a server without an address.
-    let is_told = |words: &str| words.contains("could not resolve address '");
-    let all = all.into_iter().filter_map(|(severity, words)| {
-        let severity = severity.or(is_told(&words).then_some(Severity::Warning));
-        Some((severity?, words.trim().to_owned()))
+    // Versions after 2.6 report an unresolvable server only as a notice, so it is promoted to a warning.
+    let is_unresolved_server = |message: &str| message.contains("could not resolve address '");
+    let messages = messages.into_iter().filter_map(|(severity, message)| {
+        let severity = severity.or(is_unresolved_server(&message).then_some(Severity::Warning));
+        Some((severity?, message.trim().to_owned()))
     });
-    all.collect()
+    messages.collect()
 }
 
-/// What `haproxy -c` says at its end, outside of any message.
+/// Returns whether `line` is the final verdict of `haproxy -c`, which belongs to no message.
 fn is_closing(line: &str) -> bool {
     line.starts_with("Warnings were found") || line.starts_with("Configuration file is valid")
 }
 
-/// `    (10819) : config : x` without the process id; 2.4 writes a date before it.
+/// Strips the PID prefix from `    (10819) : config : x`. HAProxy 2.4 writes a date before the PID.
 fn without_pid(rest: &str) -> &str {
     match rest.split_once(") : ") {
-        Some((head, words)) if head.contains('(') => words,
+        Some((head, message)) if head.contains('(') => message,
         _ => rest.trim(),
     }
 }
 
-fn locate(words: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Finding {
-    let named = format!("[{file}:");
-    let located = words.split_once(&named).and_then(|(before, rest)| {
+fn locate(text: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Finding {
+    let marker = format!("[{file}:");
+    let located = text.split_once(&marker).and_then(|(before, rest)| {
         let (line, after) = rest.split_once(']')?;
         Some((before, line.parse::<usize>().ok()?, after))
     });
     let Some((before, line, after)) = located else {
-        let words = words.trim_start_matches("config : ");
-        let path = section_named_in(words, rendered).unwrap_or_default();
-        return Finding::new(path, with_own_lines(words, file, rendered));
+        let text = text.trim_start_matches("config : ");
+        let path = section_named_in(text, rendered).unwrap_or_default();
+        return Finding::new(path, with_own_lines(text, file, rendered));
     };
     let body_line = line.saturating_sub(Prelude::LINES);
     let origin = rendered.origin(body_line).unwrap_or_default();
@@ -128,7 +127,7 @@ fn locate(words: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Findi
     }
     match (origin.as_str(), source) {
         ("haproxy_cfg", _) => message = format!("line {body_line}: {message}"),
-        // A template's author knows neither the line nor its number: HAProxy read what the template became.
+        // The author of a template does not know the expanded text, so quote the line instead of its number.
         ("template" | "raw", Some(source)) if body_line > 0 => {
             message = format!("{message} (in the line `{}`)", source.trim());
         }
@@ -137,76 +136,78 @@ fn locate(words: &str, file: &str, rendered: &Rendered, lines: &[&str]) -> Findi
     Finding::new(origin, message)
 }
 
-/// What a line that HAProxy does not take has from the page that it was copied from, if it has something.
+/// Returns a hint if `line` contains an artifact of copying from a web page: a code fence or a no-break space.
 fn pasted(line: &str) -> Option<String> {
-    // Narrow and of fixed width too (Unicode, category Zs).
+    // The ordinary, narrow and figure no-break spaces (Unicode category Zs).
     const NO_BREAK: [char; 3] = ['\u{a0}', '\u{202f}', '\u{2007}'];
     if line.trim_start().starts_with("```") {
         return Some(
             "``` is a code fence from the page that the text was copied from: remove this line".to_owned(),
         );
     }
-    let at = without_comment(line)
+    let index = without_comment(line)
         .chars()
         .position(|c| NO_BREAK.contains(&c))?;
     Some(format!(
         "character {} is a no-break space, often copied from a web page or chat: replace it with an ordinary space",
-        at + 1
+        index + 1
     ))
 }
 
-/// `message` as a finding in a file that came with the spec, if it names a line of one: `… at line 3 of file 'a.lst'` of a list,
-/// `a.lua:3: …` of a program. Where a program could not load another, that one is meant, which is named last.
+/// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in one: `… at line 3 of
+/// file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the one named last
+/// is at fault.
 fn in_given(message: &str, rendered: &Rendered) -> Option<Finding> {
-    let found = rendered.file_names().filter_map(|name| {
+    let candidates = rendered.file_names().filter_map(|name| {
         let (before, digits) = match message.split_once(&format!(" of file '{name}'")) {
             Some((before, _)) => before.rsplit_once(" at line ")?,
             None => message.split_once(&format!("{name}:"))?,
         };
         let end = digits.find(|c: char| !c.is_ascii_digit());
-        let (line, behind) = digits.split_at(end.unwrap_or(digits.len()));
+        let (line, after) = digits.split_at(end.unwrap_or(digits.len()));
         let line: usize = line.parse().ok()?;
-        let what = match behind.trim_start_matches([':', ' ']) {
+        let detail = match after.trim_start_matches([':', ' ']) {
             "" => before.rsplit(" : ").next()?,
-            behind => behind,
+            after => after,
         };
-        let finding = Finding::new(format!("files.{name}"), format!("line {line}: {what}"));
-        Some((before.len(), finding))
+        let diagnostic = Finding::new(format!("files.{name}"), format!("line {line}: {detail}"));
+        Some((before.len(), diagnostic))
     });
-    let last = found.max_by_key(|(at, _)| *at);
-    last.map(|(_, finding)| finding)
+    let last = candidates.max_by_key(|(position, _)| *position);
+    last.map(|(_, diagnostic)| diagnostic)
 }
 
-/// `words` with the author's place for each line of `file` that they name, such as that of an earlier section of the same name.
-fn with_own_lines(words: &str, file: &str, rendered: &Rendered) -> String {
-    let named = format!("{file}:");
-    let mut parts = words.split(&named);
-    let mut told = parts.next().unwrap_or_default().to_owned();
+/// Replaces each `file:LINE` in `message` with the location that the author knows. HAProxy uses such references, for
+/// example, for an earlier section of the same name.
+fn with_own_lines(message: &str, file: &str, rendered: &Rendered) -> String {
+    let marker = format!("{file}:");
+    let mut parts = message.split(&marker);
+    let mut translated = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let end = part.find(|c: char| !c.is_ascii_digit());
         let (number, rest) = part.split_at(end.unwrap_or(part.len()));
         let line = number.parse::<usize>().unwrap_or_default();
         let line = line.saturating_sub(Prelude::LINES);
-        told.push_str(&match rendered.origin(line).as_deref() {
+        translated.push_str(&match rendered.origin(line).as_deref() {
             Some("haproxy_cfg") => format!("line {line}"),
             Some(path) => path.to_owned(),
             None => "a line generated by hafleet".to_owned(),
         });
-        told.push_str(rest);
+        translated.push_str(rest);
     }
-    told
+    translated
 }
 
-/// The spec path of the section that a message without a line names, such as `proxy 'web': …`.
-fn section_named_in(words: &str, rendered: &Rendered) -> Option<String> {
+/// Returns the spec path of the section named in a message that has no line number, such as `proxy 'web': …`.
+fn section_named_in(message: &str, rendered: &Rendered) -> Option<String> {
     let (_, rest) = ["frontend '", "backend '", "proxy '", "Proxy '", "listen '"]
         .iter()
-        .find_map(|lead| words.split_once(lead))?;
+        .find_map(|prefix| message.split_once(prefix))?;
     let name = rest.split('\'').next()?;
     let header = rendered.body().lines().position(|line| {
-        let mut found = line.split_whitespace();
-        matches!(found.next(), Some("frontend" | "backend" | "listen"))
-            && found.next() == Some(name)
+        let mut tokens = line.split_whitespace();
+        matches!(tokens.next(), Some("frontend" | "backend" | "listen"))
+            && tokens.next() == Some(name)
     })?;
     rendered.origin(header + 1)
 }
@@ -216,23 +217,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_page_leaves_in_a_line_is_the_cause() {
+    fn paste_artifacts_are_reported_as_the_cause() {
         let text = "global\n\u{a0}\u{a0}maxconn 5\n```\n maxconn x # \u{a0}\n";
         let rendered = Rendered::from_text(text, "haproxy_cfg");
-        let told = |line: usize| {
+        let message_at = |line: usize| {
             let line = line + Prelude::LINES;
-            let words =
+            let stderr =
                 format!("[ALERT] (1) : config : parsing [/x.cfg:{line}] : unknown keyword\n");
-            let found = findings(&words, Path::new("/x.cfg"), &rendered);
-            found[0].1.message.clone()
+            let diagnostics = findings(&stderr, Path::new("/x.cfg"), &rendered);
+            diagnostics[0].1.message.clone()
         };
         assert!(
-            told(2).contains("character 1 is a no-break space"),
+            message_at(2).contains("character 1 is a no-break space"),
             "{}",
-            told(2)
+            message_at(2)
         );
-        assert!(told(2).contains("unknown keyword"));
-        assert!(told(3).contains("remove this line"));
-        assert!(!told(4).contains("no-break"));
+        assert!(message_at(2).contains("unknown keyword"));
+        assert!(message_at(3).contains("remove this line"));
+        assert!(!message_at(4).contains("no-break"));
     }
 }

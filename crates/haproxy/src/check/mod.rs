@@ -1,8 +1,8 @@
-//! HAProxy's own opinion of a configuration: `haproxy -c`, and its words tied back to the spec.
+//! Validates a configuration with `haproxy -c`, and maps HAProxy's messages back to spec paths.
 //!
-//! HAProxy reads, loads and runs what a configuration names while it checks it, so it does that in a child that can do no more
-//! than it must ([`crate::sandbox`]): `asking` starts it. It has no network there; `names` are looked up by the agent. Who may only
-//! look is told nothing of what stands in files (`unquoted`).
+//! HAProxy reads, loads and runs the files that a configuration names even during a check, so `invocation` runs it in a
+//! [`crate::sandbox`]. The sandbox has no network, so the agent resolves `hostnames` instead. For users who may not
+//! apply a spec, `grant` limits what HAProxy can read, and `redact` removes file contents from its messages.
 
 mod asking;
 mod grant;
@@ -29,213 +29,201 @@ pub(crate) use grant::Grant;
 pub(crate) use message::{Severity, findings};
 pub(crate) use unquoted::unquoted;
 
-/// How often a configuration is read at most while names in it are replaced by addresses.
+/// The maximum number of HAProxy runs while hostnames are being replaced by addresses.
 const MAX_ROUNDS: usize = 3;
 
-/// Why there is no opinion. Transient: it says nothing about the configuration.
+/// A failure to run the check. It is transient and says nothing about the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
-    /// This node runs no HAProxy.
     #[error("this node is a witness and does not run HAProxy")]
     Absent,
-    /// The candidate could not be written beside the configuration.
     #[error(
         "failed to write the configuration to check in {} (if the disk is full or read-only, free space or repair it)",
         dir.display()
     )]
     Write {
-        /// The directory.
         dir: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// HAProxy could not be run.
     #[error("{} -c could not be run", binary.display())]
     Run {
-        /// The program.
         binary: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// The child that was to become HAProxy could not give up its rights, or not become it.
+    /// The sandboxed child could not restrict itself or execute HAProxy.
     #[error("{} -c was not run: {reason}", binary.display())]
     Unconfined {
-        /// The program.
         binary: PathBuf,
-        /// Why, in the child's words.
+        /// The child's error message.
         reason: String,
     },
-    /// It took too long; perhaps a host name in the configuration does not resolve in time.
+    /// The check timed out, for example because a hostname in the configuration resolves too slowly.
     #[error("{} -c timed out after {} s", binary.display(), deadline.as_secs())]
     TimedOut {
-        /// The program.
         binary: PathBuf,
-        /// How long it had.
         deadline: Duration,
     },
 }
 
-/// A configuration without HAProxy's consent.
+/// A configuration that HAProxy rejected or could not check.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
-    /// HAProxy refuses it. Permanent until the spec changes.
+    /// HAProxy rejects the configuration. Permanent until the spec changes.
     #[error("HAProxy rejects the configuration: {0}")]
     Invalid(Findings),
-    /// HAProxy could not be asked.
+    /// The check could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),
 }
 
-/// An HAProxy that can be asked.
+/// Everything needed to run HAProxy on a candidate configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Checker<'a> {
-    /// Its program.
     pub binary: &'a Binary,
-    /// Where it reads configurations.
     pub sandbox: &'a Sandbox,
-    /// The runtime socket that they name. Nothing is bound.
+    /// The runtime socket path to put in the configuration. It is never bound.
     pub socket: &'a Path,
-    /// Where a candidate with all that stands beside it is made, and removed.
+    /// The directory for temporary copies of the candidate and its auxiliary files.
     pub dir: &'a Path,
-    /// The directories of the certificates that every spec may name.
+    /// The certificate directories that any spec may refer to.
     pub certificates: &'a [PathBuf],
-    /// What no configuration may name: the agent's own files and directories. What else is given here may be below them.
+    /// The agent's own files and directories, which no configuration may read. The other paths here may be below them.
     pub hidden: &'a [PathBuf],
-    /// How long it may take.
+    /// The time limit for a whole check or dry run.
     pub deadline: Duration,
 }
 
 impl Checker<'_> {
-    /// Asks about `rendered`, which somebody of `standing` proposes; HAProxy's warnings, if it has no more to say.
+    /// Validates `rendered` for a user with `permission`, and returns HAProxy's warnings.
     ///
     /// # Errors
-    /// With HAProxy's words, each at the spec path that its line came from, when it refuses; or when it could not be asked.
+    /// Fails if the check cannot be run, or with HAProxy's alerts, each at the spec path that produced its line.
     pub async fn check(
         &self,
         rendered: &Rendered,
-        standing: Standing,
+        permission: Standing,
     ) -> Result<Vec<Finding>, CheckError> {
-        self.check_with(rendered, standing, &Start::default()).await
+        self.check_with(rendered, permission, &Start::default()).await
     }
 
-    /// The same for a service's HAProxy, which is started as `start` says.
+    /// Like [`Self::check`], for an HAProxy that a service manager starts in `context`.
     pub(crate) async fn check_with(
         &self,
         rendered: &Rendered,
-        standing: Standing,
-        start: &Start,
+        permission: Standing,
+        context: &Start,
     ) -> Result<Vec<Finding>, CheckError> {
-        let checked = self.ask(rendered, standing, start);
-        let checked = tokio::time::timeout(self.deadline, checked);
-        let opinion = checked.await.map_err(|_| ToolError::TimedOut {
+        let check = self.ask(rendered, permission, context);
+        let check = tokio::time::timeout(self.deadline, check);
+        let outcome = check.await.map_err(|_| ToolError::TimedOut {
             binary: self.binary.path.clone(),
             deadline: self.deadline,
         })??;
-        let Opinion { is_refused, said } = opinion;
-        let told = said.into_iter();
-        let told = told.filter(|(severity, _)| !is_refused || *severity == Severity::Alert);
-        let told = told.map(|(_, finding)| finding).collect();
-        let told = match standing {
-            Standing::MayApply => told,
-            Standing::MayLook => unquoted(told, rendered),
+        let Opinion { is_refused: is_rejected, said: messages } = outcome;
+        let diagnostics = messages.into_iter();
+        let diagnostics = diagnostics.filter(|(severity, _)| !is_rejected || *severity == Severity::Alert);
+        let diagnostics = diagnostics.map(|(_, diagnostic)| diagnostic).collect();
+        let diagnostics = match permission {
+            Standing::MayApply => diagnostics,
+            Standing::MayLook => unquoted(diagnostics, rendered),
         };
-        match is_refused {
-            false => Ok(told),
-            true => Err(CheckError::Invalid(Findings(told))),
+        match is_rejected {
+            false => Ok(diagnostics),
+            true => Err(CheckError::Invalid(Findings(diagnostics))),
         }
     }
 
-    /// Returns the restrictions of the sandbox for a user of `standing`. An admin has none.
+    /// Returns the sandbox restrictions for a user with `permission`. An admin has none.
     pub(crate) fn grant(
         &self,
         rendered: &Rendered,
-        standing: Standing,
-        beside: &Path,
-        start: &Start,
+        permission: Standing,
+        aux_dir: &Path,
+        context: &Start,
     ) -> Option<Grant> {
-        let directory = start.directory.as_deref().unwrap_or(self.dir);
-        (standing == Standing::MayLook).then(|| Grant::new(rendered, beside, directory))
+        let directory = context.directory.as_deref().unwrap_or(self.dir);
+        (permission == Standing::MayLook).then(|| Grant::new(rendered, aux_dir, directory))
     }
 
     async fn ask(
         &self,
         rendered: &Rendered,
-        standing: Standing,
-        start: &Start,
+        permission: Standing,
+        context: &Start,
     ) -> Result<Opinion, CheckError> {
-        let failed = |source| ToolError::Write {
+        let write_error = |source| ToolError::Write {
             dir: self.dir.to_owned(),
             source,
         };
-        let candidates = || {
+        let temp_builder = || {
             let mut builder = tempfile::Builder::new();
             builder.prefix("candidate-");
             builder
         };
-        let beside = candidates().tempdir_in(self.dir).map_err(failed)?;
-        let state = beside.path().join("server-state");
-        beside::put(&state, EMPTY).map_err(failed)?;
-        beside::lay_out(beside.path(), rendered).map_err(failed)?;
-        let prelude = Prelude::new(self.socket, beside.path(), &state).map_err(|error| {
+        let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
+        let state = aux_dir.path().join("server-state");
+        beside::put(&state, EMPTY).map_err(write_error)?;
+        beside::lay_out(aux_dir.path(), rendered).map_err(write_error)?;
+        let prelude = Prelude::new(self.socket, aux_dir.path(), &state).map_err(|error| {
             CheckError::Invalid(Findings::from(Finding::new("", error.to_string())))
         })?;
         let prelude = prelude.reading(rendered.body(), self.binary.version);
-        let candidate = candidates().suffix(".cfg").tempfile_in(self.dir);
-        let candidate = candidate.map_err(failed)?;
-        let mut text = start.spell_out(without_ring_files(&rendered.file(&prelude)));
-        let mut grant = self.grant(rendered, standing, beside.path(), start);
+        let candidate = temp_builder().suffix(".cfg").tempfile_in(self.dir);
+        let candidate = candidate.map_err(write_error)?;
+        let mut text = context.spell_out(without_ring_files(&rendered.file(&prelude)));
+        let mut grant = self.grant(rendered, permission, aux_dir.path(), context);
         if let Some(grant) = &mut grant {
-            text = grant.replace_secrets(&text).map_err(failed)?;
+            text = grant.replace_secrets(&text).map_err(write_error)?;
         }
-        let question = Question {
+        let invocation = Question {
             checker: self,
-            start,
+            start: context,
             config: candidate.path(),
-            beside: beside.path(),
+            beside: aux_dir.path(),
             grant,
         };
-        let mut names = Names::of(standing);
+        let mut resolver = Names::of(permission);
         let mut rounds = 1..MAX_ROUNDS;
-        let answer = loop {
-            beside::put(candidate.path(), &text).map_err(failed)?;
-            let answer = question.ask(false).await?;
+        let output = loop {
+            beside::put(candidate.path(), &text).map_err(write_error)?;
+            let output = invocation.ask(false).await?;
             let file = candidate.path().display().to_string();
-            let is_changed = names.stand_in(&mut text, &answer.words, &file).await;
+            let is_changed = resolver.stand_in(&mut text, &output.words, &file).await;
             if !is_changed || rounds.next().is_none() {
-                break answer;
+                break output;
             }
         };
-        let are_all_known = names.look_up_servers(&answer.words).await;
-        let refusal = answer.refusal();
-        let words = match refusal.is_none() && !are_all_known {
-            // Whether a server may be without an address is HAProxy's to say.
-            true => question.ask(true).await?.words,
-            false => answer.words,
+        let all_resolved = resolver.look_up_servers(&output.words).await;
+        let failure = output.refusal();
+        let stderr = match failure.is_none() && !all_resolved {
+            // Rerun without `-dr`, so that HAProxy decides whether a server may lack an address.
+            true => invocation.ask(true).await?.words,
+            false => output.words,
         };
-        // What came with the spec is called as it is there, and not by where it is for now.
-        let given = format!("{}/{GIVEN_DIR}/", beside.path().display());
-        let words = words.replace(&given, "");
-        let mut said = names.judge(findings(&words, candidate.path(), rendered));
-        let is_refused = refusal.is_some() || names::are_missed(&said);
-        let has_alert = said
+        // Refer to the spec's files by their names in the spec, not by their temporary paths.
+        let spec_files_prefix = format!("{}/{GIVEN_DIR}/", aux_dir.path().display());
+        let stderr = stderr.replace(&spec_files_prefix, "");
+        let mut messages = resolver.judge(findings(&stderr, candidate.path(), rendered));
+        let is_rejected = failure.is_some() || names::are_missed(&messages);
+        let has_alert = messages
             .iter()
             .any(|(severity, _)| *severity == Severity::Alert);
-        if let Some(refusal) = refusal.filter(|_| !has_alert) {
-            said.push((Severity::Alert, Finding::new("", refusal)));
+        if let Some(failure) = failure.filter(|_| !has_alert) {
+            messages.push((Severity::Alert, Finding::new("", failure)));
         }
-        Ok(Opinion { is_refused, said })
+        Ok(Opinion { is_refused: is_rejected, said: messages })
     }
 }
 
-/// What HAProxy thinks of a configuration.
+/// The result of a completed check.
 struct Opinion {
     is_refused: bool,
-    /// All that it says. Not each alert is a refusal.
+    /// All of HAProxy's messages. An alert does not always mean that the configuration is rejected.
     said: Vec<(Severity, Finding)>,
 }
 
-/// `text` without the files that rings keep messages in: HAProxy makes them when it reads their names, and a check makes
-/// nothing. Each line stays where it was.
+/// Blanks the `backing-file` lines of rings. HAProxy creates those files while parsing, and a check must not create
+/// files. Line numbers are preserved.
 fn without_ring_files(text: &str) -> String {
     let lines = text.lines();
     let lines = lines.map(

@@ -1,7 +1,8 @@
-//! HAProxy's words for those who may only look at a spec.
+//! Redacts HAProxy's messages for users who may not apply a spec.
 //!
-//! HAProxy quotes what it reads: a line of a map, the value of a variable. Whoever may not apply a spec is told what is wrong
-//! and where, and of what is quoted only what is in the configuration that they may see, and what are HAProxy's own keywords.
+//! HAProxy quotes what it reads, such as a line of a map or the value of a variable. These users learn what is wrong
+//! and where, but quoted text is kept only if it consists of HAProxy keywords or of words from the configuration that
+//! they may see.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +10,11 @@ use hafleet_model::spec::Finding;
 
 use crate::render::{GivenFile, Rendered};
 
-/// In the place of what is left out.
 const LEFT_OUT: &str = "…";
-/// Whether a file is there is not told either.
+/// Replaces both ENOENT and EACCES, so that messages do not reveal whether a file exists.
 const UNREADABLE: &str = "it does not exist or is not readable";
 
-/// Keywords that HAProxy's messages advise or explain.
+/// Keywords that HAProxy quotes in its advice and explanations.
 const KEYWORDS: [&str; 62] = [
     "acl",
     "backend",
@@ -80,28 +80,28 @@ const KEYWORDS: [&str; 62] = [
     "userlist",
 ];
 
-/// `findings` without quoted parts that have a word which is neither in `configuration`, nor in the file of the spec's that they are
-/// about, nor a keyword.
-pub(crate) fn unquoted(findings: Vec<Finding>, configuration: &Rendered) -> Vec<Finding> {
-    if findings.is_empty() {
-        return findings;
+/// Redacts each quoted part that contains a word that is neither in `configuration`, nor in a spec file that the
+/// diagnostics refer to, nor a keyword.
+pub(crate) fn unquoted(diagnostics: Vec<Finding>, configuration: &Rendered) -> Vec<Finding> {
+    if diagnostics.is_empty() {
+        return diagnostics;
     }
-    let is_blamed = |file: &&GivenFile| {
-        let mut paths = findings
+    let is_referenced = |file: &&GivenFile| {
+        let mut paths = diagnostics
             .iter()
-            .map(|finding| finding.path.strip_prefix("files."));
+            .map(|diagnostic| diagnostic.path.strip_prefix("files."));
         paths.any(|name| name == Some(file.name()))
     };
-    let given = configuration.given().iter().filter(is_blamed);
-    let given = given.flat_map(|file| words(file.text()));
-    let known: BTreeSet<_> = words(configuration.body()).chain(given).collect();
-    let findings = findings.into_iter().map(|finding| Finding {
-        message: without_quotes(&finding.message, &known)
+    let spec_files = configuration.given().iter().filter(is_referenced);
+    let spec_files = spec_files.flat_map(|file| words(file.text()));
+    let visible_words: BTreeSet<_> = words(configuration.body()).chain(spec_files).collect();
+    let diagnostics = diagnostics.into_iter().map(|diagnostic| Finding {
+        message: without_quotes(&diagnostic.message, &visible_words)
             .replace("No such file or directory", UNREADABLE)
             .replace("Permission denied", UNREADABLE),
-        ..finding
+        ..diagnostic
     });
-    findings.collect()
+    diagnostics.collect()
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
@@ -109,35 +109,35 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     words.filter(|word| !word.is_empty())
 }
 
-fn without_quotes(message: &str, known: &BTreeSet<&str>) -> String {
-    let mut told = String::new();
+fn without_quotes(message: &str, visible_words: &BTreeSet<&str>) -> String {
+    let mut redacted = String::new();
     let mut rest = message;
-    while let Some((begin, end)) = quoted(rest) {
-        let inner = &rest[begin..end];
-        told.push_str(&rest[..begin]);
+    while let Some((start, end)) = quoted(rest) {
+        let inner = &rest[start..end];
+        redacted.push_str(&rest[..start]);
         let are_keywords = inner.split(' ').all(|word| KEYWORDS.contains(&word));
-        match are_keywords || words(inner).all(|word| known.contains(word)) {
-            true => told.push_str(inner),
-            false => told.push_str(LEFT_OUT),
+        match are_keywords || words(inner).all(|word| visible_words.contains(word)) {
+            true => redacted.push_str(inner),
+            false => redacted.push_str(LEFT_OUT),
         }
-        // With the quote itself, so that it opens nothing.
+        // Consume the closing quote too, so that it is not taken for an opening one.
         let after = rest[end..]
             .chars()
             .next()
             .map_or(end, |quote| end + quote.len_utf8());
-        told.push_str(&rest[end..after]);
+        redacted.push_str(&rest[end..after]);
         rest = &rest[after..];
     }
-    told.push_str(rest);
-    told
+    redacted.push_str(rest);
+    redacted
 }
 
-/// Where the first quoted part of `text` begins and ends, without its quotes. What is quoted may have quotes of its own: one
-/// that closes where none is open belongs to the part before it.
+/// Returns the byte range of the first quoted part of `text`, without its quotes. Quoted text may itself contain
+/// quotes, so an unmatched closing quote extends the preceding part.
 fn quoted(text: &str) -> Option<(usize, usize)> {
     let marks: Vec<_> = marks(text).collect();
     let open = marks.iter().position(|mark| mark.may_open)?;
-    let begin = marks[open].at + 1;
+    let start = marks[open].at + 1;
     let mut end = None;
     for mark in &marks[open + 1..] {
         match end {
@@ -146,10 +146,10 @@ fn quoted(text: &str) -> Option<(usize, usize)> {
             _ => {}
         }
     }
-    Some((begin, end.unwrap_or(text.len())))
+    Some((start, end.unwrap_or(text.len())))
 }
 
-/// A quotation mark, by what is beside it: an apostrophe within a word is none.
+/// A quotation mark, classified by its neighbours. An apostrophe inside a word neither opens nor closes.
 struct Mark {
     at: usize,
     may_open: bool,
@@ -158,11 +158,11 @@ struct Mark {
 
 fn marks(text: &str) -> impl Iterator<Item = Mark> {
     let marks = text.match_indices(['\'', '"']);
-    let marks = marks.map(|(at, mark)| {
-        let before = text[..at].chars().next_back();
-        let after = text[at + mark.len()..].chars().next();
+    let marks = marks.map(|(offset, mark)| {
+        let before = text[..offset].chars().next_back();
+        let after = text[offset + mark.len()..].chars().next();
         Mark {
-            at,
+            at: offset,
             may_open: before.is_none_or(|c| c.is_whitespace() || "([{:=,".contains(c)),
             may_close: after.is_none_or(|c| c.is_whitespace() || ")]}:;,.".contains(c)),
         }
@@ -177,12 +177,12 @@ mod tests {
     fn told(message: &str) -> String {
         let configuration = "frontend web\n    bind :80 ssl crt /certs/a.pem\n    maxconn 5\n";
         let configuration = Rendered::from_text(configuration, "");
-        let found = unquoted(vec![Finding::new("x", message)], &configuration);
-        found[0].message.clone()
+        let diagnostics = unquoted(vec![Finding::new("x", message)], &configuration);
+        diagnostics[0].message.clone()
     }
 
     #[test]
-    fn what_is_the_callers_own_is_told() {
+    fn configuration_text_and_keywords_are_kept() {
         for message in [
             "unknown keyword 'maxconn' in 'frontend' section",
             "'bind :80' in 'web': unable to load '/certs/a.pem'.",
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_files_and_variables_is_not() {
+    fn file_and_variable_contents_are_redacted() {
         let cases = [
             (
                 "cannot parse 'maxconn' value 's3cret'",

@@ -1,4 +1,4 @@
-//! Clients of an HAProxy in a dry run, and what its log tells of them.
+//! Sends test requests to a dry-run HAProxy, and matches them with its log entries.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,51 +24,52 @@ use tokio::time::timeout;
 
 use crate::sandbox::LISTENS;
 
-/// Where clients are unless a question says it: an address that nobody has (RFC 5737).
+/// The default client address, from a documentation range (RFC 5737).
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
-/// How long HAProxy may take to answer one request. Rules may have it wait for some seconds.
+/// Rules may delay a response by several seconds.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// How long the line of the log may come behind the answer. There is none for what HAProxy answers before all rules.
+/// How long to wait for the log entry after the response. Responses that HAProxy sends before any rule have no entry.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// What the log tells of a connection.
+/// HAProxy's log entry for one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Logged {
-    /// How it ended (Configuration Manual, section 8.5).
+    /// The termination state (Configuration Manual, section 8.5).
     pub(super) state: String,
     pub(super) frontend: String,
-    /// The frontend again where none was chosen.
+    /// Equal to the frontend if no backend was selected.
     pub(super) backend: String,
     pub(super) has_server: bool,
-    /// The line of the last rule that chooses a backend and was looked at, and that of the last other one; 0 for none.
+    /// The line of the last backend selection rule that was evaluated, or 0.
     pub(super) chosen_by: usize,
+    /// The line of the last other rule that was evaluated, or 0.
     pub(super) ruled_by: usize,
 }
 
 impl Logged {
-    /// Reads a line of the log: the client's port, and the rest.
+    /// Parses a log line into the client's port and the entry.
     fn read(line: &str) -> Option<(u16, Self)> {
-        let words: Vec<_> = line.split_whitespace().collect();
-        let &[port, state, frontend, backend, server, chosen_by, ruled_by] = words.as_slice()
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let &[port, state, frontend, backend, server, backend_rule_line, other_rule_line] = fields.as_slice()
         else {
             return None;
         };
-        let logged = Self {
+        let entry = Self {
             state: state.to_owned(),
             frontend: frontend.to_owned(),
             backend: backend.to_owned(),
             has_server: server != "<NOSRV>",
-            chosen_by: chosen_by.parse().unwrap_or_default(),
-            ruled_by: ruled_by.parse().unwrap_or_default(),
+            chosen_by: backend_rule_line.parse().unwrap_or_default(),
+            ruled_by: other_rule_line.parse().unwrap_or_default(),
         };
-        Some((port.parse().ok()?, logged))
+        Some((port.parse().ok()?, entry))
     }
 }
 
-/// What HAProxy answers: a status and headers.
+/// The status and headers of a response.
 pub(super) type Answer = (u16, HeaderMap);
 
-/// Clients of one HAProxy, each with a port of its own.
+/// The clients of one dry-run HAProxy. A unique source port identifies each client in the log.
 pub(super) struct Clients {
     pub(super) sockets: Vec<PathBuf>,
     trust: WebTrust,
@@ -86,17 +87,17 @@ impl Clients {
         }
     }
 
-    /// Takes in what HAProxy logs, until it ends.
+    /// Passes each log entry to the client that waits for it, until HAProxy exits.
     pub(super) async fn read_log(&self, log: ChildStdout) -> io::Result<()> {
         let mut lines = BufReader::new(log).lines();
         while let Some(line) = lines.next_line().await? {
             if line == LISTENS {
                 self.listens.send_replace(true);
-            } else if let Some((port, logged)) = Logged::read(&line)
-                && let Some(waiting) = self.waiting.lock().remove(&port)
+            } else if let Some((port, entry)) = Logged::read(&line)
+                && let Some(sender) = self.waiting.lock().remove(&port)
             {
-                // Who has given up needs it no more.
-                let _ = waiting.send(logged);
+                // The receiver is gone if the client has timed out.
+                let _ = sender.send(entry);
             }
         }
         Ok(())
@@ -104,47 +105,48 @@ impl Clients {
 
     /// Waits until clients can connect.
     pub(super) async fn ready(&self) {
-        // The sender lives as long as this.
-        let _ = self.listens.subscribe().wait_for(|listens| *listens).await;
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.listens.subscribe().wait_for(|is_ready| *is_ready).await;
     }
 
-    /// Makes the request of `test`, which goes to `target`, from port `port` to the address `to` at socket `socket`.
+    /// Sends the request of `test` for `target` over the socket with index `socket`. HAProxy sees it as coming from
+    /// `port` and going to `destination`.
     ///
     /// # Errors
-    /// Why there is no answer.
+    /// Fails if HAProxy does not respond in time.
     pub(super) async fn ask(
         &self,
         test: &RouteTest,
         target: &Target,
-        (socket, to): (usize, Option<IpAddr>),
+        (socket, destination): (usize, Option<IpAddr>),
         port: u16,
     ) -> Result<(Option<Answer>, Option<Logged>), String> {
-        let (tell, told) = oneshot::channel();
-        self.waiting.lock().insert(port, tell);
-        let spoken = timeout(PATIENCE, self.speak(test, target, (socket, to), port)).await;
-        let Ok(spoken) = spoken else {
+        let (sender, receiver) = oneshot::channel();
+        self.waiting.lock().insert(port, sender);
+        let response = timeout(PATIENCE, self.speak(test, target, (socket, destination), port)).await;
+        let Ok(response) = response else {
             return Err(format!(
                 "HAProxy did not respond within {} s",
                 PATIENCE.as_secs()
             ));
         };
-        let logged = timeout(DELAY, told).await;
-        // A connection that HAProxy closes is an answer too.
-        Ok((spoken.ok().flatten(), logged.ok().and_then(Result::ok)))
+        let entry = timeout(DELAY, receiver).await;
+        // A connection that HAProxy closes is a valid outcome, not an error.
+        Ok((response.ok().flatten(), entry.ok().and_then(Result::ok)))
     }
 
     async fn speak(
         &self,
         test: &RouteTest,
         target: &Target,
-        (socket, to): (usize, Option<IpAddr>),
+        (socket, destination): (usize, Option<IpAddr>),
         port: u16,
     ) -> Result<Option<Answer>, Box<dyn std::error::Error + Send + Sync>> {
         let path = self.sockets.get(socket).ok_or("socket index out of range")?;
         let mut stream = UnixStream::connect(path).await?;
-        let from = test.from.unwrap_or(CLIENT);
-        let head = introduction(from, to, port, target.port);
-        stream.write_all(head.as_bytes()).await?;
+        let source = test.from.unwrap_or(CLIENT);
+        let header = introduction(source, destination, port, target.port);
+        stream.write_all(header.as_bytes()).await?;
         match target.speech {
             Speech::Http => request(stream, test, target).await.map(Some),
             Speech::Https => {
@@ -153,30 +155,30 @@ impl Clients {
             }
             Speech::Tcp => {
                 stream.shutdown().await?;
-                let mut heard = Vec::new();
-                stream.take(1 << 16).read_to_end(&mut heard).await?;
+                let mut received = Vec::new();
+                stream.take(1 << 16).read_to_end(&mut received).await?;
                 Ok(None)
             }
         }
     }
 }
 
-/// The line by which HAProxy knows where a client is and where it has connected to (PROXY protocol, version 1).
-fn introduction(from: IpAddr, to: Option<IpAddr>, port: u16, at: u16) -> String {
-    match from {
-        IpAddr::V4(from) => {
-            let to = match to {
-                Some(IpAddr::V4(to)) => to,
+/// Builds the PROXY protocol v1 header, which tells HAProxy the client's source and destination.
+fn introduction(source: IpAddr, destination: Option<IpAddr>, source_port: u16, destination_port: u16) -> String {
+    match source {
+        IpAddr::V4(source) => {
+            let destination = match destination {
+                Some(IpAddr::V4(destination)) => destination,
                 _ => Ipv4Addr::LOCALHOST,
             };
-            format!("PROXY TCP4 {from} {to} {port} {at}\r\n")
+            format!("PROXY TCP4 {source} {destination} {source_port} {destination_port}\r\n")
         }
-        IpAddr::V6(from) => {
-            let to = match to {
-                Some(IpAddr::V6(to)) => to,
+        IpAddr::V6(source) => {
+            let destination = match destination {
+                Some(IpAddr::V6(destination)) => destination,
                 _ => Ipv6Addr::LOCALHOST,
             };
-            format!("PROXY TCP6 {from} {to} {port} {at}\r\n")
+            format!("PROXY TCP6 {source} {destination} {source_port} {destination_port}\r\n")
         }
     }
 }
@@ -189,12 +191,12 @@ async fn request(
     let mut request = Request::builder()
         .method(test.method.as_deref().unwrap_or("GET"))
         .uri(&target.path);
-    let has = |name: &http::HeaderName| {
+    let has_header = |name: &http::HeaderName| {
         let mut names = test.headers.keys();
-        names.any(|known| known.eq_ignore_ascii_case(name.as_str()))
+        names.any(|test_header| test_header.eq_ignore_ascii_case(name.as_str()))
     };
     for (name, value) in [(HOST, &*target.authority), (CONNECTION, "close")] {
-        if !has(&name) {
+        if !has_header(&name) {
             request = request.header(name, value);
         }
     }
@@ -204,15 +206,15 @@ async fn request(
     let request = request.body(Empty::<Bytes>::new())?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let answered = async {
+    let response = async {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        // HAProxy logs the request when it has sent all of the answer.
+        // HAProxy logs the request only after it has sent the whole response.
         let _ = http_body_util::Limited::new(body, 1 << 20).collect().await;
         drop(sender);
         Ok((head.status.as_u16(), head.headers))
     };
-    let (answered, _) = tokio::join!(answered, connection);
-    answered
+    let (response, _) = tokio::join!(response, connection);
+    response
 }
 
 #[cfg(test)]
@@ -220,10 +222,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_log_is_told_from_others() {
-        let (port, logged) = Logged::read("7 SC web app a 12 -").unwrap();
-        assert_eq!((port, logged.chosen_by, logged.ruled_by), (7, 12, 0));
-        assert!(logged.has_server && logged.state == "SC");
+    fn log_entries_are_distinguished_from_other_output() {
+        let (port, entry) = Logged::read("7 SC web app a 12 -").unwrap();
+        assert_eq!((port, entry.chosen_by, entry.ruled_by), (7, 12, 0));
+        assert!(entry.has_server && entry.state == "SC");
         assert_eq!(
             Logged::read("[NOTICE] a program in Lua says something"),
             None

@@ -1,7 +1,7 @@
-//! Which way requests take, as HAProxy itself decides by a configuration that nobody runs yet.
+//! Traces how HAProxy would route requests under a configuration that is not deployed yet.
 //!
-//! An HAProxy in the sandbox gets the rules of the configuration, with servers that nobody can reach
-//! ([`hafleet_haproxy_config::dry_run`]). It is asked, and its log tells which rules decided.
+//! A sandboxed HAProxy runs the configuration's rules with unreachable servers ([`hafleet_haproxy_config::dry_run`]).
+//! The agent sends it the requests and learns from its log which rules decided.
 
 mod asking;
 mod choices;
@@ -30,32 +30,30 @@ pub use choices::{faults, unreached, untested};
 pub use hafleet_haproxy_config::dry_run::Difference;
 pub use way::{End, Way};
 
-/// How many requests are made at once.
 const AT_ONCE: usize = 32;
 
-/// A configuration and what it was made of.
+/// The configuration to trace requests through.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
-    /// The configuration.
     pub rendered: &'a Rendered,
-    /// The spec's frontends, whose routes it has.
+    /// The spec's frontends, from which the configuration's routes were rendered.
     pub frontends: &'a [Frontend],
-    /// The standing of who asks.
+    /// The caller's permission, which determines the sandbox restrictions and redaction.
     pub standing: Standing,
 }
 
 impl Checker<'_> {
-    /// The ways that the requests of `tests` would take, in their order; of one that cannot be made, why.
+    /// Returns the trace of each request in `tests`, in order, or the reason why the request could not be made.
     ///
     /// # Errors
-    /// When HAProxy does not take the configuration, or cannot be run.
+    /// Fails if HAProxy rejects the configuration or cannot be run.
     pub async fn ways(
         &self,
-        subject: Subject<'_>,
+        input: Subject<'_>,
         tests: &[RouteTest],
     ) -> Result<Vec<Result<Way, String>>, CheckError> {
-        let asked = tokio::time::timeout(self.deadline, self.ask_ways(subject, tests));
-        asked.await.map_err(|_| ToolError::TimedOut {
+        let traces = tokio::time::timeout(self.deadline, self.ask_ways(input, tests));
+        traces.await.map_err(|_| ToolError::TimedOut {
             binary: self.binary.path.clone(),
             deadline: self.deadline,
         })?
@@ -63,90 +61,90 @@ impl Checker<'_> {
 
     async fn ask_ways(
         &self,
-        subject: Subject<'_>,
+        input: Subject<'_>,
         tests: &[RouteTest],
     ) -> Result<Vec<Result<Way, String>>, CheckError> {
         let Subject {
-            rendered, standing, ..
-        } = subject;
-        let failed = |source| ToolError::Write {
+            rendered, standing: permission, ..
+        } = input;
+        let write_error = |source| ToolError::Write {
             dir: self.dir.to_owned(),
             source,
         };
         let mut builder = tempfile::Builder::new();
         let dir = builder.prefix("dry-run-").tempdir_in(self.dir);
-        let dir = dir.map_err(failed)?;
+        let dir = dir.map_err(write_error)?;
         let dir = dir.path();
-        beside::lay_out(dir, rendered).map_err(failed)?;
+        beside::lay_out(dir, rendered).map_err(write_error)?;
         for map in rendered.maps() {
-            let without = without_shares(map);
-            if without != *map {
-                beside::put(&dir.join(map.file_name()), &without.text()).map_err(failed)?;
+            let unsplit = without_shares(map);
+            if unsplit != *map {
+                beside::put(&dir.join(map.file_name()), &unsplit.text()).map_err(write_error)?;
             }
         }
-        let own = |reason: String| CheckError::Tool(self.unasked(reason));
-        let certificate = Bundle::stand_in().map_err(|error| own(error.to_string()))?;
+        let tool_error = |reason: String| CheckError::Tool(self.unasked(reason));
+        let certificate = Bundle::stand_in().map_err(|error| tool_error(error.to_string()))?;
         let certificate_file = dir.join("certificate.pem");
-        beside::put(&certificate_file, certificate.pem().expose()).map_err(failed)?;
-        let word = |path: &Path| path.to_str().and_then(crate::render::quote_word);
-        let certificate_word = word(&certificate_file).unwrap_or_default();
+        beside::put(&certificate_file, certificate.pem().expose()).map_err(write_error)?;
+        let quote_path = |path: &Path| path.to_str().and_then(crate::render::quote_word);
+        let quoted_certificate = quote_path(&certificate_file).unwrap_or_default();
         let prelude = Prelude::new(self.socket, dir, &dir.join("state"))
-            .map_err(|error| own(error.to_string()))?;
+            .map_err(|error| tool_error(error.to_string()))?;
         let prelude = prelude.reading(rendered.body(), self.binary.version);
-        let run = DryRun::of(&rendered.file(&prelude), &certificate_word);
+        let run = DryRun::of(&rendered.file(&prelude), &quoted_certificate);
         let config = dir.join("haproxy.cfg");
-        beside::put(&config, &run.text).map_err(failed)?;
+        beside::put(&config, &run.text).map_err(write_error)?;
 
-        let question = Question {
+        let invocation = Question {
             checker: self,
             start: &Start::default(),
             config: &config,
             beside: dir,
-            grant: self.grant(rendered, standing, dir, &Start::default()),
+            grant: self.grant(rendered, permission, dir, &Start::default()),
         };
         let sockets = (0..run.entrances.len()).map(|index| dir.join(format!("{index}.sock")));
         let sockets: Vec<_> = sockets.collect();
-        let order = Order::Answer(Answering {
-            checking: question.checking(),
+        let request = Order::Answer(Answering {
+            checking: invocation.checking(),
             sockets: sockets.clone(),
         });
-        let mut child = question.begin(&order, Stdio::piped()).await?;
-        let (Some(log), Some(errors)) = (child.stdout.take(), child.stderr.take()) else {
-            return Err(own("the child's output was not captured".to_owned()));
+        let mut child = invocation.begin(&request, Stdio::piped()).await?;
+        let (Some(log), Some(stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
+            return Err(tool_error("the child's output was not captured".to_owned()));
         };
-        let trust = WebTrust::anybody().map_err(|error| own(error.to_string()))?;
+        let trust = WebTrust::anybody().map_err(|error| tool_error(error.to_string()))?;
         let clients = Clients::of(sockets, trust);
-        let reading = Reading {
-            subject,
+        let tracer = Reading {
+            subject: input,
             run: &run,
             lines: rendered.body().lines().collect(),
         };
-        let ended = async {
-            let (words, _) = tokio::join!(beginning_of(errors), clients.read_log(log));
-            words.unwrap_or_default()
+        let exited = async {
+            let (stderr, _) = tokio::join!(beginning_of(stderr_pipe), clients.read_log(log));
+            stderr.unwrap_or_default()
         };
-        let asked = async {
+        let send_all = async {
             clients.ready().await;
-            let (mut ways, mut asked) = (Vec::with_capacity(tests.len()), FuturesOrdered::new());
+            let (mut traces, mut in_flight) = (Vec::with_capacity(tests.len()), FuturesOrdered::new());
             for (test, port) in tests.iter().zip(1..) {
-                if asked.len() == AT_ONCE {
-                    ways.extend(asked.next().await);
+                if in_flight.len() == AT_ONCE {
+                    traces.extend(in_flight.next().await);
                 }
-                asked.push_back(reading.ask(&clients, test, port));
+                in_flight.push_back(tracer.ask(&clients, test, port));
             }
-            while let Some(way) = asked.next().await {
-                ways.push(way);
+            while let Some(trace) = in_flight.next().await {
+                traces.push(trace);
             }
-            ways
+            traces
         };
-        let ways = tokio::select! {
+        let traces = tokio::select! {
             biased;
-            words = ended => Err(self.refused(&words, &config, &run, subject)),
-            ways = asked => Ok(ways),
+            words = exited => Err(self.refused(&words, &config, &run, input)),
+            ways = send_all => Ok(ways),
         };
-        // It ends with the last question; its files go when it has.
+        // Wait for HAProxy to exit before its temporary files are removed.
         let _ = child.kill().await;
-        ways
+        traces
     }
 
     fn unasked(&self, reason: String) -> ToolError {
@@ -156,47 +154,48 @@ impl Checker<'_> {
         }
     }
 
-    /// Why HAProxy ended, which said `words`.
+    /// Converts the `stderr` of an HAProxy that exited prematurely into an error.
     fn refused(
         &self,
-        words: &str,
+        stderr: &str,
         config: &Path,
         run: &DryRun,
-        subject: Subject<'_>,
+        input: Subject<'_>,
     ) -> CheckError {
-        let words = with_own_lines(words, config, &run.lines);
-        let said = findings(&words, config, subject.rendered).into_iter();
-        let alerts = said.filter(|(severity, _)| *severity == Severity::Alert);
-        let alerts: Vec<_> = alerts.map(|(_, finding)| finding).collect();
+        let stderr = with_own_lines(stderr, config, &run.lines);
+        let messages = findings(&stderr, config, input.rendered).into_iter();
+        let alerts = messages.filter(|(severity, _)| *severity == Severity::Alert);
+        let alerts: Vec<_> = alerts.map(|(_, diagnostic)| diagnostic).collect();
         if alerts.is_empty() {
-            return CheckError::Tool(self.unasked(words.trim().to_owned()));
+            return CheckError::Tool(self.unasked(stderr.trim().to_owned()));
         }
-        CheckError::Invalid(Findings(match subject.standing {
+        CheckError::Invalid(Findings(match input.standing {
             Standing::MayApply => alerts,
-            Standing::MayLook => unquoted(alerts, subject.rendered),
+            Standing::MayLook => unquoted(alerts, input.rendered),
         }))
     }
 }
 
-/// What HAProxy says of the file `config`, with the numbers that its lines have in the original.
-fn with_own_lines(words: &str, config: &Path, lines: &[usize]) -> String {
-    let named = format!("{}:", config.display());
-    let mut parts = words.split(&named);
-    let mut told = parts.next().unwrap_or_default().to_owned();
+/// Maps the line numbers of the dry-run file `config` in `stderr` to those of the original configuration.
+fn with_own_lines(stderr: &str, config: &Path, lines: &[usize]) -> String {
+    let marker = format!("{}:", config.display());
+    let mut parts = stderr.split(&marker);
+    let mut translated = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let end = part
             .find(|c: char| !c.is_ascii_digit())
             .unwrap_or(part.len());
         let (number, rest) = part.split_at(end);
         let number = number.parse::<usize>().unwrap_or_default();
-        let own = lines.get(number.saturating_sub(1)).copied();
-        told.push_str(&format!("{named}{}{rest}", own.unwrap_or_default()));
+        let original = lines.get(number.saturating_sub(1)).copied();
+        translated.push_str(&format!("{marker}{}{rest}", original.unwrap_or_default()));
     }
-    told
+    translated
 }
 
 impl Logged {
-    /// What there is to say of an answer that HAProxy gives before all rules, as for `monitor-uri`.
+    /// Returns a substitute entry for a response that HAProxy sends before any rule and does not log, as for
+    /// `monitor-uri`.
     fn nowhere(frontend: &str) -> Self {
         Self {
             state: "LR".to_owned(),
@@ -209,65 +208,65 @@ impl Logged {
     }
 }
 
-/// What the lines in the log stand for.
+/// Sends requests and maps their log entries to the spec's rules.
 struct Reading<'a> {
     subject: Subject<'a>,
     run: &'a DryRun,
-    /// Those of the configuration.
+    /// The lines of the rendered configuration.
     lines: Vec<&'a str>,
 }
 
 impl Reading<'_> {
     async fn ask(&self, clients: &Clients, test: &RouteTest, port: u16) -> Result<Way, String> {
         let target = test.target()?;
-        let to = test.to.or_else(|| target.host.parse().ok());
-        let socket = self.run.entrance(target.port, to)?;
-        let (answer, logged) = clients.ask(test, &target, (socket, to), port).await?;
-        let entrance = self.run.entrances.get(socket);
-        let frontend = entrance.map(|entrance| entrance.frontend.as_str());
-        let logged = logged.unwrap_or_else(|| Logged::nowhere(frontend.unwrap_or_default()));
-        Ok(self.way(test, &target, answer, logged))
+        let destination = test.to.or_else(|| target.host.parse().ok());
+        let socket = self.run.entrance(target.port, destination)?;
+        let (response, entry) = clients.ask(test, &target, (socket, destination), port).await?;
+        let listener = self.run.entrances.get(socket);
+        let frontend = listener.map(|listener| listener.frontend.as_str());
+        let entry = entry.unwrap_or_else(|| Logged::nowhere(frontend.unwrap_or_default()));
+        Ok(self.way(test, &target, response, entry))
     }
 
     fn way(
         &self,
         test: &RouteTest,
         target: &Target,
-        answer: Option<Answer>,
-        logged: Logged,
+        response: Option<Answer>,
+        entry: Logged,
     ) -> Way {
         let Logged {
             state,
             frontend,
             backend,
             has_server,
-            chosen_by,
-            ruled_by,
-        } = logged;
-        // Proxies (`listen`) are their own backends.
+            chosen_by: backend_rule_line,
+            ruled_by: other_rule_line,
+        } = entry;
+        // A `listen` section is its own backend.
         let backend = (backend != frontend || has_server).then_some(backend);
-        let is_own = state.starts_with(['L', 'P']) || backend.is_none();
-        let end = match (is_own, answer) {
+        let is_local_response = state.starts_with(['L', 'P']) || backend.is_none();
+        let outcome = match (is_local_response, response) {
             (false, _) => End::Server,
             (true, Some((status, headers))) => End::Answer { status, headers },
             (true, None) => End::Refused,
         };
         let mut rules = Vec::new();
         if let Some(backend) = &backend {
-            let line = match chosen_by {
+            let line = match backend_rule_line {
                 0 => self.run.default_of(&frontend),
                 line => Some(line),
             };
             let rule = line.and_then(|line| self.rule(line));
-            // A name that is looked up may be none, and then the default counts.
-            let is_looked_up = |rule: &Finding| rule.message.contains("use_backend %[");
-            let default = rule.as_ref().filter(|rule| is_looked_up(rule));
+            // A dynamic `use_backend` may name no backend, in which case the default applies.
+            let is_dynamic = |rule: &Finding| rule.message.contains("use_backend %[");
+            let default = rule.as_ref().filter(|rule| is_dynamic(rule));
             let default = default.and_then(|_| self.rule(self.run.default_of(&frontend)?));
             rules.extend(rule.map(|rule| self.with_route(rule, backend, test, target)));
             rules.extend(default);
         }
-        if is_own && ruled_by > 0 {
-            rules.extend(self.rule(ruled_by));
+        if is_local_response && other_rule_line > 0 {
+            rules.extend(self.rule(other_rule_line));
         }
         let proxies = [frontend.as_str(), backend.as_deref().unwrap_or_default()];
         let differences = self.run.differences(proxies);
@@ -277,13 +276,13 @@ impl Reading<'_> {
         Way {
             frontend,
             backend,
-            end,
+            end: outcome,
             rules,
             differences,
         }
     }
 
-    /// The rule in a line of the file.
+    /// Returns the rule at `line` of the configuration file, including its prelude.
     fn rule(&self, line: usize) -> Option<Finding> {
         choices::rule(
             self.subject.rendered,
@@ -292,7 +291,7 @@ impl Reading<'_> {
         )
     }
 
-    /// `rule` with the route that is meant where it stands for several.
+    /// Narrows `rule` to the deciding route if its line implements several routes.
     fn with_route(
         &self,
         rule: Finding,

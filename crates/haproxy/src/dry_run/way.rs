@@ -1,4 +1,4 @@
-//! What becomes of a request, and whether that is what was wanted.
+//! The traced route of a request, and its comparison with a routing test.
 
 use std::fmt;
 
@@ -7,53 +7,50 @@ use hafleet_model::spec::{Finding, RouteTest};
 use http::HeaderMap;
 use http::header::LOCATION;
 
-/// Where a whole configuration stands in a spec. Its lines have numbers of their own.
+/// The spec path of a verbatim configuration, whose rules are identified by their own line numbers.
 pub(super) const WHOLE: &str = "haproxy_cfg";
 
-/// Which way a request takes.
+/// The route that a request takes through HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Way {
-    /// Where it arrives.
     pub frontend: String,
-    /// Where rules lead it; none if HAProxy answers before one does.
+    /// The selected backend, or `None` if HAProxy responds before it selects one.
     pub backend: Option<String>,
-    /// Who answers.
     pub end: End,
-    /// The places of the rules that decided, in their order. A message has the rule where the place alone does not tell it.
+    /// The spec paths of the deciding rules, in order. The message contains the rule's text if the path alone does not
+    /// identify it.
     pub rules: Vec<Finding>,
-    /// Rules on this way that decide otherwise than in production.
+    /// Rules on this route that behave differently in a dry run than in production.
     pub differences: Vec<(Finding, Difference)>,
 }
 
-/// Who answers a request.
+/// The final handling of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
-    /// A server of the backend.
+    /// The request is forwarded to a server of the backend.
     Server,
-    /// HAProxy itself.
+    /// HAProxy generates the response.
     Answer {
-        /// The status.
         status: u16,
-        /// The headers.
         headers: HeaderMap,
     },
-    /// Nobody: HAProxy closes the connection.
+    /// HAProxy closes the connection without a response.
     Refused,
 }
 
 impl Way {
-    /// The same with each place tied to its line by `locate`.
+    /// Adds spec line numbers to all rules with `locate`.
     #[must_use]
     pub fn located(mut self, locate: impl Fn(Finding) -> Finding) -> Self {
         self.rules = self.rules.into_iter().map(&locate).collect();
         let differences = self.differences.into_iter();
         self.differences = differences
-            .map(|(place, difference)| (locate(place), difference))
+            .map(|(rule, difference)| (locate(rule), difference))
             .collect();
         self
     }
 
-    /// The status with which HAProxy itself answers.
+    /// Returns the status of an HAProxy-generated response.
     pub fn status(&self) -> Option<u16> {
         match &self.end {
             End::Answer { status, .. } => Some(*status),
@@ -61,7 +58,7 @@ impl Way {
         }
     }
 
-    /// Where HAProxy sends the client.
+    /// Returns the `Location` header of an HAProxy-generated response.
     pub fn redirect(&self) -> Option<&str> {
         self.header(LOCATION.as_str())
     }
@@ -73,44 +70,44 @@ impl Way {
         }
     }
 
-    /// How this differs from what `test` wants; none if it does not.
+    /// Describes how the trace differs from what `test` expects, or returns `None` if the test passes.
     pub fn fault(&self, test: &RouteTest) -> Option<String> {
-        let mut wanted = Vec::new();
-        let is_answered = test.status.is_some() || test.redirect.is_some();
+        let mut expected = Vec::new();
+        let expects_status_or_redirect = test.status.is_some() || test.redirect.is_some();
         if let Some(backend) = &test.backend {
-            let is_there = self.backend.as_ref() == Some(backend);
-            // Who names a backend alone means its servers.
-            let is_meant = is_answered || !test.response_headers.is_empty();
-            if !is_there || (!is_meant && self.end != End::Server) {
-                wanted.push(format!("backend {backend}"));
+            let is_selected = self.backend.as_ref() == Some(backend);
+            // A test that specifies only a backend expects the request to reach a server.
+            let expects_local_response = expects_status_or_redirect || !test.response_headers.is_empty();
+            if !is_selected || (!expects_local_response && self.end != End::Server) {
+                expected.push(format!("backend {backend}"));
             }
         }
         if let Some(status) = test.status.filter(|status| self.status() != Some(*status)) {
-            wanted.push(format!("status {status} from HAProxy"));
+            expected.push(format!("status {status} from HAProxy"));
         }
         let redirect = test.redirect.as_deref();
         if let Some(redirect) = redirect.filter(|redirect| self.redirect() != Some(*redirect)) {
-            wanted.push(format!("a redirect to {redirect}"));
+            expected.push(format!("a redirect to {redirect}"));
         }
         for (name, value) in &test.response_headers {
             match self.header(name) {
-                Some(found) if found == value => {}
-                Some(found) => wanted.push(format!("{name}: {value} (actual: {found:?})")),
-                None => wanted.push(format!("{name}: {value}")),
+                Some(actual) if actual == value => {}
+                Some(actual) => expected.push(format!("{name}: {value} (actual: {actual:?})")),
+                None => expected.push(format!("{name}: {value}")),
             }
         }
-        (!wanted.is_empty()).then(|| {
-            let by: Vec<_> = self.rules.iter().map(words).collect();
-            let by = match by.is_empty() {
+        (!expected.is_empty()).then(|| {
+            let deciding_rules: Vec<_> = self.rules.iter().map(words).collect();
+            let deciding_rules = match deciding_rules.is_empty() {
                 true => String::new(),
-                false => format!(", decided by {}", by.join(" and ")),
+                false => format!(", decided by {}", deciding_rules.join(" and ")),
             };
-            format!("expected {}, got {self}{by}", wanted.join(" and "))
+            format!("expected {}, got {self}{deciding_rules}", expected.join(" and "))
         })
     }
 }
 
-/// A rule by its place, its line, and the rule itself where that says more.
+/// Formats a rule as its spec path, its line number and, where needed, its text.
 fn words(rule: &Finding) -> String {
     if rule.path == WHOLE {
         return rule.message.clone();
@@ -131,8 +128,8 @@ impl fmt::Display for Way {
             (End::Refused, _) => f.write_str("a connection closed by HAProxy"),
             (End::Answer { status, .. }, backend) => {
                 write!(f, "status {status}")?;
-                if let Some(place) = self.redirect() {
-                    write!(f, " to {place}")?;
+                if let Some(location) = self.redirect() {
+                    write!(f, " to {location}")?;
                 }
                 match backend {
                     Some(backend) => write!(f, " in backend {backend}"),

@@ -1,4 +1,4 @@
-//! Files that a configuration names, for a spec that takes them in.
+//! Finds and reads the files that a configuration refers to, so that a spec can include them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -11,94 +11,93 @@ use rustix::fs::OFlags;
 
 use crate::text::{FileKind, named_files, plain_words};
 
-/// Where HAProxy looks for what a configuration names without a directory.
+/// The directories against which HAProxy resolves relative paths.
 #[derive(Debug, Clone)]
 pub struct Bases {
-    /// The directory of the configuration.
+    /// The directory of the configuration file.
     pub config: PathBuf,
-    /// The directory in which HAProxy is started; that of the configuration is tried too.
+    /// HAProxy's working directory. Files that are not found there are looked up in `config`.
     pub start: PathBuf,
 }
 
-/// Whose eyes a file may come before.
+/// The users who will be able to see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readers {
-    /// Whoever reads it has it already.
+    /// Only the caller, who can already read the file.
     Same,
-    /// Everybody who may look at the fleet: on its node everybody may read it, too.
+    /// All viewers of the fleet. The file must therefore be world-readable on its node.
     Everybody,
 }
 
-/// A file that a configuration names.
+/// A file that a configuration refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundFile {
-    /// The first line that names it, counted from 1.
+    /// The first line that refers to the file, counted from 1.
     pub line: usize,
-    /// As it is named there.
+    /// The path as written in the configuration.
     pub name: String,
-    /// What HAProxy takes it for.
     pub kind: FileKind,
-    /// Where it is.
+    /// The resolved path.
     pub path: PathBuf,
 }
 
 impl FoundFile {
-    /// Its content.
+    /// Reads the file for inclusion in a spec.
     ///
     /// # Errors
-    /// Why a spec cannot have it, such as `it is a directory`.
-    pub fn read(&self, readers: Readers) -> Result<String, String> {
+    /// Returns the reason why a spec cannot include the file, such as `it is a directory`.
+    pub fn read(&self, audience: Readers) -> Result<String, String> {
         if self.name.contains('$') {
             return Err("its name contains a variable".to_owned());
         }
         let mut options = File::options();
-        // A pipe would be waited for.
+        // Opening a FIFO would otherwise block.
         let flags = OFlags::NONBLOCK.bits().cast_signed();
         let file = options.read(true).custom_flags(flags).open(&self.path);
         let file = file.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => "it does not exist".to_owned(),
             _ => format!("it cannot be read: {error}"),
         })?;
-        let found = file.metadata().map_err(|error| error.to_string())?;
-        if !found.is_file() {
-            let what = if found.is_dir() {
+        let metadata = file.metadata().map_err(|error| error.to_string())?;
+        if !metadata.is_file() {
+            let file_type = if metadata.is_dir() {
                 "a directory"
             } else {
                 "not a regular file"
             };
-            return Err(format!("it is {what}"));
+            return Err(format!("it is {file_type}"));
         }
-        if readers == Readers::Everybody && found.mode() & 0o004 == 0 {
+        if audience == Readers::Everybody && metadata.mode() & 0o004 == 0 {
             return Err(
                 "it is not world-readable (`chmod o+r`), and every viewer of the fleet could read it in the spec"
                     .to_owned(),
             );
         }
         let limit = SpecFile::MAX_BYTES;
-        if found.size() > limit as u64 {
+        if metadata.size() > limit as u64 {
             return Err(format!(
                 "it is {} bytes, and the limit is {limit}",
-                found.size()
+                metadata.size()
             ));
         }
         let mut content = Vec::new();
-        let read = file.take(limit as u64 + 1).read_to_end(&mut content);
-        read.map_err(|error| format!("it cannot be read: {error}"))?;
+        let result = file.take(limit as u64 + 1).read_to_end(&mut content);
+        result.map_err(|error| format!("it cannot be read: {error}"))?;
         let content =
             String::from_utf8(content).map_err(|_| "it is not UTF-8 text".to_owned())?;
         SpecFile::fault_of_content(&content).map_or(Ok(content), Err)
     }
 }
 
-/// The files that the configuration `text` names, each once, in its order.
-pub fn found_files(text: &str, bases: &Bases) -> Vec<FoundFile> {
-    let (mut base, mut authorities) = (bases.start.clone(), PathBuf::new());
+/// Returns the files that the configuration `text` refers to, in order and without duplicates.
+pub fn found_files(text: &str, base_dirs: &Bases) -> Vec<FoundFile> {
+    let (mut base, mut ca_base) = (base_dirs.start.clone(), PathBuf::new());
     for line in text.lines() {
         match plain_words(line).as_slice() {
-            ["default-path", "config", ..] => base.clone_from(&bases.config),
-            ["default-path", "parent", ..] => base = bases.config.join(".."),
-            ["default-path", "origin", there, ..] => base = bases.start.join(there),
-            ["ca-base", there, ..] => authorities = PathBuf::from(there),
+            ["default-path", "config", ..] => base.clone_from(&base_dirs.config),
+            ["default-path", "parent", ..] => base = base_dirs.config.join(".."),
+            ["default-path", "origin", dir, ..] => base = base_dirs.start.join(dir),
+            ["ca-base", dir, ..] => ca_base = PathBuf::from(dir),
             _ => {}
         }
     }
@@ -107,73 +106,73 @@ pub fn found_files(text: &str, bases: &Bases) -> Vec<FoundFile> {
     let files = files.filter(|file| seen.insert(file.name));
     let files = files.map(|file| {
         let name = match file.kind {
-            FileKind::Authority => authorities.join(file.name),
+            FileKind::Authority => ca_base.join(file.name),
             _ => PathBuf::from(file.name),
         };
         let path = base.join(&name);
-        let beside = bases.config.join(&name);
+        let in_config_dir = base_dirs.config.join(&name);
         FoundFile {
             line: file.line,
             name: file.name.to_owned(),
             kind: file.kind,
-            path: if path.exists() { path } else { beside },
+            path: if path.exists() { path } else { in_config_dir },
         }
     });
     files.collect()
 }
 
-/// The configuration `text` with other names for files: `names` has them by those that stand there.
+/// Returns the configuration `text` with file references replaced. `names` maps old names to new ones.
 pub fn renamed(text: &str, names: &BTreeMap<String, String>) -> String {
-    let (mut renamed, mut end) = (String::new(), 0);
+    let (mut output, mut end) = (String::new(), 0);
     for file in named_files(text) {
         if let Some(name) = names.get(file.name) {
-            renamed.push_str(text.get(end..file.range.start).unwrap_or_default());
-            renamed.push_str(name);
+            output.push_str(text.get(end..file.range.start).unwrap_or_default());
+            output.push_str(name);
             end = file.range.end;
         }
     }
-    renamed + text.get(end..).unwrap_or_default()
+    output + text.get(end..).unwrap_or_default()
 }
 
-/// The files of a spec to be: each content under a name of its own.
+/// The contents of the files collected for a new spec, by unique name.
 #[derive(Debug, Clone, Default)]
 pub struct TakenIn(pub BTreeMap<String, String>);
 
 impl TakenIn {
-    /// Takes in `content`, which `path` has; the name that it gets, which is the file's if that is free. Where another content has it,
-    /// `mark` tells them apart.
-    pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, mark: &str) -> String {
+    /// Adds the `content` of `path` and returns its name in the spec. That is the sanitized file name, with `suffix`
+    /// appended if different content already has the name.
+    pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, suffix: &str) -> String {
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        let plain = |text: &str| text.replace(|c: char| !is_allowed(c), "-");
-        let (stem, ending) = match file.rsplit_once('.') {
-            Some((stem, ending)) if !stem.is_empty() && !ending.is_empty() => (stem, ending),
+        let sanitize = |text: &str| text.replace(|c: char| !is_allowed(c), "-");
+        let (stem, extension) = match file.rsplit_once('.') {
+            Some((stem, extension)) if !stem.is_empty() && !extension.is_empty() => (stem, extension),
             _ => (&*file, ending(kind)),
         };
-        let stem = plain(stem);
+        let stem = sanitize(stem);
         let stem = stem.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
         let stem = if stem.is_empty() { "file" } else { stem };
-        let (ending, mark) = (plain(ending), plain(mark));
-        // With a number of three digits.
-        let others = ending.len() + mark.len() + "--999.".len();
-        let longest = SpecFile::MAX_NAME_BYTES.saturating_sub(others);
-        let stem: String = stem.chars().take(longest).collect();
+        let (extension, suffix) = (sanitize(extension), sanitize(suffix));
+        // Reserve room for a three-digit counter.
+        let reserved = extension.len() + suffix.len() + "--999.".len();
+        let max_stem_len = SpecFile::MAX_NAME_BYTES.saturating_sub(reserved);
+        let stem: String = stem.chars().take(max_stem_len).collect();
         let names = (1..).map(|number| match number {
-            1 => format!("{stem}.{ending}"),
-            2 => format!("{stem}-{mark}.{ending}"),
-            _ => format!("{stem}-{mark}-{}.{ending}", number - 1),
+            1 => format!("{stem}.{extension}"),
+            2 => format!("{stem}-{suffix}.{extension}"),
+            _ => format!("{stem}-{suffix}-{}.{extension}", number - 1),
         });
-        let mut free = names.filter(|name| {
-            let has = self.0.get(name);
-            has.is_none_or(|has| has == content)
+        let mut available = names.filter(|name| {
+            let existing = self.0.get(name);
+            existing.is_none_or(|existing| existing == content)
         });
-        let name = free.next().unwrap_or_default();
+        let name = available.next().unwrap_or_default();
         self.0.insert(name.clone(), content.to_owned());
         name
     }
 }
 
-/// What the names of such files end with.
+/// Returns the extension for a file of `kind` whose name has none.
 fn ending(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Map => "map",
@@ -190,45 +189,45 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn files_are_found_where_haproxy_looks() {
+    fn relative_paths_resolve_as_in_haproxy() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path_of = |name: &str| dir.path().join(name);
         for name in ["etc/lists", "run", "ca"] {
-            fs::create_dir_all(at(name)).unwrap();
+            fs::create_dir_all(path_of(name)).unwrap();
         }
         for name in ["etc/lists/a.lst", "run/a.lst", "etc/b.lst", "ca/c.pem"] {
-            fs::write(at(name), name).unwrap();
+            fs::write(path_of(name), name).unwrap();
         }
-        let bases = Bases {
-            config: at("etc"),
-            start: at("run"),
+        let base_dirs = Bases {
+            config: path_of("etc"),
+            start: path_of("run"),
         };
-        let found = |head: &str, name: &str| {
+        let read = |head: &str, name: &str| {
             let text = format!("{head}\nacl x src -f {name} -f {name}\n");
-            let found = found_files(&text, &bases);
-            assert_eq!((found.len(), found[0].line), (1, 2));
-            found[0].read(Readers::Same)
+            let files = found_files(&text, &base_dirs);
+            assert_eq!((files.len(), files[0].line), (1, 2));
+            files[0].read(Readers::Same)
         };
-        assert_eq!(found("", "a.lst").unwrap(), "run/a.lst");
-        assert_eq!(found("", "b.lst").unwrap(), "etc/b.lst");
+        assert_eq!(read("", "a.lst").unwrap(), "run/a.lst");
+        assert_eq!(read("", "b.lst").unwrap(), "etc/b.lst");
         let config = "default-path config";
-        assert_eq!(found(config, "lists/a.lst").unwrap(), "etc/lists/a.lst");
+        assert_eq!(read(config, "lists/a.lst").unwrap(), "etc/lists/a.lst");
         assert_eq!(
-            found("default-path parent", "run/a.lst").unwrap(),
+            read("default-path parent", "run/a.lst").unwrap(),
             "run/a.lst"
         );
-        let origin = format!("default-path origin {}", at("etc/lists").display());
-        assert_eq!(found(&origin, "a.lst").unwrap(), "etc/lists/a.lst");
-        let text = format!("ca-base {}\nbind :1 ssl ca-file c.pem", at("ca").display());
-        let authority = found_files(&text, &bases);
-        assert_eq!(authority[0].read(Readers::Same).unwrap(), "ca/c.pem");
+        let origin = format!("default-path origin {}", path_of("etc/lists").display());
+        assert_eq!(read(&origin, "a.lst").unwrap(), "etc/lists/a.lst");
+        let text = format!("ca-base {}\nbind :1 ssl ca-file c.pem", path_of("ca").display());
+        let ca_files = found_files(&text, &base_dirs);
+        assert_eq!(ca_files[0].read(Readers::Same).unwrap(), "ca/c.pem");
     }
 
     #[test]
-    fn what_a_spec_cannot_have_is_told_with_the_reason() {
+    fn unimportable_files_are_rejected_with_reason() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let read = |name: &str, readers| {
+        let read = |name: &str, audience| {
             let (line, kind, path) = (1, FileKind::Map, dir.path().join(name));
             let name = name.to_owned();
             let file = FoundFile {
@@ -237,7 +236,7 @@ mod tests {
                 kind,
                 path,
             };
-            file.read(readers).unwrap_err()
+            file.read(audience).unwrap_err()
         };
         let key = "-----BEGIN PRIVATE KEY-----\n";
         for (name, content) in [
@@ -250,7 +249,7 @@ mod tests {
         let large = fs::File::create(dir.path().join("large")).unwrap();
         large.set_len(SpecFile::MAX_BYTES as u64 + 1).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("socket")).unwrap();
-        for (name, why) in [
+        for (name, reason) in [
             ("gone", "does not exist"),
             (".", "a directory"),
             ("socket", "cannot be read"),
@@ -260,8 +259,8 @@ mod tests {
             ("large", "the limit is"),
             ("${DIR}/a", "variable"),
         ] {
-            let told = read(name, Readers::Same);
-            assert!(told.contains(why), "{name}: {told}");
+            let error = read(name, Readers::Same);
+            assert!(error.contains(reason), "{name}: {error}");
         }
         let path = dir.path().join("secret");
         fs::write(&path, "x").unwrap();
@@ -288,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn names_change_and_nothing_else() {
+    fn renaming_changes_only_file_references() {
         let text =
             "acl a src -f '/x/a.lst' # /x/a.lst\r\nuse_backend %[path,map(/x/b.map,/x/a.lst)]\n";
         let names = [("/x/a.lst", "a.lst"), ("/x/b.map", "b.map")];

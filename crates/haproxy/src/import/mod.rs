@@ -1,4 +1,4 @@
-//! A spec out of a haproxy.cfg, and the files that one names.
+//! Converts a haproxy.cfg into a spec, and collects the files that the configuration refers to.
 
 mod files;
 

@@ -1,4 +1,4 @@
-//! The agent's notes of what HAProxy runs, so that a restarted agent finds its HAProxy again; and the finding.
+//! Persists what HAProxy runs, and finds the managed processes again after the agent restarts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,64 +15,60 @@ use crate::plan::Known;
 use crate::render::Listener;
 use crate::runtime::AdminState;
 
-/// What was applied last, as it is kept on disk (`applied.json`).
+/// The last applied configuration, as stored in `applied.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedState {
-    /// The version of this form.
+    /// The file format version.
     pub(crate) version: u32,
     /// The spec's revision.
     pub(crate) revision: Revision,
-    /// The configuration that the process was brought to.
+    /// The configuration that the process runs.
     pub(crate) known: Arc<Known>,
     /// The digest of the whole file, with its prelude.
     pub(crate) file_digest: Digest,
-    /// Counted up at each start of a process.
+    /// Incremented each time a process is started.
     pub(crate) generation: u64,
     /// The process's runtime socket.
     pub(crate) socket: PathBuf,
-    /// The process.
     pub(crate) process: ProcessId,
-    /// The HAProxy that was started.
+    /// The version of the HAProxy that was started.
     pub(crate) haproxy: Version,
-    /// Where it listens, as far as the configuration's text tells.
+    /// The listeners that could be parsed from the configuration.
     pub(crate) listeners: Vec<Listener>,
-    /// The sockets on which it listened when it began to serve; none in notes of agents that did not look.
+    /// The listening sockets at the time the process started serving. `None` if the agent that wrote the file did not
+    /// record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sockets: Option<Vec<ListeningSocket>>,
-    /// What of its configuration it was started without, and why, a line each.
+    /// The parts of the configuration that were omitted at startup, each as one line with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) left_out: Vec<String>,
-    /// The servers that somebody else had taken out of service, by `BACKEND/SERVER`.
+    /// The servers that were taken out of service outside hafleet, by `BACKEND/SERVER`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) by_hand: BTreeMap<String, AdminState>,
 }
 
 impl AppliedState {
-    /// The version of the form in which notes are written.
     pub(crate) const VERSION: u32 = 1;
 }
 
-/// A running process of ours.
+/// A running HAProxy process that an agent started from this directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OurProcess {
-    /// The process.
     pub(crate) process: ProcessId,
-    /// Its generation.
     pub(crate) generation: u64,
 }
 
-/// What the notes say.
+/// The result of reading `applied.json`.
 #[derive(Debug)]
 pub(crate) enum Restored {
-    /// There are none: nothing was ever applied here.
+    /// The file does not exist: nothing was ever applied on this node.
     Nothing,
-    /// What was applied last.
     Applied(Box<AppliedState>),
-    /// They cannot be read, and why. What runs has to be found without them.
+    /// The file is invalid for the given reason. The running process must be found without it.
     Unreadable(String),
 }
 
-/// Reads the notes.
+/// Reads `applied.json`.
 pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
     let Some(text) = files::read(&files.applied())? else {
         return Ok(Restored::Nothing);
@@ -84,22 +80,23 @@ pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
     })
 }
 
-/// Writes the notes.
+/// Writes `applied.json`.
 pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), FileError> {
     let mut text = serde_json::to_string(state).unwrap_or_default();
     text.push('\n');
     files::write(&files.applied(), &text)
 }
 
-/// All running processes that were started as an agent of this directory starts them: by the command line that
-/// [`super::attempt`] gives, with our configuration and a pid file of ours. Oldest generation first. This finds also those
-/// that an agent started and had no time to note. A container's processes, whose paths may be spelled alike, are not ours.
+/// Returns the running processes that an agent started from this directory, oldest generation first.
+///
+/// They are recognised by the command line that [`super::try_start`] builds, so this also finds a process whose agent
+/// died before recording it. Processes in containers are excluded, even if their paths are the same.
 pub(crate) fn find_ours(files: &Files) -> Vec<OurProcess> {
     let config = files.config();
-    let mut ours: Vec<_> = all()
+    let mut processes: Vec<_> = all()
         .filter_map(|process| {
-            let (named, pid_file) = started_with(process)?;
-            if named != config || !shares_our_processes(process) {
+            let (process_config, pid_file) = started_with(process)?;
+            if process_config != config || !shares_our_processes(process) {
                 return None;
             }
             let generation = files.generation_of(&pid_file)?;
@@ -109,26 +106,26 @@ pub(crate) fn find_ours(files: &Files) -> Vec<OurProcess> {
             })
         })
         .collect();
-    ours.sort_by_key(|found| found.generation);
-    ours
+    processes.sort_by_key(|managed| managed.generation);
+    processes
 }
 
-/// The configuration and the pid file of a process that an agent started, of whichever data directory; none of others.
+/// Returns the configuration and PID file of a process started by any agent, or `None` for other processes.
 pub(crate) fn started_with(process: ProcessId) -> Option<(PathBuf, PathBuf)> {
-    let words = process.command_line();
-    let [_, daemon, with_config, named, with_pid_file, pid_file, ..] = words.as_slice() else {
+    let arguments = process.command_line();
+    let [_, daemon_flag, config_flag, config, pid_file_flag, pid_file, ..] = arguments.as_slice() else {
         return None;
     };
-    let is_shaped = daemon == "-D" && with_config == "-f" && with_pid_file == "-p";
-    is_shaped.then(|| (named.into(), pid_file.into()))
+    let is_agent_command = daemon_flag == "-D" && config_flag == "-f" && pid_file_flag == "-p";
+    is_agent_command.then(|| (config.into(), pid_file.into()))
 }
 
-/// Whether the process lives among the process ids that we see as our own. What we may not look at is taken to.
+/// Returns whether `process` is in this process's PID namespace. A process that cannot be inspected is assumed to be.
 pub(crate) fn shares_our_processes(process: ProcessId) -> bool {
-    let ours = fs::read_link("/proc/self/ns/pid");
-    let theirs = fs::read_link(format!("/proc/{}/ns/pid", process.pid));
-    match (ours, theirs) {
-        (Ok(ours), Ok(theirs)) => ours == theirs,
+    let own_namespace = fs::read_link("/proc/self/ns/pid");
+    let other_namespace = fs::read_link(format!("/proc/{}/ns/pid", process.pid));
+    match (own_namespace, other_namespace) {
+        (Ok(own_namespace), Ok(other_namespace)) => own_namespace == other_namespace,
         _ => true,
     }
 }

@@ -1,4 +1,4 @@
-//! Which process: its id and when it started.
+//! Identifies and signals processes in a way that is safe against PID reuse.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,49 +16,48 @@ use tokio::io::unix::AsyncFd;
 
 use super::ListeningSocket;
 
-/// A process, told apart from a later one with the same id by its start time.
+/// A PID together with the start time, which distinguishes the process from a later one with the same PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// The process id.
     pub pid: u32,
-    /// When it started, in clock ticks since the machine did (field 22 of `/proc/PID/stat`, proc(5)).
+    /// The start time in clock ticks since boot (field 22 of `/proc/PID/stat`, proc(5)).
     pub started: u64,
 }
 
 impl ProcessId {
-    /// The process that has `pid` now; none when there is none, or only its remains.
+    /// Returns the process that currently has `pid`, or `None` if there is none or it is a zombie.
     pub fn of(pid: u32) -> Option<Self> {
         let stat = Stat::of(pid)?;
         let started = stat.started;
         (!stat.is_over()).then_some(Self { pid, started })
     }
 
-    /// Whether it still runs.
     pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
 
-    /// Ends when the process does, at once if it has already (`pidfd_open(2)`). Never where the kernel cannot say it, so that
-    /// whoever waits has to look now and then all the same. Cancel-safe.
+    /// Waits until the process exits (`pidfd_open(2)`). Without pidfd support this never completes for a running
+    /// process, so callers must also poll. Cancel-safe.
     pub async fn ended(self) {
         let Some(pid) = as_pid(self.pid) else {
             return;
         };
-        let opened = rustix::process::pidfd_open(pid, PidfdFlags::empty());
-        let watched = opened.map_err(io::Error::from).and_then(readiness);
-        // The descriptor is of the process that has the id now; only then is it known to be the right one.
+        let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty());
+        let async_fd = pidfd.map_err(io::Error::from).and_then(readiness);
+        // The pidfd refers to whichever process had the PID when it was opened, so verify the identity afterwards.
         if !self.is_alive() {
             return;
         }
-        match watched {
-            Ok(watched) => drop(watched.readable().await),
+        match async_fd {
+            Ok(async_fd) => drop(async_fd.readable().await),
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Takes its remains away once it has ended, where it is the agent's child, and tells how it ended: HAProxy's daemons become
-    /// that ([`adopt_daemons`]). Only for a process that is known to be such a daemon; the remains of others belong to whoever
-    /// waits for them.
+    /// Reaps the process and returns its exit status, if it has exited and is the agent's child.
+    ///
+    /// HAProxy daemons become the agent's children through [`adopt_daemons`]. Call this only for such a daemon, because
+    /// other children are reaped by the code that waits for them.
     pub(crate) fn take_remains(self) -> Option<ExitStatus> {
         let stat = Stat::of(self.pid)?;
         if !stat.is_over() || stat.started != self.started {
@@ -70,36 +69,36 @@ impl ProcessId {
         Some(ExitStatus::from_raw(status.as_raw()))
     }
 
-    /// Whether a signal has stopped it (SIGSTOP), so that it does nothing until another has it go on (SIGCONT).
+    /// Returns whether the process is stopped (SIGSTOP) and stays so until it receives SIGCONT.
     pub(crate) fn is_stopped(self) -> bool {
         let stat = Stat::of(self.pid);
         stat.is_some_and(|stat| stat.started == self.started && matches!(stat.state, 'T' | 't'))
     }
 
-    /// Sends `signal`; whether the process was there to get it. A process that took over the id does not get it.
+    /// Sends `signal` and returns whether the process still existed. A process that reused the PID is not signalled.
     ///
     /// # Errors
-    /// When the system does not let us signal it.
+    /// Fails if the agent is not permitted to signal the process.
     pub fn signal(self, signal: Signal) -> io::Result<bool> {
         let Some(pid) = as_pid(self.pid) else {
             return Ok(false);
         };
-        // The descriptor holds on to the process that has the id now; only then is it known to be the right one.
-        let sent = match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
+        // The pidfd pins whichever process had the PID when it was opened, so verify the identity afterwards.
+        let result = match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
             Ok(_) if !self.is_alive() => return Ok(false),
-            Ok(descriptor) => rustix::process::pidfd_send_signal(descriptor, signal),
+            Ok(pidfd) => rustix::process::pidfd_send_signal(pidfd, signal),
             Err(rustix::io::Errno::SRCH) => return Ok(false),
             Err(_) if !self.is_alive() => return Ok(false),
             Err(_) => rustix::process::kill_process(pid, signal),
         };
-        match sent {
+        match result {
             Ok(()) => Ok(true),
             Err(rustix::io::Errno::SRCH) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Whose rights it has (its effective user id); none when it is gone.
+    /// Returns the effective UID, or `None` if the process has exited.
     pub(crate) fn user(self) -> Option<u32> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
@@ -107,44 +106,45 @@ impl ProcessId {
         self.is_alive().then_some(uid)
     }
 
-    /// Whether it was started as the program at `path` of this machine.
+    /// Returns whether the process was started as `path` in this mount namespace.
     pub(crate) fn runs(self, path: &Path) -> bool {
-        let words = self.command_line();
-        words.first().is_some_and(|word| Path::new(word) == path) && self.shares("mnt")
+        let arguments = self.command_line();
+        arguments.first().is_some_and(|argument| Path::new(argument) == path) && self.shares("mnt")
     }
 
-    /// The TCP sockets on which it listens; none where the system does not let us look.
+    /// Returns the listening TCP sockets. The list is empty if the process cannot be inspected.
     pub fn listeners(self) -> Vec<ListeningSocket> {
         super::listening(self).unwrap_or_default()
     }
 
-    /// Whether it holds any of `sockets` still, be it that it pauses them while another process tries to listen.
+    /// Returns whether the process still holds any of `sockets`, even if it has paused them while another process tries
+    /// to bind.
     pub fn holds(self, sockets: &[ListeningSocket]) -> bool {
         super::still_open(self, sockets)
     }
 
-    /// The words of its command line; none when it is gone.
+    /// Returns the command-line arguments. The list is empty if the process has exited.
     pub fn command_line(self) -> Vec<OsString> {
         let bytes = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         if !self.is_alive() {
             return Vec::new();
         }
-        let words = bytes.split(|byte| *byte == 0);
-        words
-            .filter(|word| !word.is_empty())
-            .map(|word| OsString::from_vec(word.to_vec()))
+        let arguments = bytes.split(|byte| *byte == 0);
+        arguments
+            .filter(|argument| !argument.is_empty())
+            .map(|argument| OsString::from_vec(argument.to_vec()))
             .collect()
     }
 }
 
-/// All processes that run.
+/// Returns all running processes.
 pub(crate) fn all() -> impl Iterator<Item = ProcessId> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     ids.filter_map(ProcessId::of)
 }
 
-/// A descriptor that tells when it can be read.
+/// Registers `descriptor` with tokio for read readiness.
 #[allow(
     deprecated,
     reason = "the replacement is unsafe; an owned descriptor upholds its contract"
@@ -153,7 +153,7 @@ fn readiness(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(descriptor, Interest::READABLE)
 }
 
-/// What `/proc/PID/stat` says (proc(5)).
+/// Selected fields of `/proc/PID/stat` (proc(5)).
 struct Stat {
     state: char,
     parent: u32,
@@ -165,11 +165,11 @@ struct Stat {
 impl Stat {
     fn of(pid: u32) -> Option<Self> {
         let mut file = fs::File::open(format!("/proc/{pid}/stat")).ok()?;
-        // This is asked often, and the whole line comes at once.
+        // This is a hot path, and a single read returns the whole line.
         let mut text = [0; 1024];
         let length = file.read(&mut text).ok()?;
         let text = String::from_utf8_lossy(text.get(..length)?);
-        // The command's name may hold anything, also `)`.
+        // The command name may contain any character, including `)`.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace();
         Some(Self {
@@ -181,7 +181,7 @@ impl Stat {
         })
     }
 
-    /// Whether the process has ended, so that only its remains are there. While one of its threads is there, so are its sockets.
+    /// Returns whether the process has fully exited. A zombie whose other threads still run keeps its sockets open.
     fn is_over(&self) -> bool {
         match self.state {
             'Z' => self.threads <= 1,
@@ -190,29 +190,30 @@ impl Stat {
     }
 }
 
-/// Has daemons that this process starts become its children, so that it learns how they end. When this process ends, they go on.
+/// Makes this process a subreaper, so that the daemons it starts become its children and it learns their exit status.
+/// The daemons keep running if this process exits.
 pub(crate) fn adopt_daemons() {
     if let Err(error) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         tracing::warn!(%error, "failed to become a subreaper; HAProxy's exit status will be unknown");
     }
 }
 
-/// Takes away the remains of daemons, and of what they have started, that became this process's children. Those of `but` stay,
-/// and so do those of commands, which are in this process's own session and for which somebody waits.
-pub(crate) fn take_remains_of_daemons(but: Option<ProcessId>) {
-    let Some(own) = Stat::of(std::process::id()) else {
+/// Reaps the adopted daemons and their descendants that have exited, other than `except`. Children in this process's
+/// own session are skipped, because they are commands that other code waits for.
+pub(crate) fn take_remains_of_daemons(except: Option<ProcessId>) {
+    let Some(own_stat) = Stat::of(std::process::id()) else {
         return;
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
-        let is_ours = |stat: &Stat| {
-            stat.parent == std::process::id() && stat.session != own.session && stat.is_over()
+        let is_exited_daemon = |stat: &Stat| {
+            stat.parent == std::process::id() && stat.session != own_stat.session && stat.is_over()
         };
-        if let Some(stat) = Stat::of(pid).filter(is_ours) {
+        if let Some(stat) = Stat::of(pid).filter(is_exited_daemon) {
             let started = stat.started;
-            let ended = ProcessId { pid, started };
-            if Some(ended) != but {
-                ended.take_remains();
+            let zombie = ProcessId { pid, started };
+            if Some(zombie) != except {
+                zombie.take_remains();
             }
         }
     }
@@ -229,17 +230,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_until_it_ends() {
+    fn reused_pid_is_neither_alive_nor_signalled() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
         assert!(process.is_alive());
-        let later = ProcessId {
+        let reused_pid = ProcessId {
             started: process.started + 1,
             ..process
         };
-        assert!(!later.is_alive());
+        assert!(!reused_pid.is_alive());
         assert!(
-            !later.signal(Signal::KILL).unwrap(),
+            !reused_pid.signal(Signal::KILL).unwrap(),
             "a different process with the same PID is not signalled"
         );
         assert!(process.is_alive());
@@ -250,23 +251,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn its_end_is_noticed() {
+    async fn process_exit_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
-        let mut ended = std::pin::pin!(process.ended());
-        let soon = std::time::Duration::from_millis(20);
-        assert!(tokio::time::timeout(soon, &mut ended).await.is_err());
+        let mut exited = std::pin::pin!(process.ended());
+        let short_timeout = std::time::Duration::from_millis(20);
+        assert!(tokio::time::timeout(short_timeout, &mut exited).await.is_err());
         assert!(process.signal(Signal::KILL).unwrap());
-        let late = std::time::Duration::from_secs(10);
-        tokio::time::timeout(late, &mut ended).await.unwrap();
-        // Its remains are no process any more, nor is what comes after it under its id.
-        tokio::time::timeout(late, process.ended()).await.unwrap();
+        let long_timeout = std::time::Duration::from_secs(10);
+        tokio::time::timeout(long_timeout, &mut exited).await.unwrap();
+        // The wait also completes for a zombie, and after the PID has been released.
+        tokio::time::timeout(long_timeout, process.ended()).await.unwrap();
         child.wait().unwrap();
-        tokio::time::timeout(late, process.ended()).await.unwrap();
+        tokio::time::timeout(long_timeout, process.ended()).await.unwrap();
     }
 
     #[test]
-    fn one_that_a_signal_has_stopped_is_told_from_one_that_runs() {
+    fn stopped_process_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
         let becomes = |stopped| {
@@ -285,9 +286,9 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_read() {
-        let me = ProcessId::of(std::process::id()).unwrap();
-        assert!(!me.command_line().is_empty());
+    fn command_line_is_read_from_proc() {
+        let process = ProcessId::of(std::process::id()).unwrap();
+        assert!(!process.command_line().is_empty());
         assert_eq!(ProcessId::of(u32::MAX), None);
     }
 }

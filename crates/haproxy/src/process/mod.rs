@@ -1,8 +1,8 @@
-//! HAProxy's processes: telling ours from others, starting one, watching what it listens on, ending it.
+//! Identifies, starts, inspects and signals HAProxy processes.
 //!
-//! A process is known by its id *and* its start time, so that a reused id is never taken for it; and it is ours only when
-//! its command line names our configuration file. Foreign processes are never signalled. Where a service starts HAProxy,
-//! [`ProcessMode`] says which.
+//! A process is identified by its PID *and* its start time, so a reused PID is never mistaken for it. It counts as
+//! managed by this agent only if its command line names the agent's configuration file. Other processes are never
+//! signalled. [`ProcessMode`] specifies whether the agent or a service manager starts HAProxy.
 
 mod applied;
 mod identity;

@@ -1,5 +1,4 @@
-//! What a process listens on, asked of the kernel: which sockets listen in this network namespace, and which of them are
-//! in `/proc/PID/fd` (proc(5)).
+//! Finds the sockets of a process by matching the sockets of this network namespace against `/proc/PID/fd` (proc(5)).
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -16,17 +15,16 @@ use super::{ProcessId, started_with};
 /// A TCP socket in state LISTEN that a process holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ListeningSocket {
-    /// Where it listens.
     pub(crate) address: SocketAddr,
-    /// The descriptor under which the process holds it; none where the system does not let us look at the process.
+    /// The file descriptor in the owning process, or `None` if the process cannot be inspected.
     descriptor: Option<u32>,
     inode: u64,
 }
 
-/// The TCP sockets on which `process` listens.
+/// Returns the TCP sockets on which `process` listens.
 ///
 /// # Errors
-/// When the system does not let us look, for instance at a process of another user.
+/// Fails if the process cannot be inspected, for example because it belongs to another user.
 pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> {
     let pid = process.pid;
     let inodes = listening_here();
@@ -54,15 +52,15 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
     Ok(sockets)
 }
 
-/// The TCP sockets on which `process` listens. Where the system does not let us look at it, those of this machine that listen
-/// where it is `expected` to.
+/// Returns the TCP sockets on which `process` listens. If it cannot be inspected, returns this machine's listeners
+/// whose addresses match `expected`.
 pub(crate) fn listening_or(
     process: ProcessId,
     expected: impl Fn(SocketAddr) -> bool,
 ) -> Vec<ListeningSocket> {
     listening(process).unwrap_or_else(|_| {
-        let here = listening_here().into_iter();
-        let expected = here.filter(|(_, address)| expected(*address));
+        let listeners = listening_here().into_iter();
+        let expected = listeners.filter(|(_, address)| expected(*address));
         let sockets = expected.map(|(inode, address)| ListeningSocket {
             address,
             descriptor: None,
@@ -72,16 +70,16 @@ pub(crate) fn listening_or(
     })
 }
 
-/// The first of `sockets` that does not listen any more.
+/// Returns the first of `sockets` that no longer listens.
 pub(crate) fn first_closed(sockets: &[ListeningSocket]) -> Option<ListeningSocket> {
-    let here = listening_here();
+    let listeners = listening_here();
     let mut sockets = sockets.iter();
     sockets
-        .find(|socket| !here.contains_key(&socket.inode))
+        .find(|socket| !listeners.contains_key(&socket.inode))
         .copied()
 }
 
-/// Whether `process` still holds any of `sockets`.
+/// Returns whether `process` still holds any of `sockets`.
 pub(crate) fn still_open(process: ProcessId, sockets: &[ListeningSocket]) -> bool {
     let is_held = |socket: &ListeningSocket| {
         let descriptor = socket.descriptor?;
@@ -90,21 +88,21 @@ pub(crate) fn still_open(process: ProcessId, sockets: &[ListeningSocket]) -> boo
     sockets.iter().any(|socket| is_held(socket).is_some())
 }
 
-/// The ports that the kernel gives to connections from here (ip(7)).
+/// The range of ephemeral ports for outgoing connections (ip(7)).
 const CHOSEN_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 
-/// The established TCP connections that clients have to each of `processes`, in their order. Those to servers are left out: their port
-/// is one that the kernel chose, and nobody listens there.
+/// Returns the number of established client connections of each of `processes`, in order. Connections to servers are
+/// excluded: their local port is ephemeral and has no listener.
 pub(crate) fn connections(processes: &[ProcessId]) -> Vec<u32> {
     if processes.is_empty() {
         return Vec::new();
     }
-    let here = listening_here();
-    let listening: HashSet<_> = here.values().map(SocketAddr::port).collect();
-    let chosen = chosen_ports(&fs::read_to_string(CHOSEN_PORTS).unwrap_or_default());
-    let is_of_client = |port: &u16| listening.contains(port) || !chosen.contains(port);
+    let listeners = listening_here();
+    let listening: HashSet<_> = listeners.values().map(SocketAddr::port).collect();
+    let ephemeral = chosen_ports(&fs::read_to_string(CHOSEN_PORTS).unwrap_or_default());
+    let is_client_connection = |port: &u16| listening.contains(port) || !ephemeral.contains(port);
     let established = sock_diag::established().unwrap_or_default().into_iter();
-    let established = established.filter(|(_, port)| is_of_client(port));
+    let established = established.filter(|(_, port)| is_client_connection(port));
     let established: HashSet<_> = established.map(|(inode, _)| inode).collect();
     let counts = processes.iter().map(|process| {
         let held = inodes_of(process.pid).unwrap_or_default();
@@ -114,56 +112,55 @@ pub(crate) fn connections(processes: &[ProcessId]) -> Vec<u32> {
     counts.collect()
 }
 
-/// Reads the first and the last of them; the kernel's own choice where there is nothing to read.
+/// Parses the ephemeral port range, falling back to the kernel's default.
 fn chosen_ports(range: &str) -> RangeInclusive<u16> {
-    let mut ends = range.split_whitespace().map(str::parse);
-    match (ends.next(), ends.next()) {
+    let mut bounds = range.split_whitespace().map(str::parse);
+    match (bounds.next(), bounds.next()) {
         (Some(Ok(first)), Some(Ok(last))) => first..=last,
         _ => 32_768..=60_999,
     }
 }
 
-/// Whether `process` holds `socket`; none where the system does not let us look.
+/// Returns whether `process` holds `socket`, or `None` if the process cannot be inspected.
 pub(crate) fn holds(process: ProcessId, socket: HeldSocket) -> Option<bool> {
     inodes_of(process.pid).map(|held| held.contains(&socket.inode))
 }
 
-/// The longest round trip of connections to `port` of this machine, as the kernel estimates it; none when there are none,
-/// or it does not tell.
+/// Returns the kernel's longest RTT estimate among connections to the local `port`, or `None` if there are none or the
+/// query fails.
 pub(crate) fn round_trip(port: u16) -> Option<Duration> {
     sock_diag::round_trip(port).ok().flatten()
 }
 
-/// A listening TCP socket of a program that is not ours.
+/// A listening TCP socket of a process that the agent does not manage.
 #[derive(Debug)]
 pub(crate) struct Stranger {
-    /// Where it listens.
     pub(crate) address: SocketAddr,
     inode: u64,
 }
 
 impl Stranger {
-    /// The program, such as `nginx (process 812)`, if it can be told.
+    /// Describes the owning process, such as `nginx (process 812)`, if it can be identified.
     pub(crate) fn name(&self) -> String {
         holder_of_any(&[self.inode]).unwrap_or_else(|| "another program".to_owned())
     }
 }
 
-/// The sockets of this machine that listen on TCP and that none of `ours` holds; none where we may not look at ours, since
-/// nothing could be told apart then.
-pub(crate) fn strangers(ours: &[ProcessId]) -> Vec<Stranger> {
-    let held: Option<Vec<_>> = ours.iter().map(|process| inodes_of(process.pid)).collect();
-    let Some(known) = held.map(|held| held.concat()) else {
+/// Returns the listening TCP sockets that none of `managed` holds. The list is empty if one of `managed` cannot be
+/// inspected, because its sockets would look foreign.
+pub(crate) fn strangers(managed: &[ProcessId]) -> Vec<Stranger> {
+    let held: Option<Vec<_>> = managed.iter().map(|process| inodes_of(process.pid)).collect();
+    let Some(managed_inodes) = held.map(|held| held.concat()) else {
         return Vec::new();
     };
     listening_here()
         .into_iter()
-        .filter(|(inode, _)| !known.contains(inode))
+        .filter(|(inode, _)| !managed_inodes.contains(inode))
         .map(|(inode, address)| Stranger { address, inode })
         .collect()
 }
 
-/// The program that listens on `port`, such as `nginx (process 812)`, if it can be told.
+/// Describes the process that listens on `port`, such as `nginx (process 812)`, if it can be identified.
 pub(crate) fn holder_of(port: u16) -> Option<String> {
     let inodes: Vec<_> = listening_here()
         .into_iter()
@@ -182,9 +179,9 @@ fn holder_of_any(inodes: &[u64]) -> Option<String> {
     })?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let name = format!("{} (process {pid})", name.trim());
-    let started = ProcessId::of(pid).and_then(started_with);
+    let agent_paths = ProcessId::of(pid).and_then(started_with);
     Some(
-        match started.as_ref().and_then(|(config, _)| config.parent()) {
+        match agent_paths.as_ref().and_then(|(config, _)| config.parent()) {
             Some(dir) => format!(
                 "{name}, started by the agent whose files are in {}",
                 dir.display()
@@ -194,7 +191,7 @@ fn holder_of_any(inodes: &[u64]) -> Option<String> {
     )
 }
 
-/// All sockets of our network namespace that listen on TCP, by inode.
+/// Returns all listening TCP sockets in this network namespace, by inode.
 fn listening_here() -> BTreeMap<u64, SocketAddr> {
     match sock_diag::listening() {
         Ok(sockets) => sockets.into_iter().collect(),
@@ -202,15 +199,16 @@ fn listening_here() -> BTreeMap<u64, SocketAddr> {
     }
 }
 
-/// Where the process `pid` listens on TCP, in its own network namespace; nothing where we may not look.
+/// Returns the TCP addresses on which `pid` listens in its own network namespace. The list is empty if the process
+/// cannot be inspected.
 pub(crate) fn listening_inside(pid: u32) -> Vec<SocketAddr> {
     let held = inodes_of(pid).unwrap_or_default();
-    let there = listening_in_proc(&pid.to_string()).into_iter();
-    let there = there.filter(|(inode, _)| held.contains(inode));
-    there.map(|(_, address)| address).collect()
+    let listeners = listening_in_proc(&pid.to_string()).into_iter();
+    let listeners = listeners.filter(|(inode, _)| held.contains(inode));
+    listeners.map(|(_, address)| address).collect()
 }
 
-/// The sockets that listen in the network namespace of `process`, an id or `self`, by inode.
+/// Reads the listening sockets in the network namespace of `process`, a PID or `self`, by inode.
 fn listening_in_proc(process: &str) -> BTreeMap<u64, SocketAddr> {
     ["tcp", "tcp6"]
         .into_iter()
@@ -222,7 +220,7 @@ fn listening_in_proc(process: &str) -> BTreeMap<u64, SocketAddr> {
         .collect()
 }
 
-/// The sockets that a process holds; none when we may not look.
+/// Returns the inodes of the sockets that `pid` holds, or `None` if the process cannot be inspected.
 fn inodes_of(pid: u32) -> Option<Vec<u64>> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
     let inodes = entries
@@ -241,7 +239,7 @@ fn inode_of(pid: u32, descriptor: u32) -> Option<u64> {
         .ok()
 }
 
-/// The inode and address of a row in state LISTEN (0A).
+/// Parses the inode and address from a row of `/proc/net/tcp` in state LISTEN (0A).
 fn listening_row(line: &str) -> Option<(u64, SocketAddr)> {
     let mut fields = line.split_whitespace();
     let local = fields.nth(1)?;
@@ -255,10 +253,10 @@ fn listening_row(line: &str) -> Option<(u64, SocketAddr)> {
     Some((inode, SocketAddr::new(address_of(address)?, port)))
 }
 
-/// The kernel prints addresses as 32-bit words in the machine's byte order.
+/// Parses an address that the kernel prints as 32-bit words in native byte order.
 fn address_of(hex: &str) -> Option<IpAddr> {
-    let word = |at: usize| {
-        let text = hex.get(at * 8..at * 8 + 8)?;
+    let word = |index: usize| {
+        let text = hex.get(index * 8..index * 8 + 8)?;
         u32::from_str_radix(text, 16).ok().map(u32::to_ne_bytes)
     };
     match hex.len() {
@@ -281,29 +279,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_ends_the_one_of_the_client_is_counted() {
+    fn only_client_connections_are_counted() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let _to_a_server = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let _from_a_client = listener.accept().unwrap();
-        let me = ProcessId::of(std::process::id()).unwrap();
-        assert_eq!(connections(&[me]), [1]);
+        let _outgoing = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let _incoming = listener.accept().unwrap();
+        let process = ProcessId::of(std::process::id()).unwrap();
+        assert_eq!(connections(&[process]), [1]);
         assert_eq!(chosen_ports("1024\t2000\n"), 1_024..=2_000);
         assert_eq!(chosen_ports(""), 32_768..=60_999);
     }
 
     #[test]
-    fn own_listeners_are_seen_until_they_close() {
+    fn listeners_are_found_until_they_close() {
         let v4 = TcpListener::bind("127.0.0.1:0").unwrap();
         let v6 = TcpListener::bind("[::1]:0").unwrap();
-        let me = ProcessId::of(std::process::id()).unwrap();
-        let mine = |listener: &TcpListener| {
+        let process = ProcessId::of(std::process::id()).unwrap();
+        let sockets_of = |listener: &TcpListener| {
             let address = listener.local_addr().unwrap();
-            let all = listening(me).unwrap();
+            let all = listening(process).unwrap();
             all.into_iter()
                 .filter(|s| s.address == address)
                 .collect::<Vec<_>>()
         };
-        let sockets = [mine(&v4), mine(&v6)].concat();
+        let sockets = [sockets_of(&v4), sockets_of(&v6)].concat();
         assert_eq!(sockets.len(), 2);
         let in_proc = listening_in_proc("self");
         for socket in &sockets {
@@ -321,9 +319,9 @@ mod tests {
         );
         assert_eq!(first_closed(&sockets), None);
         drop(v4);
-        assert!(still_open(me, &sockets));
+        assert!(still_open(process, &sockets));
         assert_eq!(first_closed(&sockets).unwrap().address.port(), port);
         drop(v6);
-        assert!(!still_open(me, &sockets));
+        assert!(!still_open(process, &sockets));
     }
 }

@@ -1,5 +1,5 @@
-//! HAProxy as a service that others start: systemd, an init script, or commands of one's own. We ask them to reload it and
-//! to start it, and find its processes by the configuration that they were started with.
+//! Controls an HAProxy that is managed by systemd, an init script or custom commands. The agent requests starts and
+//! reloads, and finds the processes by the configuration that they were started with.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _};
@@ -16,10 +16,10 @@ use super::applied::shares_our_processes;
 use super::start::environment;
 use crate::serving::configs;
 
-/// Who starts HAProxy.
+/// The mechanism that starts and reloads HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ProcessMode {
-    /// The agent, which finds it again after its own restart. HAProxy never ends because an agent does.
+    /// The agent starts HAProxy and finds it again after its own restart. HAProxy keeps running when the agent exits.
     #[default]
     Own,
     /// systemd: `systemctl reload UNIT` and `systemctl start UNIT`.
@@ -32,25 +32,25 @@ pub enum ProcessMode {
         /// The script, such as `/etc/init.d/haproxy`.
         script: PathBuf,
     },
-    /// Commands: a program and its arguments, which no shell sees.
+    /// Custom commands, each a program with its arguments. No shell is involved.
     Command {
-        /// Makes a running HAProxy take its configuration anew.
+        /// Reloads the configuration of a running HAProxy.
         reload: Vec<String>,
-        /// Starts HAProxy; as `reload` if absent.
+        /// Starts HAProxy. Defaults to `reload`.
         start: Option<Vec<String>>,
     },
-    /// A master that somebody else starts and looks after, such as runit, supervisord or who runs containers: it is told to
-    /// reload (SIGUSR2).
+    /// An external supervisor, such as runit, supervisord or a container runtime, runs a master. The agent reloads it
+    /// with SIGUSR2.
     Signal,
 }
 
 impl ProcessMode {
-    /// Whether the agent leaves starting to a service.
+    /// Returns whether something other than the agent starts HAProxy.
     pub fn is_service(&self) -> bool {
         *self != Self::Own
     }
 
-    /// Its name in settings.
+    /// Returns the name used in the agent configuration.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Own => "own",
@@ -61,14 +61,14 @@ impl ProcessMode {
         }
     }
 
-    /// Whether HAProxy may live in a container, with ids of its own.
+    /// Returns whether HAProxy may run in a container with its own PID namespace.
     pub(crate) fn may_be_inside(&self) -> bool {
         *self == Self::Signal
     }
 
-    /// What is wrong with its values, if anything is.
+    /// Returns a message if the settings are invalid.
     pub(crate) fn fault(&self) -> Option<String> {
-        let is_program = |words: &[String]| words.first().is_some_and(|word| !word.is_empty());
+        let has_program = |arguments: &[String]| arguments.first().is_some_and(|program| !program.is_empty());
         match self {
             Self::Own => None,
             Self::Systemd { unit } if unit.is_empty() || unit.starts_with('-') => {
@@ -78,33 +78,32 @@ impl ProcessMode {
                 "script is {}: specify an absolute path",
                 script.display()
             )),
-            Self::Command { reload, .. } if !is_program(reload) => {
+            Self::Command { reload, .. } if !has_program(reload) => {
                 Some("reload_command does not specify a program".to_owned())
             }
-            Self::Command { start, .. } if start.as_deref().is_some_and(|it| !is_program(it)) => {
+            Self::Command { start, .. } if start.as_deref().is_some_and(|start| !has_program(start)) => {
                 Some("start_command does not specify a program".to_owned())
             }
             _ => None,
         }
     }
 
-    /// The words of the command that reloads; none in [`Self::Own`].
+    /// Returns the reload command. It is empty for [`Self::Own`] and [`Self::Signal`].
     pub(crate) fn reload(&self) -> Vec<String> {
         self.words("reload")
     }
 
-    /// The words of the command that starts; none in [`Self::Own`].
+    /// Returns the start command. It is empty for [`Self::Own`] and [`Self::Signal`].
     pub(crate) fn start(&self) -> Vec<String> {
         match self {
             Self::Command {
-                start: Some(words), ..
-            } => words.clone(),
+                start: Some(arguments), ..
+            } => arguments.clone(),
             other => other.words("start"),
         }
     }
 
-    /// The words of the command after which a service is started that has failed too often; none where there is no such
-    /// thing.
+    /// Returns the command that clears systemd's start rate limit after repeated failures. Other modes have none.
     pub(crate) fn forgive(&self) -> Option<Vec<String>> {
         matches!(self, Self::Systemd { .. }).then(|| self.words("reset-failed"))
     }
@@ -119,71 +118,60 @@ impl ProcessMode {
     }
 }
 
-/// Why a service did not do what it was asked. Whatever served before goes on, as far as the service keeps it.
+/// A failure to start or reload the service. The previous process keeps serving unless the service manager stopped it.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// The command could not be run.
     #[error("{command} could not be run")]
     Run {
-        /// The command.
         command: String,
-        /// What the system said.
         source: io::Error,
     },
-    /// The command did not end in time. Transient.
+    /// The command timed out. Transient.
     #[error("{command} timed out after {} s", deadline.as_secs())]
     TimedOut {
-        /// The command.
         command: String,
-        /// How long it had.
         deadline: Duration,
     },
-    /// The command failed.
     #[error("{command} failed ({status}): {words}")]
     Failed {
-        /// The command.
         command: String,
-        /// How it ended.
         status: std::process::ExitStatus,
-        /// What it wrote, shortened.
+        /// The first 4 KiB of the command's standard error, on one line.
         words: String,
     },
-    /// There is nobody to tell that the configuration is another.
+    /// There is no master process to signal.
     #[error("HAProxy runs without a master (`haproxy -W`), which is required for reloads")]
     NoMaster,
-    /// Nobody has started it.
+    /// The external supervisor has not started HAProxy.
     #[error("HAProxy is not running, and its supervisor did not start it within {} s", waited.as_secs())]
     NotStarted {
-        /// How long was waited.
         waited: Duration,
     },
-    /// The command succeeded, and yet no process took the new configuration.
+    /// The command succeeded, but no process loaded the new configuration.
     #[error("{command} succeeded, but no process with the new configuration responded within {} s{master}", waited.as_secs())]
     NotTaken {
-        /// The command.
         command: String,
-        /// How long was waited.
         waited: Duration,
-        /// What HAProxy's master says of it, as far as it was asked.
+        /// A message suffix with the master's report, if it was queried.
         master: String,
     },
 }
 
-/// Tells the master among `processes`, which are an HAProxy's, to reload.
+/// Sends the reload signal (SIGUSR2) to the master among the HAProxy `processes`.
 pub(crate) fn tell_master(processes: &[ProcessId]) -> Result<(), ServiceError> {
-    let is_below = |process: &ProcessId| {
+    let is_child = |process: &ProcessId| {
         let parent = process.parent();
         parent.is_some_and(|parent| processes.iter().any(|other| other.pid == parent))
     };
-    let has_any_below = |process: &ProcessId| {
+    let has_children = |process: &ProcessId| {
         let mut others = processes.iter();
         others.any(|other| other.parent() == Some(process.pid))
     };
-    let mut masters = processes.iter();
-    let master = masters.find(|process| !is_below(process) && has_any_below(process));
+    let mut candidates = processes.iter();
+    let master = candidates.find(|process| !is_child(process) && has_children(process));
     let master = master.ok_or(ServiceError::NoMaster)?;
-    let told = master.signal(Signal::USR2);
-    match told {
+    let result = master.signal(Signal::USR2);
+    match result {
         Ok(true) => Ok(()),
         Ok(false) => Err(ServiceError::NoMaster),
         Err(source) => Err(ServiceError::Run {
@@ -193,85 +181,86 @@ pub(crate) fn tell_master(processes: &[ProcessId]) -> Result<(), ServiceError> {
     }
 }
 
-/// Runs a command of the service's.
-pub(crate) async fn call(words: &[String], deadline: Duration) -> Result<(), ServiceError> {
-    let command = words.join(" ");
-    let run = |source| ServiceError::Run {
+/// Runs a service command with a timeout.
+pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(), ServiceError> {
+    let command = command_line.join(" ");
+    let run_error = |source| ServiceError::Run {
         command: command.clone(),
         source,
     };
-    // A file and not a pipe: a daemon that keeps it open would keep us waiting.
-    let mut written = tempfile::tempfile().map_err(run)?;
-    let (program, arguments) = words
+    // Capture stderr in a file, because a daemon that inherited a pipe would keep it open and block the read.
+    let mut stderr_file = tempfile::tempfile().map_err(run_error)?;
+    let (program, arguments) = command_line
         .split_first()
-        .ok_or_else(|| run(io::ErrorKind::NotFound.into()))?;
+        .ok_or_else(|| run_error(io::ErrorKind::NotFound.into()))?;
     let mut child = Command::new(program)
         .args(arguments)
         .env_clear()
         .envs(environment())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(Stdio::from(written.try_clone().map_err(run)?))
+        .stderr(Stdio::from(stderr_file.try_clone().map_err(run_error)?))
         .process_group(0)
         .spawn()
-        .map_err(run)?;
-    let Ok(status) = tokio::time::timeout(deadline, child.wait()).await else {
+        .map_err(run_error)?;
+    let Ok(status) = tokio::time::timeout(timeout, child.wait()).await else {
         let _ = child.start_kill();
-        return Err(ServiceError::TimedOut { command, deadline });
+        return Err(ServiceError::TimedOut { command, deadline: timeout });
     };
-    let status = status.map_err(run)?;
+    let status = status.map_err(run_error)?;
     if status.success() {
         return Ok(());
     }
     let mut bytes = Vec::new();
-    let _ = written.rewind();
-    let _ = written.take(4096).read_to_end(&mut bytes);
-    let words = String::from_utf8_lossy(&bytes);
+    let _ = stderr_file.rewind();
+    let _ = stderr_file.take(4096).read_to_end(&mut bytes);
+    let stderr = String::from_utf8_lossy(&bytes);
     Err(ServiceError::Failed {
         command,
         status,
-        words: words.split_whitespace().collect::<Vec<_>>().join(" "),
+        words: stderr.split_whitespace().collect::<Vec<_>>().join(" "),
     })
 }
 
-/// All HAProxy processes that were started with `config`: master, workers, and old ones; those in containers only where
-/// `may_be_inside`. `binary` is HAProxy's program, by whose name they are known.
-pub(crate) fn find_by_config(binary: &Path, config: &Path, may_be_inside: bool) -> Vec<ProcessId> {
-    let wanted = identity(config);
-    // All files of a directory may be named by it.
-    let directory = config.parent().and_then(identity);
-    let is_one = |process: &ProcessId| {
-        let words = process.command_line();
-        let is_haproxy = words
+/// Returns all HAProxy processes that were started with `config`: the master, workers and old processes. They are
+/// recognised by the file name of `binary`. Processes in containers are included only if `include_containers`.
+pub(crate) fn find_by_config(binary: &Path, config: &Path, include_containers: bool) -> Vec<ProcessId> {
+    let config_id = identity(config);
+    // HAProxy may have been given the whole directory with `-f`.
+    let directory_id = config.parent().and_then(identity);
+    let is_match = |process: &ProcessId| {
+        let arguments = process.command_line();
+        let is_haproxy = arguments
             .first()
-            .is_some_and(|word| Path::new(word).file_name() == binary.file_name());
-        let only_checks = words.iter().any(|word| word == "-c");
-        if !is_haproxy || only_checks {
+            .is_some_and(|argument| Path::new(argument).file_name() == binary.file_name());
+        let is_check = arguments.iter().any(|argument| argument == "-c");
+        if !is_haproxy || is_check {
             return false;
         }
-        // A link, or a path that begins somewhere else, may lead to the same file.
-        let is_named = configs(&words).iter().any(|named| {
-            let named = Path::new(named);
-            let found = || identity_for(*process, named);
-            named == config
-                || found().is_some_and(|found| [wanted, directory].contains(&Some(found)))
+        // A link or a relative path may refer to the same file.
+        let uses_config = configs(&arguments).iter().any(|argument| {
+            let argument = Path::new(argument);
+            let argument_id = || identity_for(*process, argument);
+            argument == config
+                || argument_id().is_some_and(|argument_id| [config_id, directory_id].contains(&Some(argument_id)))
         });
-        is_named && (may_be_inside || shares_our_processes(*process))
+        uses_config && (include_containers || shares_our_processes(*process))
     };
-    super::all().filter(is_one).collect()
+    super::all().filter(is_match).collect()
 }
 
-/// What file `path` is, whatever it is called.
+/// Returns the device and inode of `path`.
 fn identity(path: &Path) -> Option<(u64, u64)> {
     let metadata = fs::metadata(path).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// What file `process` was told as `named`. A worker may have another root by now, its master has not.
-fn identity_for(process: ProcessId, named: &Path) -> Option<(u64, u64)> {
+/// Returns the device and inode of the file that `process` was given as `path`. A worker may have called `chroot`, so
+/// its master's view is the fallback.
+fn identity_for(process: ProcessId, path: &Path) -> Option<(u64, u64)> {
     let master = process.parent().and_then(ProcessId::of);
-    let seen = |process: ProcessId| identity(&process.sees(&process.resolves(named)));
-    seen(process).or_else(|| seen(master?))
+    let id_in = |process: ProcessId| identity(&process.sees(&process.resolves(path)));
+    id_in(process).or_else(|| id_in(master?))
 }
 
 #[cfg(test)]
@@ -279,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_words_and_never_a_line() {
+    fn service_commands_are_argument_lists() {
         let systemd = ProcessMode::Systemd {
             unit: "haproxy.service".into(),
         };
@@ -298,14 +287,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failure_has_the_commands_words() {
-        let words = ["sh", "-c", "echo no such unit >&2; exit 5"].map(str::to_owned);
-        let error = call(&words, Duration::from_secs(10)).await.unwrap_err();
+    async fn service_command_failures_are_reported() {
+        let command = ["sh", "-c", "echo no such unit >&2; exit 5"].map(str::to_owned);
+        let error = call(&command, Duration::from_secs(10)).await.unwrap_err();
         assert!(error.to_string().contains("no such unit"), "{error}");
         let missing = call(&["/nowhere/x".to_owned()], Duration::from_secs(1)).await;
         assert!(matches!(missing, Err(ServiceError::Run { .. })));
-        let words = ["sleep", "60"].map(str::to_owned);
-        let slow = call(&words, Duration::from_millis(20)).await;
+        let command = ["sleep", "60"].map(str::to_owned);
+        let slow = call(&command, Duration::from_millis(20)).await;
         assert!(matches!(slow, Err(ServiceError::TimedOut { .. })));
     }
 }

@@ -1,8 +1,8 @@
-//! The TCP sockets of this network namespace, asked of the kernel over netlink (sock_diag(7)).
+//! Queries the TCP sockets of this network namespace over netlink (sock_diag(7)).
 //!
-//! `/proc/net/tcp` lists every connection to tell of a few listeners: with some thousand connections in TIME_WAIT it takes
-//! a tenth of a second and more, in the middle of a handover. This asks only for sockets of the states, and on the port,
-//! that are wanted.
+//! `/proc/net/tcp` lists every connection. With a few thousand in TIME_WAIT, reading it takes 100 ms or more, which is
+//! too slow during a handover. A netlink query returns only the sockets in the requested states and on the requested
+//! port.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,13 +13,13 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use tokio::net::TcpStream;
 
-/// `SOCK_DIAG_BY_FAMILY`: the type of the question and of each answer.
+/// `SOCK_DIAG_BY_FAMILY`: the message type of requests and responses.
 const BY_FAMILY: u16 = 20;
-/// `NLM_F_REQUEST`: the question is for one socket.
+/// `NLM_F_REQUEST`: requests a single socket.
 const ONE: u16 = 1;
-/// `NLM_F_REQUEST | NLM_F_DUMP`: for all that fit.
+/// `NLM_F_REQUEST | NLM_F_DUMP`: requests all matching sockets.
 const DUMP: u16 = 0x301;
-/// `NLM_F_MULTI`, on each of several answers.
+/// `NLM_F_MULTI`: marks each message of a multipart response.
 const SEVERAL: u16 = 2;
 /// `NLMSG_ERROR`.
 const ERROR: u16 = 2;
@@ -30,23 +30,23 @@ const LISTEN: u32 = 1 << 10;
 /// The length of a `struct nlmsghdr`.
 const HEADER: usize = 16;
 
-/// `TCP_ESTABLISHED`.
 const IS_ESTABLISHED: u8 = 1;
-/// `1 << TCP_ESTABLISHED`, and with the states in which a connection ends but still has a socket.
+/// `1 << TCP_ESTABLISHED`.
 const ESTABLISHED: u32 = 1 << 1;
+/// Also the states in which a connection is closing but still has a socket.
 const CONNECTED: u32 = ESTABLISHED | 1 << 4 | 1 << 5 | 1 << 8 | 1 << 9;
-/// `1 << (INET_DIAG_INFO - 1)`: answers carry a `struct tcp_info`.
+/// `1 << (INET_DIAG_INFO - 1)`: requests a `struct tcp_info` in each response.
 const WITH_INFO: u8 = 1 << 1;
-/// `INET_DIAG_INFO`, the attribute in which it is.
+/// `INET_DIAG_INFO`: the attribute that contains the `struct tcp_info`.
 const INFO: u16 = 2;
 /// The length of a `struct inet_diag_msg`.
 const ANSWER: usize = 72;
 
-/// Which sockets are asked for.
+/// The filter of a request.
 #[derive(Debug, Clone, Copy)]
 struct Query {
     states: u32,
-    /// The local port; 0 for all.
+    /// The local port, or 0 for any.
     port: u16,
     extensions: u8,
 }
@@ -55,39 +55,39 @@ struct Query {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HeldSocket {
     pub(crate) inode: u64,
-    /// The id of the user for whom it was made.
+    /// The UID that created the socket.
     pub(crate) user: u32,
 }
 
-/// The socket at `near` of the established connection between `near` and `far`; none where no process holds one.
+/// Returns the socket at `local` of the established connection to `remote`, or `None` if no process holds it.
 ///
 /// # Errors
-/// As [`listening`], and when there is no such socket.
+/// Fails like [`listening`], and if there is no such socket.
 pub(super) fn end_of_connection(
-    near: SocketAddr,
-    far: SocketAddr,
+    local: SocketAddr,
+    remote: SocketAddr,
 ) -> io::Result<Option<HeldSocket>> {
-    let mut found = None;
-    ask(&question_for_one(near, far), &mut |body| {
-        let place = |at| Some(canonical(address_in(body, at)?));
-        // Where the connection has gone, the kernel tells of a listener on that port; and of a socket that nobody holds any
-        // more it says that it is root's.
-        let is_meant = place(NEAR)? == canonical(near) && place(FAR)? == canonical(far);
+    let mut result = None;
+    ask(&question_for_one(local, remote), &mut |body| {
+        let address_at = |at| Some(canonical(address_in(body, at)?));
+        // If the connection is gone, the kernel returns a listener on that port instead. It also reports an orphaned
+        // socket as owned by root.
+        let is_match = address_at(NEAR)? == canonical(local) && address_at(FAR)? == canonical(remote);
         let socket = HeldSocket {
             inode: inode(body)?,
             user: u32_at(body, 64)?,
         };
         let is_held = *body.get(1)? == IS_ESTABLISHED && socket.inode != 0;
-        found = (is_meant && is_held).then_some(socket);
+        result = (is_match && is_held).then_some(socket);
         Some(())
     })?;
-    Ok(found)
+    Ok(result)
 }
 
-/// The inode and address of each listening socket.
+/// Returns the inode and address of each listening socket.
 ///
 /// # Errors
-/// When the kernel has no such interface, or forbids it.
+/// Fails if the kernel does not support sock_diag or denies access.
 pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
     let query = Query {
         states: LISTEN,
@@ -102,10 +102,10 @@ pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
     Ok(sockets)
 }
 
-/// The inode of each established connection, and its port on this side.
+/// Returns the inode and local port of each established connection.
 ///
 /// # Errors
-/// As [`listening`].
+/// Fails like [`listening`].
 pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
     let query = Query {
         states: ESTABLISHED,
@@ -120,11 +120,11 @@ pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
     Ok(connections)
 }
 
-/// The longest round trip of the connections whose local port is `port`, as the kernel estimates it: smoothed, and the
-/// variation that it is expected to have added. None when there are none.
+/// Returns the longest RTT estimate (smoothed RTT plus variance) of the connections on the local `port`, or `None` if
+/// there are none.
 ///
 /// # Errors
-/// As [`listening`].
+/// Fails like [`listening`].
 pub(super) fn round_trip(port: u16) -> io::Result<Option<Duration>> {
     let query = Query {
         states: CONNECTED,
@@ -139,14 +139,14 @@ pub(super) fn round_trip(port: u16) -> io::Result<Option<Duration>> {
     Ok(longest)
 }
 
-fn dump(query: Query, mut each: impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
+fn dump(query: Query, mut on_socket: impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     for family in [AddressFamily::INET, AddressFamily::INET6] {
-        ask(&question(family, query), &mut each)?;
+        ask(&question(family, query), &mut on_socket)?;
     }
     Ok(())
 }
 
-fn ask(question: &[u8], each: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
+fn ask(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -154,54 +154,54 @@ fn ask(question: &[u8], each: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Resul
         Some(netlink::SOCK_DIAG),
     )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(Duration::from_secs(2)))?;
-    rustix::net::send(&socket, question, SendFlags::empty())?;
+    rustix::net::send(&socket, request, SendFlags::empty())?;
     let mut buffer = vec![0_u8; 64 * 1024];
     loop {
         let (_, length) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
-        let answers = buffer.get(..length).unwrap_or_default();
-        if read_messages(answers, each)? {
+        let datagram = buffer.get(..length).unwrap_or_default();
+        if read_messages(datagram, on_socket)? {
             return Ok(());
         }
     }
 }
 
-/// The question for the one socket at `near` that is connected with `far`.
-fn question_for_one(near: SocketAddr, far: SocketAddr) -> Vec<u8> {
-    let (near, far) = (canonical(near), canonical(far));
-    let family = match near {
+/// Encodes a request for the single socket at `local` that is connected to `remote`.
+fn question_for_one(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+    let (local, remote) = (canonical(local), canonical(remote));
+    let family = match local {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
     let query = Query {
         states: 0,
-        port: near.port(),
+        port: local.port(),
         extensions: 0,
     };
     let mut message = question(family, query);
-    let mut put = |at: usize, bytes: &[u8]| message[at..at + bytes.len()].copy_from_slice(bytes);
+    let mut put = |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(6, &ONE.to_ne_bytes());
-    put(HEADER + 10, &far.port().to_be_bytes());
-    for (at, address) in [(HEADER + 12, near), (HEADER + 28, far)] {
+    put(HEADER + 10, &remote.port().to_be_bytes());
+    for (offset, address) in [(HEADER + 12, local), (HEADER + 28, remote)] {
         match address.ip() {
-            IpAddr::V4(address) => put(at, &address.octets()),
-            IpAddr::V6(address) => put(at, &address.octets()),
+            IpAddr::V4(address) => put(offset, &address.octets()),
+            IpAddr::V6(address) => put(offset, &address.octets()),
         }
     }
-    // INET_DIAG_NOCOOKIE: whichever socket has these addresses.
+    // INET_DIAG_NOCOOKIE: match by addresses only.
     put(HEADER + 48, &[0xff; 8]);
     message
 }
 
-/// A socket of IPv6 may have a connection of IPv4.
+/// Converts an IPv4-mapped address to IPv4, because an IPv6 socket may carry an IPv4 connection.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// A `struct nlmsghdr` and a `struct inet_diag_req_v2`.
+/// Encodes a `struct nlmsghdr` and a `struct inet_diag_req_v2`.
 fn question(family: AddressFamily, query: Query) -> Vec<u8> {
     let mut message = vec![0_u8; HEADER + 56];
     let length = u32::try_from(message.len()).unwrap_or_default();
-    let mut put = |at: usize, bytes: &[u8]| message[at..at + bytes.len()].copy_from_slice(bytes);
+    let mut put = |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(0, &length.to_ne_bytes());
     put(4, &BY_FAMILY.to_ne_bytes());
     put(6, &DUMP.to_ne_bytes());
@@ -213,16 +213,16 @@ fn question(family: AddressFamily, query: Query) -> Vec<u8> {
     message
 }
 
-/// Reads one datagram of answers; whether it was the last. One that is no part of several is.
-fn read_messages(mut bytes: &[u8], each: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<bool> {
-    let garbled = || io::Error::from(io::ErrorKind::InvalidData);
+/// Processes one datagram and returns whether the response is complete. A message without `NLM_F_MULTI` completes it.
+fn read_messages(mut bytes: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<bool> {
+    let malformed = || io::Error::from(io::ErrorKind::InvalidData);
     while !bytes.is_empty() {
-        let length = u32_at(bytes, 0).ok_or_else(garbled)?;
-        let length = usize::try_from(length).map_err(|_| garbled())?;
+        let length = u32_at(bytes, 0).ok_or_else(malformed)?;
+        let length = usize::try_from(length).map_err(|_| malformed())?;
         let message = bytes
             .get(..length)
             .filter(|message| message.len() >= HEADER);
-        let message = message.ok_or_else(garbled)?;
+        let message = message.ok_or_else(malformed)?;
         match u16::from_ne_bytes([message[4], message[5]]) {
             DONE => return Ok(true),
             ERROR => {
@@ -230,7 +230,7 @@ fn read_messages(mut bytes: &[u8], each: &mut impl FnMut(&[u8]) -> Option<()>) -
                 let code = i32::from_ne_bytes(code.to_ne_bytes());
                 return Err(io::Error::from_raw_os_error(code.saturating_neg()));
             }
-            BY_FAMILY => each(&message[HEADER..]).ok_or_else(garbled)?,
+            BY_FAMILY => on_socket(&message[HEADER..]).ok_or_else(malformed)?,
             _ => {}
         }
         if u16::from_ne_bytes([message[6], message[7]]) & SEVERAL == 0 {
@@ -241,11 +241,11 @@ fn read_messages(mut bytes: &[u8], each: &mut impl FnMut(&[u8]) -> Option<()>) -
     Ok(false)
 }
 
-/// Where a `struct inet_diag_msg` has the port and the address of the socket itself, and those of the other end.
+/// The offsets of the local and remote port and address in a `struct inet_diag_msg`.
 const NEAR: [usize; 2] = [4, 8];
 const FAR: [usize; 2] = [6, 24];
 
-/// Of a `struct inet_diag_msg`, whose family is at 0.
+/// Reads an address from a `struct inet_diag_msg`, whose family is at offset 0.
 fn address_in(body: &[u8], [port, address]: [usize; 2]) -> Option<SocketAddr> {
     let port = u16::from_be_bytes([*body.get(port)?, *body.get(port + 1)?]);
     let family = u16::from(*body.first()?);
@@ -257,12 +257,12 @@ fn address_in(body: &[u8], [port, address]: [usize; 2]) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, port))
 }
 
-/// Of a `struct inet_diag_msg`: inode at 68.
+/// Reads the inode from a `struct inet_diag_msg`.
 fn inode(body: &[u8]) -> Option<u64> {
     u32_at(body, 68).map(u64::from)
 }
 
-/// Of the `struct tcp_info` among the attributes: `tcpi_rtt` at 68 and `tcpi_rttvar` at 72, in µs.
+/// Returns `tcpi_rtt` (offset 68) plus `tcpi_rttvar` (offset 72) from the `struct tcp_info` attribute. Both are in µs.
 fn estimate(body: &[u8]) -> Option<Duration> {
     let mut attributes = body.get(ANSWER..)?;
     loop {
@@ -276,28 +276,28 @@ fn estimate(body: &[u8]) -> Option<Duration> {
     }
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    let half = bytes.get(at..at + 2)?.try_into().ok()?;
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    let half = bytes.get(offset..offset + 2)?.try_into().ok()?;
     Some(u16::from_ne_bytes(half))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    let word = bytes.get(at..at + 4)?.try_into().ok()?;
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    let word = bytes.get(offset..offset + 4)?.try_into().ok()?;
     Some(u32::from_ne_bytes(word))
 }
 
-/// The socket at the other end of `stream`, while both ends are established and a process of this machine holds that one.
+/// Returns the peer's socket of `stream`, if both ends are established and a process on this machine holds it.
 pub(crate) fn far_end(stream: &TcpStream) -> Option<HeldSocket> {
-    let (near, far) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
-    far_end_of(rustix::fs::fstat(stream.as_fd()).ok()?.st_ino, near, far)
+    let (local, remote) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
+    far_end_of(rustix::fs::fstat(stream.as_fd()).ok()?.st_ino, local, remote)
 }
 
-/// The same of the socket `own` at `near`, which is connected with `far`.
-fn far_end_of(own: u64, near: SocketAddr, far: SocketAddr) -> Option<HeldSocket> {
-    let found = end_of_connection(far, near).ok().flatten()?;
-    // The connection may have ended, and somebody else may have begun another one from the same port.
-    let now = end_of_connection(near, far).ok().flatten()?;
-    (now.inode == own).then_some(found)
+/// Like [`peer_socket`], for the socket with `own_inode` at `local` that is connected to `remote`.
+fn far_end_of(own_inode: u64, local: SocketAddr, remote: SocketAddr) -> Option<HeldSocket> {
+    let peer = end_of_connection(remote, local).ok().flatten()?;
+    // The connection may have closed, and another process may have opened a new one from the same port.
+    let current = end_of_connection(local, remote).ok().flatten()?;
+    (current.inode == own_inode).then_some(peer)
 }
 
 #[cfg(test)]
@@ -310,15 +310,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listeners_of_both_families_are_told() {
-        for place in ["127.0.0.1:0", "[::1]:0", "[::]:0"] {
-            let listener = TcpListener::bind(place).unwrap();
+    fn ipv4_and_ipv6_listeners_are_listed() {
+        for bind_address in ["127.0.0.1:0", "[::1]:0", "[::]:0"] {
+            let listener = TcpListener::bind(bind_address).unwrap();
             let address = listener.local_addr().unwrap();
-            let found = listening().unwrap();
+            let listeners = listening().unwrap();
             assert_eq!(
-                found.iter().filter(|(_, at)| *at == address).count(),
+                listeners.iter().filter(|(_, at)| *at == address).count(),
                 1,
-                "{place}"
+                "{bind_address}"
             );
             drop(listener);
             assert!(listening().unwrap().iter().all(|(_, at)| *at != address));
@@ -326,16 +326,16 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_is_no_end_of_a_connection() {
+    fn listener_is_not_mistaken_for_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = listener.local_addr().unwrap();
-        // Nobody is connected from there: the kernel tells of the listener.
-        let far = "127.0.0.2:1".parse().unwrap();
-        assert_eq!(end_of_connection(near, far).unwrap(), None);
+        let local = listener.local_addr().unwrap();
+        // There is no connection from this address, so the kernel returns the listener.
+        let remote = "127.0.0.2:1".parse().unwrap();
+        assert_eq!(end_of_connection(local, remote).unwrap(), None);
     }
 
     #[test]
-    fn connections_are_counted_and_their_round_trip_is_told() {
+    fn established_connections_and_rtt_are_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         assert_eq!(round_trip(port).unwrap(), None);
@@ -351,7 +351,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_answer_is_survived(bytes in prop::collection::vec(any::<u8>(), 0..200), length in 0_u32..200) {
+        fn arbitrary_response_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), length in 0_u32..200) {
             let mut framed = length.to_ne_bytes().to_vec();
             framed.extend(BY_FAMILY.to_ne_bytes());
             framed.extend(&bytes);
@@ -364,9 +364,9 @@ mod tests {
         }
     }
 
-    /// A connection to a listener on `place`, and its side that listens.
-    fn connected(place: &str) -> (std::net::TcpStream, TcpStream) {
-        let listener = TcpListener::bind(place).unwrap();
+    /// Connects to a new listener on `bind_address`, and returns the client and server ends.
+    fn connected(bind_address: &str) -> (std::net::TcpStream, TcpStream) {
+        let listener = TcpListener::bind(bind_address).unwrap();
         let address = listener.local_addr().unwrap();
         let client = std::net::TcpStream::connect(address).unwrap();
         let (accepted, _) = listener.accept().unwrap();
@@ -375,24 +375,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_other_end_is_known_while_it_is_held() {
-        let own = rustix::process::geteuid().as_raw();
-        for place in ["127.0.0.1:0", "[::1]:0"] {
-            let (client, accepted) = connected(place);
-            let found = far_end(&accepted).unwrap();
+    async fn peer_socket_is_found_while_open() {
+        let own_uid = rustix::process::geteuid().as_raw();
+        for bind_address in ["127.0.0.1:0", "[::1]:0"] {
+            let (client, accepted) = connected(bind_address);
+            let peer = far_end(&accepted).unwrap();
             let inode = rustix::fs::fstat(client.as_fd()).unwrap().st_ino;
-            assert_eq!((found.user, found.inode), (own, inode), "{place}");
+            assert_eq!((peer.user, peer.inode), (own_uid, inode), "{bind_address}");
         }
     }
 
     #[tokio::test]
-    async fn who_sends_and_closes_is_nobody() {
+    async fn closed_peer_has_no_socket() {
         let (mut client, accepted) = connected("127.0.0.1:0");
         client.write_all(b"POST /reload HTTP/1.1\r\n").unwrap();
         drop(client);
         assert_eq!(far_end(&accepted), None);
 
-        // What was sent does not fit, so that this end does not hear of the other's: the kernel calls such a socket root's.
+        // The buffers are full, so the FIN never arrives. The kernel reports such an orphaned socket as owned by root.
         let (mut client, accepted) = connected("127.0.0.1:0");
         client.set_nonblocking(true).unwrap();
         while client.write(&[b'x'; 65_536]).is_ok() {}
@@ -401,33 +401,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_the_port_of_somebody_who_has_gone_is_another() {
+    async fn reused_source_port_is_not_mistaken_for_old_peer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = listener.local_addr().unwrap();
-        let mut far = "127.0.0.2:0".parse().unwrap();
+        let local = listener.local_addr().unwrap();
+        let mut remote = "127.0.0.2:0".parse().unwrap();
         let mut inodes = Vec::new();
         for _ in 0..2 {
             let client = tokio::net::TcpSocket::new_v4().unwrap();
             client.set_reuseaddr(true).unwrap();
-            client.bind(far).unwrap();
-            let client = client.connect(near).await.unwrap();
-            far = client.local_addr().unwrap();
+            client.bind(remote).unwrap();
+            let client = client.connect(local).await.unwrap();
+            remote = client.local_addr().unwrap();
             let (accepted, _) = listener.accept().unwrap();
             inodes.push(rustix::fs::fstat(accepted.as_fd()).unwrap().st_ino);
-            let found = inodes
+            let matches = inodes
                 .iter()
-                .map(|own| far_end_of(*own, near, far).is_some());
-            let found: Vec<_> = found.collect();
-            assert_eq!(found.iter().filter(|is_found| **is_found).count(), 1);
-            assert_eq!(found.last(), Some(&true));
-            // Whoever ends a connection first keeps its port for a while.
+                .map(|inode| far_end_of(*inode, local, remote).is_some());
+            let matches: Vec<_> = matches.collect();
+            assert_eq!(matches.iter().filter(|is_found| **is_found).count(), 1);
+            assert_eq!(matches.last(), Some(&true));
+            // Close the server end first, because the end that closes first keeps its port in TIME_WAIT.
             drop(accepted);
             client.readable().await.unwrap();
         }
     }
 
     #[tokio::test]
-    async fn a_client_that_speaks_ipv6_to_ipv4_is_found() {
+    async fn ipv4_mapped_peer_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let client = tokio::net::TcpSocket::new_v6().unwrap();

@@ -1,4 +1,4 @@
-//! Starting a process that listens beside the one that serves, and learning why it could not.
+//! Starts a new HAProxy process next to the running one, and explains failed starts.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -15,74 +15,68 @@ use super::{ProcessId, holder_of};
 use crate::check::{Severity, findings};
 use crate::render::Rendered;
 
-/// Why HAProxy did not start. Whatever served before goes on serving.
+/// A failure to start HAProxy. The previous process keeps serving.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// HAProxy gave up, in its own words; a taken port is among them, with the program that has it.
+    /// HAProxy exited with these alerts. A port conflict also names the process that owns the port.
     #[error("HAProxy did not start: {0}")]
     Refused(Findings),
-    /// It was not done within the deadline and was killed. Transient.
+    /// HAProxy did not start in time and was killed. Transient.
     #[error("HAProxy did not start within {} s and was killed", deadline.as_secs())]
     TimedOut {
-        /// How long it had.
         deadline: Duration,
     },
-    /// It could not be run at all.
     #[error("{} could not be run", binary.display())]
     Run {
-        /// The program.
         binary: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// It started and was gone before it could be looked at.
+    /// HAProxy started, but exited before it could be inspected.
     #[error("HAProxy exited immediately after starting: {words}")]
     Vanished {
-        /// What it wrote before.
         words: String,
     },
 }
 
 impl StartError {
-    /// What HAProxy said in `words` of the file `config`, which `rendered` became.
-    pub(crate) fn refused(words: &str, config: &Path, rendered: &Rendered) -> Self {
-        Self::Refused(refusals(findings(words, config, rendered), words))
+    /// Builds the error from HAProxy's `stderr` about the file `config`, which contains `rendered`.
+    pub(crate) fn refused(stderr: &str, config: &Path, rendered: &Rendered) -> Self {
+        Self::Refused(refusals(findings(stderr, config, rendered), stderr))
     }
 }
 
-/// What a start needs to know.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attempt<'a> {
-    /// HAProxy's program.
     pub(crate) binary: &'a Path,
-    /// The configuration, which has been checked.
+    /// The configuration, which has already been checked.
     pub(crate) config: &'a Path,
-    /// Where the process writes its id.
     pub(crate) pid_file: &'a Path,
-    /// The runtime socket of the process whose listening sockets it takes over.
+    /// The runtime socket of the process whose listening sockets are taken over (`-x`).
     pub(crate) take_sockets_from: Option<&'a Path>,
-    /// Whether servers whose names do not resolve are no obstacle (`-dr`).
+    /// Whether unresolvable server hostnames are tolerated (`-dr`).
     pub(crate) is_lenient: bool,
-    /// How long it may take until it listens.
+    /// The time limit until HAProxy listens.
     pub(crate) deadline: Duration,
 }
 
-/// Starts HAProxy as a daemon that outlives us, and returns when it listens: when the parent of `-D` ends with 0, the
-/// sockets are open. Never with `-sf`, so that a start that fails does not touch the process that serves. Where HAProxy
-/// refuses, its words are the inner error.
-pub(crate) async fn attempt(attempt: Attempt<'_>) -> Result<Result<ProcessId, String>, StartError> {
-    let _ = file::remove(attempt.pid_file);
-    let mut command = Command::new(attempt.binary);
-    command.arg("-D").arg("-f").arg(attempt.config);
-    command.arg("-p").arg(attempt.pid_file);
-    if let Some(socket) = attempt.take_sockets_from {
+/// Starts HAProxy as a daemon that outlives the agent, and returns once it listens. With `-D`, the parent exits with
+/// status 0 only after the sockets are bound.
+///
+/// `-sf` is never used, so a failed start does not affect the running process. If HAProxy exits with an error, the
+/// inner `Err` contains its standard error.
+pub(crate) async fn attempt(options: Attempt<'_>) -> Result<Result<ProcessId, String>, StartError> {
+    let _ = file::remove(options.pid_file);
+    let mut command = Command::new(options.binary);
+    command.arg("-D").arg("-f").arg(options.config);
+    command.arg("-p").arg(options.pid_file);
+    if let Some(socket) = options.take_sockets_from {
         command.arg("-x").arg(socket);
     }
-    if attempt.is_lenient {
+    if options.is_lenient {
         command.arg("-dr");
     }
     let child = command
-        .current_dir(attempt.config.parent().unwrap_or_else(|| Path::new("/")))
+        .current_dir(options.config.parent().unwrap_or_else(|| Path::new("/")))
         .env_clear()
         .envs(environment())
         .stdin(Stdio::null())
@@ -91,76 +85,76 @@ pub(crate) async fn attempt(attempt: Attempt<'_>) -> Result<Result<ProcessId, St
         .process_group(0)
         .kill_on_drop(true)
         .spawn();
-    let run = |source| StartError::Run {
-        binary: attempt.binary.to_owned(),
+    let run_error = |source| StartError::Run {
+        binary: options.binary.to_owned(),
         source,
     };
-    let child = child.map_err(run)?;
-    let Ok(output) = tokio::time::timeout(attempt.deadline, child.wait_with_output()).await else {
-        if let Some(process) = started(attempt.pid_file) {
+    let child = child.map_err(run_error)?;
+    let Ok(output) = tokio::time::timeout(options.deadline, child.wait_with_output()).await else {
+        if let Some(process) = started(options.pid_file) {
             let _ = process.signal(Signal::KILL);
         }
         return Err(StartError::TimedOut {
-            deadline: attempt.deadline,
+            deadline: options.deadline,
         });
     };
-    let output = output.map_err(run)?;
-    let words = String::from_utf8_lossy(&output.stderr);
+    let output = output.map_err(run_error)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
-        return Ok(Err(words.into_owned()));
+        return Ok(Err(stderr.into_owned()));
     }
-    let process = started(attempt.pid_file).ok_or_else(|| StartError::Vanished {
-        words: words.trim().to_owned(),
+    let process = started(options.pid_file).ok_or_else(|| StartError::Vanished {
+        words: stderr.trim().to_owned(),
     })?;
     Ok(Ok(process))
 }
 
-/// The environment that HAProxy has: this process's, but for what is about the agent itself.
+/// Returns the environment for HAProxy: this process's, without the variables that concern only the agent.
 pub(crate) fn environment() -> impl Iterator<Item = (OsString, OsString)> {
-    let is_about_us =
+    let is_agent_only =
         |name: &OsStr, value: &OsStr| name == "NOTIFY_SOCKET" || memory::is_ours(name, value);
-    std::env::vars_os().filter(move |(name, value)| !is_about_us(name, value))
+    std::env::vars_os().filter(move |(name, value)| !is_agent_only(name, value))
 }
 
-/// The process whose pid file this is. On a full disk the file is there and empty; the process is known by its command
-/// line all the same.
+/// Returns the process that owns `pid_file`. On a full disk the file exists but is empty, so the process is found by
+/// its command line instead.
 fn started(pid_file: &Path) -> Option<ProcessId> {
-    let is_ours = |process: &ProcessId| {
-        let words = process.command_line();
-        words.iter().any(|word| Path::new(word) == pid_file)
+    let names_pid_file = |process: &ProcessId| {
+        let arguments = process.command_line();
+        arguments.iter().any(|argument| Path::new(argument) == pid_file)
     };
     let text = std::fs::read_to_string(pid_file).ok()?;
     match text.lines().next() {
-        Some(line) => ProcessId::of(line.trim().parse().ok()?).filter(is_ours),
-        None => super::all().find(is_ours),
+        Some(line) => ProcessId::of(line.trim().parse().ok()?).filter(names_pid_file),
+        None => super::all().find(names_pid_file),
     }
 }
 
-fn refusals(found: Vec<(Severity, Finding)>, words: &str) -> Findings {
-    let alerts: Vec<_> = found
+fn refusals(messages: Vec<(Severity, Finding)>, stderr: &str) -> Findings {
+    let alerts: Vec<_> = messages
         .into_iter()
         .filter(|(severity, _)| *severity == Severity::Alert)
-        .map(|(_, finding)| with_holder(finding))
+        .map(|(_, diagnostic)| with_holder(diagnostic))
         .collect();
     if alerts.is_empty() {
-        return Finding::new("", words.trim()).into();
+        return Finding::new("", stderr.trim()).into();
     }
     Findings(alerts)
 }
 
-/// Adds which program has the port, to a finding that one is taken.
-fn with_holder(mut finding: Finding) -> Finding {
-    if !finding.message.contains("Address already in use") {
-        return finding;
+/// Appends the port's owner to an "Address already in use" diagnostic.
+fn with_holder(mut diagnostic: Finding) -> Finding {
+    if !diagnostic.message.contains("Address already in use") {
+        return diagnostic;
     }
-    let port = finding
+    let port = diagnostic
         .message
         .rsplit_once(']')
         .and_then(|(head, _)| head.rsplit_once(':'))
         .and_then(|(_, port)| port.parse::<u16>().ok());
     if let Some(port) = port {
-        let holder = holder_of(port).unwrap_or_else(|| "another program".to_owned());
-        finding.message = format!("{}; port {port} is taken by {holder}", finding.message);
+        let owner = holder_of(port).unwrap_or_else(|| "another program".to_owned());
+        diagnostic.message = format!("{}; port {port} is taken by {owner}", diagnostic.message);
     }
-    finding
+    diagnostic
 }

@@ -1,7 +1,8 @@
-//! The HAProxies that serve on this machine, whoever started them: what has to be known of one before it is taken over.
+//! Finds the HAProxy instances that run on this machine, whoever started them, and collects what is needed to adopt
+//! one.
 //!
-//! Nothing is asked of them here, and nothing is changed. What processes are told at their start, where they live and what they
-//! listen on, the kernel knows.
+//! Discovery neither queries nor changes them. Their command lines, namespaces and listening sockets come from the
+//! kernel.
 
 mod pages;
 mod place;
@@ -29,200 +30,198 @@ use pages::statistics_pages;
 use place::is_same;
 use starter::starter;
 
-/// What a program is called that is HAProxy.
+/// The `argv[0]` file name that identifies an HAProxy process.
 const NAME: &str = "haproxy";
 
-/// An HAProxy that runs: a master with its workers, or a process that has none.
+/// A running HAProxy: a master with its workers, or a standalone process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Serving {
-    /// The process that takes signals.
+    /// The process to signal: the master, if there is one.
     pub process: ProcessId,
-    /// Whether it is a master (`-W`, `-Ws`), which reloads when it is told to.
+    /// Whether it runs in master-worker mode (`-W`, `-Ws`) and can therefore reload on a signal.
     pub has_master: bool,
-    /// The process that serves; the same where there is no master.
+    /// The process that serves traffic. Equal to `process` without a master.
     pub worker: ProcessId,
-    /// Who started it.
     pub starter: Starter,
-    /// The files that it reads, in its order, where this process finds them.
+    /// The configuration files in load order, as paths that this process can open.
     pub files: Vec<PathBuf>,
-    /// The directories of which it reads all files.
+    /// The configuration directories given with `-f`.
     pub directories: Vec<PathBuf>,
-    /// Where its files are in a container, if it is in one.
+    /// The location of the configuration, if HAProxy runs in a container.
     pub inside: Option<Inside>,
-    /// Where its master is asked (`-S`), if that is a file.
+    /// The master CLI socket (`-S`), if it is a UNIX socket path.
     pub master_socket: Option<PathBuf>,
-    /// Where it listens for clients.
     pub listens: Vec<SocketAddr>,
-    /// The user that its sockets and files are opened as.
+    /// The effective UID with which it opens sockets and files.
     pub user: u32,
 }
 
-/// The program of a process. The file that runs is held open, so that nobody can have another one run in its place.
+/// The executable of a process. The file is held open so that it cannot be swapped for another one.
 #[derive(Debug)]
 pub struct Program {
-    /// Where the one is that would be started next.
+    /// The path from which HAProxy would next be started. It may name a newer file.
     pub path: PathBuf,
     running: File,
 }
 
 impl Program {
-    /// The path by which what runs can be started, for as long as this is held.
+    /// Returns a path that executes the open file. It is valid as long as `self` lives.
     pub fn running(&self) -> PathBuf {
-        let (own, number) = (std::process::id(), self.running.as_raw_fd());
-        PathBuf::from(format!("/proc/{own}/fd/{number}"))
+        let (own_pid, fd) = (std::process::id(), self.running.as_raw_fd());
+        PathBuf::from(format!("/proc/{own_pid}/fd/{fd}"))
     }
 }
 
-/// Why root does not run the program of a process.
+/// The reason why root must not or cannot run a process's executable.
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
-    /// Somebody else decides what it is.
+    /// A user other than root could replace the executable.
     #[error("its executable is {}, and {} is writable by users other than root", path.display(), open.display())]
     OpenToOthers {
-        /// The program.
         path: PathBuf,
-        /// What they can write: it, or a directory above it.
+        /// The writable path: the executable or one of its parent directories.
         open: PathBuf,
     },
-    /// It has ended, or the system refuses.
+    /// The process has exited, or access was denied.
     #[error("its executable cannot be inspected: {0}")]
     Unseen(std::io::Error),
 }
 
 impl Serving {
-    /// All that run on this machine, those in containers too, as far as this process may look at them.
+    /// Returns all instances on this machine that this process may inspect, including those in containers.
     pub fn find() -> Vec<Self> {
         let haproxies: Vec<_> = all().filter(|process| is_haproxy(*process)).collect();
-        let is_below = |process: &ProcessId| {
+        let is_child = |process: &ProcessId| {
             let parent = process.parent();
             parent.is_some_and(|parent| haproxies.iter().any(|other| other.pid == parent))
         };
-        let tops = haproxies.iter().filter(|process| !is_below(process));
-        let mut found: Vec<Self> = tops
-            .map(|top| {
-                let below = haproxies.iter().copied();
-                let below = below.filter(|process| process.parent() == Some(top.pid));
-                Self::of(*top, &below.collect::<Vec<_>>())
+        let roots = haproxies.iter().filter(|process| !is_child(process));
+        let mut instances: Vec<Self> = roots
+            .map(|root| {
+                let children = haproxies.iter().copied();
+                let children = children.filter(|process| process.parent() == Some(root.pid));
+                Self::of(*root, &children.collect::<Vec<_>>())
             })
             .collect();
-        // One without a master leaves old processes behind, which serve nobody new.
-        let newest = |found: &Self, all: &[Self]| {
-            let mut same = all.iter().filter(|other| other.files == found.files);
-            same.all(|other| other.process.started <= found.process.started)
+        // Without a master, reloads leave old processes that accept no new connections. Keep only the newest.
+        let is_newest = |instance: &Self, all: &[Self]| {
+            let mut same_config = all.iter().filter(|other| other.files == instance.files);
+            same_config.all(|other| other.process.started <= instance.process.started)
         };
-        let all = found.clone();
-        found.retain(|one| one.has_master || newest(one, &all));
-        found
+        let all = instances.clone();
+        instances.retain(|instance| instance.has_master || is_newest(instance, &all));
+        instances
     }
 
-    fn of(process: ProcessId, below: &[ProcessId]) -> Self {
-        let words = process.command_line();
+    fn of(process: ProcessId, children: &[ProcessId]) -> Self {
+        let arguments = process.command_line();
         let has_master =
-            !below.is_empty() || words.iter().any(|word| word == "-W" || word == "-Ws");
-        // After a reload the one before may still have clients.
-        let worker = below.iter().max_by_key(|process| process.started);
+            !children.is_empty() || arguments.iter().any(|argument| argument == "-W" || argument == "-Ws");
+        // After a reload, older workers may still be draining.
+        let worker = children.iter().max_by_key(|process| process.started);
         let worker = worker.copied().unwrap_or(process);
-        let listens: BTreeSet<_> = listening_inside(worker.pid).into_iter().collect();
-        let (files, directories) = files_named(process, &words);
-        let first = files.first().and_then(|path| path.parent());
-        let inside = first.filter(|_| !process.shares("mnt") && !process.shares("pid"));
-        let inside = inside.map(|directory| Inside {
+        let addresses: BTreeSet<_> = listening_inside(worker.pid).into_iter().collect();
+        let (files, directories) = files_named(process, &arguments);
+        let config_dir = files.first().and_then(|path| path.parent());
+        let container = config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
+        let container = container.map(|directory| Inside {
             directory: directory.to_owned(),
             mounted_from: process.mounted_from(directory),
         });
         Self {
             has_master,
             worker,
-            starter: starter(process, &words),
-            files: match &inside {
-                Some(inside) => files
+            starter: starter(process, &arguments),
+            files: match &container {
+                Some(container) => files
                     .iter()
-                    .map(|path| inside.found(process, path))
+                    .map(|path| container.found(process, path))
                     .collect(),
                 None => files,
             },
             directories,
-            inside,
-            master_socket: behind(&words, "-S").and_then(|word| {
-                let path = word.to_str()?.split(',').next()?;
+            inside: container,
+            master_socket: behind(&arguments, "-S").and_then(|argument| {
+                let path = argument.to_str()?.split(',').next()?;
                 let path = path.strip_prefix("unix@").unwrap_or(path);
                 path.starts_with('/').then(|| path.into())
             }),
-            listens: listens.into_iter().collect(),
+            listens: addresses.into_iter().collect(),
             user: process.user().unwrap_or_default(),
             process,
         }
     }
 
-    /// The ports on which it listens for clients.
+    /// Returns the ports on which the instance listens.
     pub fn ports(&self) -> BTreeSet<u16> {
         self.listens.iter().map(SocketAddr::port).collect()
     }
 
-    /// The variables that were given to it at its start.
+    /// Returns the environment that the instance was started with.
     pub fn environment(&self) -> Vec<(OsString, OsString)> {
         self.process.environment()
     }
 
-    /// Whether it is HAProxy as far as root can tell, and not only called so. What a container has is the container's.
+    /// Returns whether root can trust the process to be HAProxy, rather than merely named so. Containers are trusted,
+    /// because their executables are their own concern.
     pub fn is_haproxy(&self) -> bool {
         self.inside.is_some() || self.program().is_ok()
     }
 
-    /// The program that it runs, if root alone decides which that is. Any process can call itself HAProxy.
+    /// Returns the running executable, provided that only root can modify it. Any process can call itself HAProxy.
     ///
     /// # Errors
-    /// What somebody else could change of it; or when it cannot be looked at.
+    /// Fails if another user could replace the executable, or if it cannot be inspected.
     pub fn program(&self) -> Result<Program, ProgramError> {
-        let unseen = ProgramError::Unseen;
-        let running = File::open(format!("/proc/{}/exe", self.worker.pid)).map_err(unseen)?;
-        let program = Program {
+        let inaccessible = ProgramError::Unseen;
+        let running = File::open(format!("/proc/{}/exe", self.worker.pid)).map_err(inaccessible)?;
+        let executable = Program {
             path: PathBuf::new(),
             running,
         };
-        let named = fs::read_link(program.running()).map_err(unseen)?;
-        // An upgrade has put another one in its place since.
-        let bytes = named.as_os_str().as_bytes();
+        let target = fs::read_link(executable.running()).map_err(inaccessible)?;
+        // The kernel appends this suffix if an upgrade has replaced the file.
+        let bytes = target.as_os_str().as_bytes();
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));
-        let metadata = program.running.metadata().map_err(unseen)?;
-        let open = match file::is_roots(&metadata) {
+        let metadata = executable.running.metadata().map_err(inaccessible)?;
+        let writable = match file::is_roots(&metadata) {
             true if path.exists() => file::open_to_others(&path),
             true => file::open_to_others(file::directory_of(&path)),
             false => Some(&*path),
         };
-        match open.map(Path::to_owned) {
-            Some(open) => Err(ProgramError::OpenToOthers { path, open }),
-            None => Ok(Program { path, ..program }),
+        match writable.map(Path::to_owned) {
+            Some(writable) => Err(ProgramError::OpenToOthers { path, open: writable }),
+            None => Ok(Program { path, ..executable }),
         }
     }
 
-    /// Whether `path` leads to one of its files.
+    /// Returns whether `path` refers to one of the configuration files.
     pub fn reads(&self, path: &Path) -> bool {
         let mut files = self.files.iter();
         files.any(|file| file == path || is_same(file, path))
     }
 
-    /// The same HAProxy as it runs now: without a master, each reload makes it another process.
+    /// Finds this instance again. Without a master, each reload changes its process.
     pub fn as_it_is_now(&self) -> Option<Self> {
-        let is_it = |one: &Self| {
-            one.process == self.process
-                || (!self.has_master && one.files.first() == self.files.first())
+        let is_same_instance = |instance: &Self| {
+            instance.process == self.process
+                || (!self.has_master && instance.files.first() == self.files.first())
         };
-        Self::find().into_iter().find(is_it)
+        Self::find().into_iter().find(is_same_instance)
     }
 
-    /// The first runtime socket that the configuration `text` gives it, or its master's, on which it answers.
+    /// Returns the first responsive runtime socket among those in the configuration `text` and the master's.
     pub async fn answering(&self, text: &str) -> Option<RuntimeSocket> {
         answering(self.ways().of(text)).await
     }
 
-    /// Whether the configuration `text` gives it a runtime socket, or its master has one.
+    /// Returns whether the configuration `text` or the master provides a runtime socket.
     pub fn can_be_asked(&self, text: &str) -> bool {
         !self.ways().of(text).is_empty()
     }
 
-    /// The statistics pages that the configuration `text` gives it, as far as they can be asked from here.
+    /// Returns the statistics pages in the configuration `text` that are reachable from this process.
     pub fn pages(&self, text: &str) -> Vec<StatisticsPage> {
         let mut pages = statistics_pages(text);
         pages.retain(|page| self.is_near() && is_own(page.address.ip()));
@@ -237,12 +236,12 @@ impl Serving {
         }
     }
 
-    /// Whether it listens in the network that this process is in.
+    /// Returns whether the instance is in this process's network namespace.
     fn is_near(&self) -> bool {
         self.process.shares("net")
     }
 
-    /// Where this process finds what that one has at `path`.
+    /// Translates `path` from the instance's mount namespace into a path that this process can open.
     pub fn seen(&self, path: &Path) -> PathBuf {
         match self.inside {
             Some(_) => self.process.sees(path),
@@ -251,33 +250,33 @@ impl Serving {
     }
 }
 
-/// Whether `process` is an HAProxy that serves, or is about to.
+/// Returns whether `process` is an HAProxy that serves or is starting, rather than a check or version query.
 pub(crate) fn is_haproxy(process: ProcessId) -> bool {
-    let words = process.command_line();
-    let name = words.first().and_then(|word| Path::new(word).file_name());
-    let only_looks = words
+    let arguments = process.command_line();
+    let name = arguments.first().and_then(|argument| Path::new(argument).file_name());
+    let is_check_or_version = arguments
         .iter()
-        .any(|word| ["-c", "-v", "-vv"].iter().any(|flag| word == flag));
-    name == Some(OsStr::new(NAME)) && !only_looks
+        .any(|argument| ["-c", "-v", "-vv"].iter().any(|flag| argument == flag));
+    name == Some(OsStr::new(NAME)) && !is_check_or_version
 }
 
-/// Whether `process`, which is an HAProxy, is a master: it has workers, and no connections of clients.
+/// Returns whether the HAProxy `process` is a master, which has workers and no client connections.
 pub(crate) fn is_master(process: ProcessId) -> bool {
-    let words = process.command_line();
+    let arguments = process.command_line();
     let parent = process.parent().and_then(ProcessId::of);
-    words.iter().any(|word| word == "-W" || word == "-Ws") && !parent.is_some_and(is_haproxy)
+    arguments.iter().any(|argument| argument == "-W" || argument == "-Ws") && !parent.is_some_and(is_haproxy)
 }
 
-/// The files that a process with the command line `words` reads, as it has them, and the directories among what it was given.
-fn files_named(process: ProcessId, words: &[OsString]) -> (Vec<PathBuf>, Vec<PathBuf>) {
+/// Returns the configuration files and directories named by `arguments`, as paths in the mount namespace of `process`.
+fn files_named(process: ProcessId, arguments: &[OsString]) -> (Vec<PathBuf>, Vec<PathBuf>) {
     let (mut files, mut directories) = (Vec::new(), Vec::new());
-    for named in configs(words) {
-        let path = process.resolves(Path::new(&named));
-        let seen = process.sees(&path);
-        match seen.is_dir() {
+    for argument in configs(arguments) {
+        let path = process.resolves(Path::new(&argument));
+        let host_path = process.sees(&path);
+        match host_path.is_dir() {
             true => {
-                let below = files_in(&seen).into_iter();
-                files.extend(below.filter_map(|file| Some(path.join(file.file_name()?))));
+                let entries = files_in(&host_path).into_iter();
+                files.extend(entries.filter_map(|file| Some(path.join(file.file_name()?))));
                 directories.push(path);
             }
             false => files.push(path),
@@ -286,7 +285,7 @@ fn files_named(process: ProcessId, words: &[OsString]) -> (Vec<PathBuf>, Vec<Pat
     (files, directories)
 }
 
-/// The files in the directory `dir` that HAProxy reads there (Management Guide, section 3, `-f`).
+/// Returns the files that HAProxy loads from the configuration directory `dir` (Management Guide, section 3, `-f`).
 pub fn files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
@@ -300,25 +299,25 @@ pub fn files_in(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// What `words` name as configurations: behind each `-f`, and all behind `--`.
-pub(crate) fn configs(words: &[OsString]) -> Vec<OsString> {
-    let end = words.iter().position(|word| word == "--");
-    let (options, rest) = words.split_at(end.unwrap_or(words.len()));
-    let named = options.windows(2).filter(|pair| pair[0] == "-f");
-    let named = named.map(|pair| pair[1].clone());
-    named.chain(rest.iter().skip(1).cloned()).collect()
+/// Returns the configuration paths in a command line: the value of each `-f`, and everything after `--`.
+pub(crate) fn configs(arguments: &[OsString]) -> Vec<OsString> {
+    let end = arguments.iter().position(|argument| argument == "--");
+    let (options, rest) = arguments.split_at(end.unwrap_or(arguments.len()));
+    let paths = options.windows(2).filter(|pair| pair[0] == "-f");
+    let paths = paths.map(|pair| pair[1].clone());
+    paths.chain(rest.iter().skip(1).cloned()).collect()
 }
 
-fn behind<'w>(words: &'w [OsString], option: &str) -> Option<&'w OsString> {
-    let mut pairs = words.windows(2);
+fn behind<'w>(arguments: &'w [OsString], option: &str) -> Option<&'w OsString> {
+    let mut pairs = arguments.windows(2);
     pairs.find(|pair| pair[0] == option).map(|pair| &pair[1])
 }
 
-/// Of which the kernel's start times count so many a second, on every machine (`USER_HZ`, proc(5)).
+/// The unit of process start times, which is the same on every machine (`USER_HZ`, proc(5)).
 const TICKS: u64 = 100;
 
 impl ProcessId {
-    /// How long ago it started.
+    /// Returns the time since the process started.
     pub fn age(self) -> Option<Duration> {
         let text = fs::read_to_string("/proc/uptime").ok()?;
         let uptime: f64 = text.split_whitespace().next()?.parse().ok()?;
@@ -330,12 +329,12 @@ impl ProcessId {
         )
     }
 
-    /// Its parent's id.
+    /// Returns the parent's PID.
     pub(crate) fn parent(self) -> Option<u32> {
         self.status("PPid:")?.parse().ok()
     }
 
-    /// The id that it has itself, which is another one in a container.
+    /// Returns the PID in the process's own PID namespace, which differs from `pid` in a container.
     pub(crate) fn own_id(self) -> u32 {
         let ids = self.status("NSpid:");
         let last = ids.and_then(|ids| ids.split_whitespace().last()?.parse().ok());
@@ -348,12 +347,12 @@ impl ProcessId {
         Some(value.trim().to_owned())
     }
 
-    /// The variables that it was started with.
+    /// Returns the environment that the process was started with.
     pub(crate) fn environment(self) -> Vec<(OsString, OsString)> {
         let bytes = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
         let variables = bytes.split(|byte| *byte == 0).filter_map(|variable| {
-            let at = variable.iter().position(|byte| *byte == b'=')?;
-            let (name, value) = variable.split_at(at);
+            let separator = variable.iter().position(|byte| *byte == b'=')?;
+            let (name, value) = variable.split_at(separator);
             let owned = |bytes: &[u8]| OsString::from_vec(bytes.to_vec());
             Some((owned(name), owned(&value[1..])))
         });
@@ -370,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_named_in_all_ways_that_haproxy_knows() {
+    fn config_paths_are_parsed_from_command_line() {
         let line =
             "haproxy -sf 12 -x sockpair@4 -Ws -f /a.cfg -f conf.d -p /run/x.pid -- b.cfg c.cfg";
         assert_eq!(
@@ -380,7 +379,7 @@ mod tests {
         assert!(configs(&words("haproxy -v")).is_empty());
     }
 
-    /// The process of `program`, which calls itself HAProxy.
+    /// Spawns `program` with `haproxy` as its `argv[0]`.
     fn called_haproxy(program: &Path) -> (std::process::Child, Serving) {
         use std::os::unix::process::CommandExt as _;
         let mut command = std::process::Command::new(program);
@@ -390,36 +389,36 @@ mod tests {
     }
 
     #[test]
-    fn root_runs_no_program_that_others_can_change() {
+    fn executable_writable_by_others_is_rejected() {
         let system = fs::canonicalize("/bin/sleep").unwrap();
-        let (mut child, serving) = called_haproxy(&system);
-        let program = serving.program().unwrap();
+        let (mut child, instance) = called_haproxy(&system);
+        let program = instance.program().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(program.path, system);
-        let mut held = std::process::Command::new(program.running());
-        assert!(held.arg("0").status().unwrap().success(), "the executable is still open");
+        let mut via_fd = std::process::Command::new(program.running());
+        assert!(via_fd.arg("0").status().unwrap().success(), "the executable is still open");
 
         let home = tempfile::tempdir().unwrap();
-        let own = home.path().join("haproxy");
-        fs::copy(&system, &own).unwrap();
-        let (mut child, serving) = called_haproxy(&own);
-        let refused = serving.program().unwrap_err().to_string();
+        let copy = home.path().join("haproxy");
+        fs::copy(&system, &copy).unwrap();
+        let (mut child, instance) = called_haproxy(&copy);
+        let error = instance.program().unwrap_err().to_string();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(refused.contains("writable by users other than root"), "{refused}");
-        assert!(!serving.is_haproxy());
+        assert!(error.contains("writable by users other than root"), "{error}");
+        assert!(!instance.is_haproxy());
     }
 
     #[test]
-    fn a_process_is_seen_as_it_sees_itself() {
-        let me = ProcessId::of(std::process::id()).unwrap();
-        assert_eq!(me.own_id(), me.pid);
-        assert!(me.parent().is_some());
+    fn own_process_is_inspected_correctly() {
+        let process = ProcessId::of(std::process::id()).unwrap();
+        assert_eq!(process.own_id(), process.pid);
+        assert!(process.parent().is_some());
         let path = std::env::var_os("PATH").unwrap();
-        assert!(me.environment().contains(&("PATH".into(), path)));
-        assert!(is_same(&me.sees(Path::new("/etc")), Path::new("/etc")));
-        let here = std::env::current_dir().unwrap();
-        assert_eq!(me.resolves(Path::new("x")), here.join("x"));
+        assert!(process.environment().contains(&("PATH".into(), path)));
+        assert!(is_same(&process.sees(Path::new("/etc")), Path::new("/etc")));
+        let cwd = std::env::current_dir().unwrap();
+        assert_eq!(process.resolves(Path::new("x")), cwd.join("x"));
     }
 }

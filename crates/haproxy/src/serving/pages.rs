@@ -1,40 +1,40 @@
-//! The statistics pages of a configuration, by which an HAProxy tells of its servers that has no runtime socket.
+//! Finds the statistics pages in a configuration. They provide the server states of an HAProxy that has no runtime
+//! socket.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::render::listeners_in_line;
 use crate::text::{Inheritance, plain_words, sections, split};
 
-/// Where a page is unless `stats uri` says otherwise (Configuration Manual, section 4.2).
+/// The path of a page without `stats uri` (Configuration Manual, section 4.2).
 const USUAL: &str = "/haproxy?stats";
 
 /// A statistics page of an HAProxy on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatisticsPage {
-    /// Where it is asked for.
     pub address: SocketAddr,
-    /// Its path, such as `/haproxy?stats`.
+    /// The request path, such as `/haproxy?stats`.
     pub path: String,
-    /// A user and a password that it accepts, if it asks for them.
+    /// The user name and password, if the page requires authentication.
     pub login: Option<(String, String)>,
 }
 
-/// What the lines of a section, and of the defaults before it, say of its page.
+/// The `stats` settings of a section, including those inherited from `defaults`.
 #[derive(Debug, Clone, Default)]
 struct Manner {
     is_there: bool,
     path: Option<String>,
     login: Option<(String, String)>,
-    /// It does not show all proxies.
+    /// Whether `stats scope` limits the page to some proxies.
     is_narrow: bool,
 }
 
-/// The pages that `text` has on plain HTTP and that show all proxies.
+/// Returns the pages in the configuration `text` that use plain HTTP and show all proxies.
 pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
     let mut pages = Vec::new();
     let mut inheritance = Inheritance::<Manner>::default();
     for section in sections(text) {
-        let mut manner = inheritance.of(&section);
+        let mut settings = inheritance.of(&section);
         let mut binds = Vec::new();
         for (_, line) in &section.lines {
             match plain_words(line).as_slice() {
@@ -42,12 +42,12 @@ pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
                     let plain = listeners_in_line(line).into_iter().filter(|bind| !bind.tls);
                     binds.extend(plain);
                 }
-                ["stats", ..] => manner.note(&split(line)),
+                ["stats", ..] => settings.note(&split(line)),
                 _ => {}
             }
         }
-        inheritance.note(&section, &manner);
-        if !manner.is_there || manner.is_narrow || !["frontend", "listen"].contains(&section.kind())
+        inheritance.note(&section, &settings);
+        if !settings.is_there || settings.is_narrow || !["frontend", "listen"].contains(&section.kind())
         {
             continue;
         }
@@ -55,8 +55,8 @@ pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
             let address = bind.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
             StatisticsPage {
                 address: SocketAddr::new(address, bind.port),
-                path: manner.path.clone().unwrap_or_else(|| USUAL.to_owned()),
-                login: manner.login.clone(),
+                path: settings.path.clone().unwrap_or_else(|| USUAL.to_owned()),
+                login: settings.login.clone(),
             }
         }));
     }
@@ -64,7 +64,7 @@ pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
 }
 
 impl Manner {
-    /// Notes a line of `stats`, each of which makes a page.
+    /// Applies a `stats` line. Any such line enables the page.
     fn note(&mut self, words: &[String]) {
         self.is_there = true;
         let words: Vec<_> = words.iter().map(String::as_str).collect();
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_found_where_they_can_be_asked() {
+    fn only_plain_unscoped_stats_pages_are_found() {
         let text = "global\n stats socket /run/a.sock\n stats timeout 30s\n\
                     defaults\n mode http\n stats auth ada:p:w\n\
                     listen one\n bind 192.0.2.1:9000\n bind :9001 ssl crt x\n stats uri /\n\

@@ -1,4 +1,4 @@
-//! Where the files of a process are, which may have others than this one under the same names.
+//! Translates paths between this process's mount namespace and that of another process.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,53 +9,53 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use super::Serving;
 use crate::process::ProcessId;
 
-/// How a container has its configuration.
+/// The location of a containerized HAProxy's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inside {
-    /// The directory of the first file, as the container has it.
+    /// The directory of the first configuration file, as seen in the container.
     pub directory: PathBuf,
-    /// The same directory on this machine; none where it is a part of the image, or where the file is mounted alone.
+    /// The same directory on the host. `None` if it is part of the image, or if only the file is mounted.
     pub mounted_from: Option<PathBuf>,
 }
 
-/// Why an HAProxy cannot make sockets in a directory.
+/// The reason why an HAProxy cannot create sockets in a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hindrance {
-    /// It has no such directory.
+    /// The directory does not exist in HAProxy's mount namespace.
     Missing,
-    /// It finds it read-only, or another one than this process.
+    /// HAProxy sees the directory as read-only, or sees a different directory at that path.
     Apart,
-    /// The directory is this user's, and HAProxy another's.
+    /// The directory belongs to this UID, and HAProxy runs as another user.
     OfAnother(u32),
 }
 
 impl Inside {
-    /// Where this process finds the file `path` of the container of `process`.
+    /// Translates `path` in the container of `process` into a path that this process can open.
     pub(super) fn found(&self, process: ProcessId, path: &Path) -> PathBuf {
-        let below = path.strip_prefix(&self.directory).ok();
-        let found = self.mounted_from.as_ref().zip(below);
-        found.map_or_else(|| process.sees(path), |(from, below)| from.join(below))
+        let relative = path.strip_prefix(&self.directory).ok();
+        let mounted = self.mounted_from.as_ref().zip(relative);
+        mounted.map_or_else(|| process.sees(path), |(host_dir, relative)| host_dir.join(relative))
     }
 }
 
 impl Serving {
-    /// What keeps it from making sockets in the directory `path`, if anything does.
+    /// Returns the reason why the instance cannot create sockets in the directory `path`, if any.
     pub fn hindrance_at(&self, path: &Path) -> Option<Hindrance> {
-        let there = self.process.sees(path);
-        let (Ok(found), Ok(system)) = (fs::metadata(&there), statvfs(&there)) else {
+        let host_path = self.process.sees(path);
+        let (Ok(metadata), Ok(filesystem)) = (fs::metadata(&host_path), statvfs(&host_path)) else {
             return Some(Hindrance::Missing);
         };
-        let is_readonly = system.f_flag.contains(StatVfsMountFlags::RDONLY);
-        // hafleet looks for them under the same name, unless that is in a container.
-        if is_readonly || (self.inside.is_none() && !is_same(&there, path)) {
+        let is_readonly = filesystem.f_flag.contains(StatVfsMountFlags::RDONLY);
+        // Unless HAProxy is in a container, hafleet looks for the sockets at the same path.
+        if is_readonly || (self.inside.is_none() && !is_same(&host_path, path)) {
             return Some(Hindrance::Apart);
         }
-        let is_its = self.user == 0 || found.uid() == self.user;
-        (!is_its).then(|| Hindrance::OfAnother(found.uid()))
+        let has_access = self.user == 0 || metadata.uid() == self.user;
+        (!has_access).then(|| Hindrance::OfAnother(metadata.uid()))
     }
 }
 
-/// A line of `/proc/PID/mountinfo` (proc(5)): the file system, which part of it, and where that is.
+/// A line of `/proc/PID/mountinfo` (proc(5)).
 struct Mount {
     system: String,
     root: PathBuf,
@@ -66,10 +66,10 @@ fn mounts(process: &str) -> Vec<Mount> {
     let text = fs::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
     let mounts = text.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(2);
-        let system = fields.next()?.to_owned();
+        let device = fields.next()?.to_owned();
         let mut path = || Some(PathBuf::from(fields.next()?.replace("\\040", " ")));
         Some(Mount {
-            system,
+            system: device,
             root: path()?,
             point: path()?,
         })
@@ -77,56 +77,56 @@ fn mounts(process: &str) -> Vec<Mount> {
     mounts.collect()
 }
 
-/// Whether both lead to the same file or directory.
-pub(super) fn is_same(one: &Path, other: &Path) -> bool {
+/// Returns whether both paths refer to the same file or directory.
+pub(super) fn is_same(first: &Path, second: &Path) -> bool {
     let identity = |path: &Path| {
         let metadata = fs::metadata(path).ok()?;
         Some((metadata.dev(), metadata.ino()))
     };
-    identity(one).is_some() && identity(one) == identity(other)
+    identity(first).is_some() && identity(first) == identity(second)
 }
 
 impl ProcessId {
-    /// Whether it has the same namespace of `kind` as this process, such as `mnt` (namespaces(7)). What may not be looked at is taken
-    /// to be the same.
+    /// Returns whether the process shares this process's namespace of `kind`, such as `mnt` (namespaces(7)). A
+    /// namespace that cannot be inspected counts as shared.
     pub(crate) fn shares(self, kind: &str) -> bool {
-        let own = fs::read_link(format!("/proc/self/ns/{kind}"));
-        let its = fs::read_link(format!("/proc/{}/ns/{kind}", self.pid));
-        own.ok().zip(its.ok()).is_none_or(|(own, its)| own == its)
+        let own_namespace = fs::read_link(format!("/proc/self/ns/{kind}"));
+        let other_namespace = fs::read_link(format!("/proc/{}/ns/{kind}", self.pid));
+        own_namespace.ok().zip(other_namespace.ok()).is_none_or(|(own_namespace, other_namespace)| own_namespace == other_namespace)
     }
 
-    /// Where this machine has the directory `path` of a container, if it is mounted there.
+    /// Returns the host directory that is mounted at `path` in the process's container, if any.
     pub(super) fn mounted_from(self, path: &Path) -> Option<PathBuf> {
-        let theirs = mounts(&self.pid.to_string());
-        let theirs = theirs.iter().filter(|mount| path.starts_with(&mount.point));
-        let mount = theirs.max_by_key(|mount| mount.point.as_os_str().len())?;
-        let part = mount.root.join(path.strip_prefix(&mount.point).ok()?);
-        let ours = mounts("self");
-        let ours = ours.iter().filter(|own| own.system == mount.system);
-        let mut found = ours.filter_map(|own| {
-            let below = part.strip_prefix(&own.root).ok()?;
-            Some(own.point.join(below))
+        let container_mounts = mounts(&self.pid.to_string());
+        let container_mounts = container_mounts.iter().filter(|mount| path.starts_with(&mount.point));
+        let mount = container_mounts.max_by_key(|mount| mount.point.as_os_str().len())?;
+        let path_on_device = mount.root.join(path.strip_prefix(&mount.point).ok()?);
+        let host_mounts = mounts("self");
+        let host_mounts = host_mounts.iter().filter(|host_mount| host_mount.system == mount.system);
+        let mut candidates = host_mounts.filter_map(|host_mount| {
+            let relative = path_on_device.strip_prefix(&host_mount.root).ok()?;
+            Some(host_mount.point.join(relative))
         });
-        let there = self.sees(path);
-        found.find(|found| is_same(found, &there))
+        let target = self.sees(path);
+        candidates.find(|candidate| is_same(candidate, &target))
     }
 
-    /// Where this process finds what that one had at `path`, an absolute one, when it was started: one that has given root up may have
-    /// another root by now (`chroot`).
+    /// Translates the absolute `path`, as the process saw it at startup, into a path that this process can open. A
+    /// process that has dropped privileges may have changed its root since (`chroot`).
     pub(crate) fn sees(self, path: &Path) -> PathBuf {
         if self.shares("mnt") {
             return path.to_owned();
         }
-        let below = path.strip_prefix("/").unwrap_or(path);
-        PathBuf::from(format!("/proc/{}/root", self.pid)).join(below)
+        let relative = path.strip_prefix("/").unwrap_or(path);
+        PathBuf::from(format!("/proc/{}/root", self.pid)).join(relative)
     }
 
-    /// The whole path of what that process was told as `path` at its start.
+    /// Resolves a command-line `path` against the process's working directory.
     pub(crate) fn resolves(self, path: &Path) -> PathBuf {
         if path.is_absolute() {
             return path.to_owned();
         }
-        let here = fs::read_link(format!("/proc/{}/cwd", self.pid));
-        here.unwrap_or_else(|_| PathBuf::from("/")).join(path)
+        let cwd = fs::read_link(format!("/proc/{}/cwd", self.pid));
+        cwd.unwrap_or_else(|_| PathBuf::from("/")).join(path)
     }
 }

@@ -1,4 +1,4 @@
-//! Who starts an HAProxy: what its control group, its parent and its command line tell.
+//! Detects what supervises an HAProxy, from its cgroup, its parent and its command line.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -7,30 +7,31 @@ use std::path::Path;
 use super::behind;
 use crate::process::{ProcessId, shares_our_processes};
 
-/// Who starts an HAProxy again.
+/// The entity that started an HAProxy and would restart it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Starter {
-    /// A unit of systemd, such as `haproxy.service`.
+    /// A systemd unit, such as `haproxy.service`.
     Unit(String),
-    /// Whoever runs containers; with the container's id where it can be told.
+    /// A container runtime, with the container ID if it is known.
     Container(Option<String>),
-    /// An agent of hafleet's.
+    /// A hafleet agent.
     Agent,
-    /// Nobody that can be told: an init script, a supervisor, or somebody by hand.
+    /// An init script, another supervisor, or a manual start.
     Unknown,
 }
 
-/// Who has started `process` with the command line `words`.
-pub(super) fn starter(process: ProcessId, words: &[OsString]) -> Starter {
-    let groups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).unwrap_or_default();
+/// Detects the supervisor of `process`, whose command line is `arguments`.
+pub(super) fn starter(process: ProcessId, arguments: &[OsString]) -> Starter {
+    let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).unwrap_or_default();
     if !shares_our_processes(process) {
-        return Starter::Container(container_in(&groups));
+        return Starter::Container(container_in(&cgroups));
     }
-    if is_an_agents(words) {
+    if is_an_agents(arguments) {
         return Starter::Agent;
     }
-    match unit_in(&groups) {
-        // What an agent, a supervisor or somebody's session starts is in their unit.
+    match unit_in(&cgroups) {
+        // A process started by an agent, a supervisor or a login session inherits their unit, so the unit alone is not
+        // enough.
         Some(unit) if process.parent() == Some(1) || is_main_of(&unit, process) => {
             Starter::Unit(unit)
         }
@@ -38,18 +39,19 @@ pub(super) fn starter(process: ProcessId, words: &[OsString]) -> Starter {
     }
 }
 
-/// Whether systemd counts `process` as the main one of `unit`: its parent is systemd, whatever its id is.
+/// Returns whether `process` is the main process of `unit`, that is, whether its parent is systemd under any PID.
 fn is_main_of(unit: &str, process: ProcessId) -> bool {
     let parent = process.parent().and_then(ProcessId::of);
-    let words = parent.map(ProcessId::command_line).unwrap_or_default();
-    let name = words.first().and_then(|word| Path::new(word).file_name());
+    let arguments = parent.map(ProcessId::command_line).unwrap_or_default();
+    let name = arguments.first().and_then(|argument| Path::new(argument).file_name());
     unit.ends_with(".service") && name == Some(OsStr::new("systemd"))
 }
 
-/// Whether an agent starts HAProxy with such a command line: its pid file is beside the configuration, and has a number.
-fn is_an_agents(words: &[OsString]) -> bool {
-    let pid_file = behind(words, "-p").map(Path::new);
-    let config = behind(words, "-f").map(Path::new);
+/// Returns whether an agent produced this command line: its PID file is numbered and in the directory of the
+/// configuration.
+fn is_an_agents(arguments: &[OsString]) -> bool {
+    let pid_file = behind(arguments, "-p").map(Path::new);
+    let config = behind(arguments, "-f").map(Path::new);
     let (Some(pid_file), Some(config)) = (pid_file, config) else {
         return false;
     };
@@ -59,9 +61,9 @@ fn is_an_agents(words: &[OsString]) -> bool {
     is_numbered && pid_file.parent() == config.parent()
 }
 
-/// The service in a `/proc/PID/cgroup` (cgroups(7)).
-fn unit_in(groups: &str) -> Option<String> {
-    let mut paths = groups.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+/// Extracts the systemd service from the content of `/proc/PID/cgroup` (cgroups(7)).
+fn unit_in(cgroups: &str) -> Option<String> {
+    let mut paths = cgroups.lines().filter_map(|line| line.splitn(3, ':').nth(2));
     paths.find_map(|path| {
         let mut parts = path.rsplit('/');
         let unit = parts.find(|part| part.ends_with(".service"))?;
@@ -69,9 +71,10 @@ fn unit_in(groups: &str) -> Option<String> {
     })
 }
 
-/// The beginning of a container's id in a `/proc/PID/cgroup`: 64 hexadecimal digits, with the runtime's words around them.
-fn container_in(groups: &str) -> Option<String> {
-    let mut parts = groups.split(['/', '-', '.', '\n']);
+/// Extracts the short container ID from the content of `/proc/PID/cgroup`. The full ID is 64 hexadecimal digits,
+/// surrounded by runtime-specific text.
+fn container_in(cgroups: &str) -> Option<String> {
+    let mut parts = cgroups.split(['/', '-', '.', '\n']);
     let is_id = |part: &&str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     parts.find(is_id).map(|id| id.chars().take(12).collect())
 }
@@ -85,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn who_started_it_is_in_its_control_group() {
+    fn unit_and_container_id_are_parsed_from_cgroup() {
         let unit = |text: &str| unit_in(text).unwrap_or_default();
         assert_eq!(
             unit("0::/system.slice/haproxy.service\n"),
@@ -106,12 +109,12 @@ mod tests {
     }
 
     #[test]
-    fn an_agents_haproxy_is_told_from_an_init_scripts() {
-        let of = |line: &str| is_an_agents(&words(line));
-        assert!(of(
+    fn agent_command_line_is_distinguished_from_init_script() {
+        let is_agent = |line: &str| is_an_agents(&words(line));
+        assert!(is_agent(
             "haproxy -D -f /var/lib/hafleet/haproxy/haproxy.cfg -p /var/lib/hafleet/haproxy/haproxy-3.pid"
         ));
-        assert!(!of(
+        assert!(!is_agent(
             "haproxy -D -f /etc/haproxy/haproxy.cfg -p /var/run/haproxy.pid"
         ));
     }
