@@ -258,7 +258,7 @@ fn has_private_key(path: &Path) -> bool {
         .chain([path.to_owned()])
         .any(|file| {
             let is_small = fs::metadata(&file)
-                .is_ok_and(|found| found.is_file() && found.len() <= MAX_KEY_FILE_BYTES);
+                .is_ok_and(|metadata| metadata.is_file() && metadata.len() <= MAX_KEY_FILE_BYTES);
             is_small
                 && fs::read(&file)
                     .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----"))

@@ -139,8 +139,8 @@ impl Checker<'_> {
         };
         let traces = tokio::select! {
             biased;
-            words = exited => Err(self.refused(&words, &config, &run, input)),
-            ways = send_all => Ok(ways),
+            stderr = exited => Err(self.refused(&stderr, &config, &run, input)),
+            traces = send_all => Ok(traces),
         };
         // Wait for HAProxy to exit before its temporary files are removed.
         let _ = child.kill().await;

@@ -435,9 +435,9 @@ mod tests {
         let _client = client.connect(mapped).await.unwrap();
         let (accepted, _) = listener.accept().unwrap();
         accepted.set_nonblocking(true).unwrap();
-        let found = far_end(&TcpStream::from_std(accepted).unwrap());
+        let peer = far_end(&TcpStream::from_std(accepted).unwrap());
         assert_eq!(
-            found.map(|found| found.user),
+            peer.map(|peer| peer.user),
             Some(rustix::process::geteuid().as_raw())
         );
     }

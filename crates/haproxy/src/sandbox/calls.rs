@@ -45,7 +45,7 @@ const FORBIDDEN: &[c_long] = &[
 
 /// Legacy system calls that only some architectures have.
 #[cfg(target_arch = "x86_64")]
-const FORBIDDEN_OF_OLD: &[c_long] = &[
+const FORBIDDEN_LEGACY: &[c_long] = &[
     libc::SYS_fork,
     libc::SYS_vfork,
     libc::SYS_chmod,
@@ -62,9 +62,9 @@ const FORBIDDEN_OF_OLD: &[c_long] = &[
     libc::SYS_creat,
 ];
 #[cfg(target_arch = "aarch64")]
-const FORBIDDEN_OF_OLD: &[c_long] = &[libc::SYS_renameat];
+const FORBIDDEN_LEGACY: &[c_long] = &[libc::SYS_renameat];
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const FORBIDDEN_OF_OLD: &[c_long] = &[];
+const FORBIDDEN_LEGACY: &[c_long] = &[];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FilterError {
@@ -88,7 +88,7 @@ pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
 fn filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> {
     let mut forbidden: BTreeMap<i64, Vec<SeccompRule>> = FORBIDDEN
         .iter()
-        .chain(FORBIDDEN_OF_OLD)
+        .chain(FORBIDDEN_LEGACY)
         .map(|call| (*call, Vec::new()))
         .collect();
     // `clone` creates both threads and processes. Only threads are allowed.

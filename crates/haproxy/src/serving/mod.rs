@@ -1,4 +1,4 @@
-//! Finds the HAProxy instances that run on this machine, whoever started them, and collects what is needed to adopt
+//! Finds the HAProxy instances that run on this machine, however they were started, and collects what is needed to adopt
 //! one.
 //!
 //! Discovery neither queries nor changes them. Their command lines, namespaces and listening sockets come from the

@@ -102,7 +102,7 @@ fn armed_rules_expire_after_agent_crash() {
         let mut victim = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "drop_syn::die_with_armed_rules",
+                "drop_syn::victim_agent",
                 "--nocapture",
                 "--ignored",
             ])
@@ -140,7 +140,7 @@ fn armed_rules_expire_after_agent_crash() {
 /// The agent that [`armed_rules_expire_after_agent_crash`] kills. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of another test"]
-fn die_with_armed_rules() {
+fn victim_agent() {
     let Some(dir) = std::env::var_os(VICTIM) else {
         return;
     };

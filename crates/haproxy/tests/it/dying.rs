@@ -52,9 +52,9 @@ fn settings(dir: &Path, strategy: &str) -> Settings {
 }
 
 fn victim(home: &Home, strategy: &str, app: u16) -> Child {
-    let _ = std::fs::remove_file(home.path().join("begun"));
+    let _ = std::fs::remove_file(home.path().join("started"));
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "dying::hand_over", "--nocapture", "--ignored"])
+        .args(["--exact", "agent_crashes::victim_agent", "--nocapture", "--ignored"])
         .env(VICTIM, home.path())
         .env(STRATEGY, strategy)
         .env(APPLICATION, app.to_string())
@@ -85,7 +85,7 @@ async fn die_at_every_step(strategy: &str, signal: Signal) {
     for step in STEPS {
         let mut victim = victim(&home, strategy, app);
         let traffic = Traffic::begin(web(), 4);
-        let started_marker = home.path().join("begun");
+        let started_marker = home.path().join("started");
         until("the reload starts", async || started_marker.exists()).await;
         tokio::time::sleep(Duration::from_millis(step)).await;
         kill(victim.id(), signal);
@@ -127,7 +127,7 @@ fn processes() -> usize {
 }
 
 /// Defines a test for each combination of handover strategy and signal.
-macro_rules! deaths {
+macro_rules! crash_tests {
     ($($name:ident: $strategy:literal, $signal:ident;)+) => {$(
         #[test]
         #[ignore = "needs root"]
@@ -137,23 +137,23 @@ macro_rules! deaths {
     )+};
 }
 
-deaths! {
+crash_tests! {
     killed_while_passing_sockets: "pass-fds", KILL;
     stopped_while_passing_sockets: "pass-fds", STOP;
     killed_while_the_kernel_migrates: "migrate", KILL;
     stopped_while_the_kernel_migrates: "migrate", STOP;
-    killed_while_holding: "hold-syn", KILL;
-    stopped_while_holding: "hold-syn", STOP;
-    killed_while_dropping: "drop-syn", KILL;
-    stopped_while_dropping: "drop-syn", STOP;
-    killed_while_dropping_with_nft: "drop-syn-nft", KILL;
-    stopped_while_dropping_with_nft: "drop-syn-nft", STOP;
+    killed_while_holding_syns: "hold-syn", KILL;
+    stopped_while_holding_syns: "hold-syn", STOP;
+    killed_while_dropping_syns: "drop-syn", KILL;
+    stopped_while_dropping_syns: "drop-syn", STOP;
+    killed_while_dropping_syns_with_nft: "drop-syn-nft", KILL;
+    stopped_while_dropping_syns_with_nft: "drop-syn-nft", STOP;
 }
 
 /// The agent that the tests above kill. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of other tests"]
-fn hand_over() {
+fn victim_agent() {
     let (Some(dir), Ok(strategy), Ok(app)) = (
         std::env::var_os(VICTIM),
         std::env::var(STRATEGY),
@@ -165,7 +165,7 @@ fn hand_over() {
         let dir = Path::new(&dir);
         let mut proxy = Proxy::open(settings(dir, &strategy)).await.unwrap();
         let app = app.parse().unwrap();
-        std::fs::write(dir.join("begun"), "").unwrap();
+        std::fs::write(dir.join("started"), "").unwrap();
         let unique_timeout = u64::from(std::process::id()) + 1_000;
         apply(&mut proxy, &spec(app, unique_timeout), 2).await;
         std::future::pending::<()>().await;

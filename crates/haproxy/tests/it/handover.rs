@@ -72,7 +72,7 @@ async fn reload_under_traffic(settings: Settings, global: &str) -> String {
 }
 
 /// Defines a test for each strategy and firewall. A test is skipped if its programs are not installed.
-macro_rules! firewalls {
+macro_rules! firewall_tests {
     ($($name:ident: $choice:ident, $firewall:ident, $programs:expr;)+) => {$(
         #[test]
         #[ignore = "needs root"]
@@ -83,14 +83,14 @@ macro_rules! firewalls {
                 }
                 let home = Home::new();
                 let settings = with(home.settings(), $choice, FirewallChoice::$firewall);
-                let words = reload_under_traffic(settings, "").await;
-                assert!(words.contains("-syn: the settings ask for it"), "{words}");
+                let handover = reload_under_traffic(settings, "").await;
+                assert!(handover.contains("-syn: set in the agent configuration"), "{handover}");
             });
         }
     )+};
 }
 
-firewalls! {
+firewall_tests! {
     drop_syn_with_iptables_legacy: DropSyn, IptablesLegacy, ["iptables-legacy", "ip6tables-legacy"];
     drop_syn_with_iptables_nft: DropSyn, IptablesNft, ["iptables-nft", "ip6tables-nft"];
     drop_syn_with_nft: DropSyn, Nft, ["nft"];
@@ -295,7 +295,7 @@ fn missing_cap_net_admin_is_reported_and_changes_nothing() {
         let status = Command::new("setpriv")
             .args(["--bounding-set", "-net_admin"])
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "handover::powerless", "--nocapture", "--ignored"])
+            .args(["--exact", "handover::unprivileged_agent", "--nocapture", "--ignored"])
             .env(POWERLESS, home.path())
             .status();
         assert!(status.unwrap().success());
@@ -305,7 +305,7 @@ fn missing_cap_net_admin_is_reported_and_changes_nothing() {
 /// The agent that [`missing_cap_net_admin_is_reported_and_changes_nothing`] starts. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of another test"]
-fn powerless() {
+fn unprivileged_agent() {
     let Some(dir) = std::env::var_os(POWERLESS) else {
         return;
     };

@@ -51,15 +51,15 @@ const DAEMON: &str = "exec haproxy -W -D -f \"$1\" -p master.pid -S \"$PWD/maste
 /// Starts a master as systemd does (`Type=notify`): in the foreground, waiting for its readiness notification.
 const NOTIFYING: &str = "python3 - \"$1\" <<'END'\n\
     import os, socket, subprocess, sys\n\
-    said = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n\
-    said.bind('notify.sock')\n\
-    said.settimeout(10)\n\
+    notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n\
+    notify.bind('notify.sock')\n\
+    notify.settimeout(10)\n\
     here = os.getcwd()\n\
-    words = ['haproxy', '-Ws', '-f', sys.argv[1], '-p', 'master.pid', '-S', here + '/master.sock']\n\
+    command = ['haproxy', '-Ws', '-f', sys.argv[1], '-p', 'master.pid', '-S', here + '/master.sock']\n\
     null = subprocess.DEVNULL\n\
-    subprocess.Popen(words, env=dict(os.environ, NOTIFY_SOCKET=here + '/notify.sock'), start_new_session=True,\n\
+    subprocess.Popen(command, env=dict(os.environ, NOTIFY_SOCKET=here + '/notify.sock'), start_new_session=True,\n\
     \x20                stdin=null, stdout=null, stderr=null)\n\
-    while b'READY=1' not in said.recv(4096):\n\
+    while b'READY=1' not in notify.recv(4096):\n\
     \x20   pass\n\
     END";
 
