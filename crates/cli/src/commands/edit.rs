@@ -136,7 +136,7 @@ fn read(words: &[String]) -> Result<String, Failure> {
             fields.insert("port".to_owned(), port.into());
         } else {
             return Err(Failure::invalid(format_args!(
-                "{word:?} is no field: write ADDRESS:PORT, or KEY=VALUE such as weight=50"
+                "invalid field {word:?}: expected ADDRESS:PORT, or KEY=VALUE such as weight=50"
             )));
         }
     }

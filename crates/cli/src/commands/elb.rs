@@ -80,7 +80,7 @@ pub(crate) async fn run(
         KeyCommand::Remove { id, consent } => {
             let mut client = Client::connect(target).await?;
             let harm = format!(
-                "programs with the access key {id} are refused from then on, and nothing brings it back"
+                "requests signed with access key {id} will be rejected, and the key cannot be restored"
             );
             consent.ask(harm, printer)?;
             let request = client.request(v1::RemoveAccessKeyRequest {
@@ -88,7 +88,7 @@ pub(crate) async fn run(
                 comment: String::new(),
             });
             let written = answer(client.admin.remove_access_key(request).await)?;
-            printer.answer(&written, |_| format!("{id} counts no more"))
+            printer.answer(&written, |_| format!("removed access key {id}"))
         }
     }
 }
@@ -141,7 +141,7 @@ fn random(alphabet: &[u8], length: usize) -> String {
 
 fn for_people(list: &v1::ListAccessKeysResponse) -> String {
     if list.keys.is_empty() {
-        return "there are no access keys; `hafleet compat elb key create --person NAME` makes one"
+        return "no access keys; create one with `hafleet compat elb key create --person NAME`"
             .to_owned();
     }
     let rows = list.keys.iter().map(|key| {
@@ -149,5 +149,5 @@ fn for_people(list: &v1::ListAccessKeysResponse) -> String {
             .map(|text| plain(text.as_str()))
             .to_vec()
     });
-    print::table(&["access key", "person", "problem"], rows.collect())
+    print::table(&["access key", "user", "problem"], rows.collect())
 }

@@ -61,26 +61,26 @@ fn for_people(trace: &v1::GetTraceResponse) -> String {
     }
     let Some(_) = rows.first() else {
         return format!(
-            "it is not known how long {} took: agents keep that for their last hundred revisions, until they are restarted",
+            "no trace of revision {}: agents keep traces only for their last 100 revisions, and lose them on restart",
             trace.revision
         );
     };
     let first = format!(
-        "{} took {} from its write to the last node (trace {})",
+        "revision {} took {} to reach the last node (trace {})",
         trace.revision,
         milliseconds(whole),
         trace.trace_id
     );
     let mut text = format!("{}\n\n", print::wrapped(&first, 2));
     text.push_str(&print::table(
-        &["node", "work", "step", "after", "took", ""],
+        &["node", "phase", "step", "start", "duration", ""],
         rows,
     ));
     for part in trace.parts.iter().filter(|part| !part.error.is_empty()) {
         text.push_str(&format!("\n\n{} failed: {}", part.node_id, part.error));
     }
     for missing in &trace.missing {
-        text.push_str(&format!("\n\nno answer: {missing}"));
+        text.push_str(&format!("\n\nno response: {missing}"));
     }
     text
 }

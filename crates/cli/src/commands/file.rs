@@ -114,7 +114,7 @@ async fn files(
 
 fn table(got: &v1::GetSpecFilesResponse) -> String {
     if got.files.is_empty() {
-        return "the spec has no files; `hafleet file put NAME FILE` adds one".to_owned();
+        return "the spec has no files; add one with `hafleet file put NAME FILE`".to_owned();
     }
     let row = |file: &v1::SpecFileInfo| {
         vec![
@@ -125,5 +125,5 @@ fn table(got: &v1::GetSpecFilesResponse) -> String {
         ]
     };
     let rows = got.files.iter().map(row).collect();
-    print::table(&["name", "bytes", "sha256", "from"], rows)
+    print::table(&["name", "bytes", "sha256", "source"], rows)
 }

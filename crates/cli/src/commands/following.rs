@@ -119,12 +119,12 @@ impl Following {
                 );
                 return Err(Failure::new(Exit::Unreachable, message));
             }
-            progress.end("no backend has lost its servers");
+            progress.end("no backend went down");
             return Ok(());
         };
         drop(progress);
         let message = format!(
-            "{revision} runs, but {}; before, it had some\n{}",
+            "{revision} is applied, but {}; the backend was up before the change\n{}",
             lost.sentence, lost.cause
         );
         Err(Failure::new(Exit::Failed, message))
@@ -279,7 +279,7 @@ pub(super) async fn everywhere(client: &mut Client, limit: Duration) -> Result<(
 }
 
 async fn wait(client: &mut Client, revision: Revision, limit: Duration) -> Result<(), Failure> {
-    let mut progress = Progress::begin(format!("waiting for every live node to run {revision}"));
+    let mut progress = Progress::begin(format!("waiting for every live node to apply {revision}"));
     let request = client.request_within(v1::WatchStatusRequest {}, limit);
     let mut changes = answer(client.admin.watch_status(request).await)?;
     let deadline = tokio::time::Instant::now() + limit;
@@ -292,7 +292,7 @@ async fn wait(client: &mut Client, revision: Revision, limit: Duration) -> Resul
                     return verdict(progress, &tally, revision);
                 }
                 progress.update(format!(
-                    "{revision}: {} run it, waiting for {}",
+                    "{revision}: applied on {} nodes, waiting for {}",
                     tally.running,
                     tally.waiting.join(", ")
                 ));
@@ -308,17 +308,17 @@ async fn wait(client: &mut Client, revision: Revision, limit: Duration) -> Resul
 
 fn verdict(progress: Progress, tally: &Tally, revision: Revision) -> Result<(), Failure> {
     if tally.refused.is_empty() {
-        progress.end(&format!("{revision} runs on {} nodes", tally.running));
+        progress.end(&format!("{revision} is applied on {} nodes", tally.running));
         if !tally.apart.is_empty() {
             print::note(&format!(
-                "{} run configurations of their own, whatever the fleet's spec is; see `hafleet node list`",
+                "{}: running a local configuration instead of the fleet's spec; see `hafleet node list`",
                 tally.apart.join(", ")
             ));
         }
         if !tally.trying.is_empty() {
             let names = tally.trying.join(", ");
             print::note(&format!(
-                "{names}: another spec is being tried there; see `hafleet rollout`"
+                "{names}: running a canary spec; see `hafleet rollout`"
             ));
         }
         return Ok(());
@@ -327,14 +327,14 @@ fn verdict(progress: Progress, tally: &Tally, revision: Revision) -> Result<(), 
     let refused = tally.refused.join("\n");
     Err(Failure::new(
         Exit::Failed,
-        format!("{revision} was stored, but refused by\n{refused}"),
+        format!("{revision} was stored, but rejected by\n{refused}"),
     ))
 }
 
 fn too_late(last: Option<Tally>, revision: Revision, limit: Duration) -> Failure {
     let waiting = last.map_or_else(|| "every node".to_owned(), |tally| tally.waiting.join(", "));
     let message =
-        format!("{revision} is stored, but after {limit:?} it is not known to run on {waiting}");
+        format!("{revision} is stored, but after {limit:?} it is still unconfirmed on {waiting}");
     Failure::new(Exit::Unreachable, message)
 }
 

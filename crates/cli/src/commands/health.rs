@@ -25,15 +25,15 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
     };
     let (critical, warnings) = (of(Level::Critical).count(), of(Level::Warning).count());
     let words = match (status.judged, critical, warnings) {
-        (false, ..) => "whether all is well, this agent cannot tell: upgrade it".to_owned(),
-        (true, 0, 0) => "all is well".to_owned(),
-        (true, 0, 1) => "clients notice nothing; 1 problem needs a look".to_owned(),
-        (true, 0, warnings) => format!("clients notice nothing; {warnings} problems need a look"),
-        (true, 1, _) => "clients notice 1 problem".to_owned(),
-        (true, critical, _) => format!("clients notice {critical} problems"),
+        (false, ..) => "health unknown; upgrade this agent".to_owned(),
+        (true, 0, 0) => "healthy".to_owned(),
+        (true, 0, 1) => "1 warning, no client impact".to_owned(),
+        (true, 0, warnings) => format!("{warnings} warnings, no client impact"),
+        (true, 1, _) => "1 critical problem affects clients".to_owned(),
+        (true, critical, _) => format!("{critical} critical problems affect clients"),
     };
     let mut lines = vec![format!(
-        "{}: {words}, as {} sees it",
+        "{}: {words} (as seen by {})",
         status.fleet, status.node_id
     )];
     let serious: Vec<_> = of(Level::Critical).chain(of(Level::Warning)).collect();
@@ -44,7 +44,7 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
     if let Some(more) = serious.get(IN_FULL..).filter(|more| !more.is_empty()) {
         let ids: Vec<_> = more.iter().map(|problem| problem.id.as_str()).collect();
         let more = format!(
-            "and {} more ({}); `hafleet check health` has all",
+            "and {} more ({}); run `hafleet check health` for the full list",
             more.len(),
             ids.join(", ")
         );
@@ -59,13 +59,13 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
     if !ids.is_empty() {
         // In one line, to be copied.
         let ids = within_line(&ids.join(" "));
-        lines.push(format!("more      $ hafleet explain {ids}"));
+        lines.push(format!("details   $ hafleet explain {ids}"));
     }
     let also: Vec<_> = of(Level::Information)
         .map(|problem| problem.sentence.as_str())
         .collect();
     if !also.is_empty() {
-        let also = format!("also      {}", also.join("; "));
+        let also = format!("info      {}", also.join("; "));
         lines.push(wrapped(&also, INDENT, width));
     }
     lines.join("\n")
@@ -139,28 +139,28 @@ mod tests {
     fn the_first_line_is_the_verdict() {
         assert_eq!(
             verdict(&status(Vec::new()), None),
-            "shop: all is well, as lb1 sees it"
+            "shop: healthy (as seen by lb1)"
         );
         let old = v1::FleetStatus {
             judged: false,
             ..status(Vec::new())
         };
         let told = verdict(&old, None);
-        assert!(told.contains("cannot tell"), "{told}");
+        assert!(told.contains("health unknown"), "{told}");
         let problems = vec![
             problem("a", Level::Critical),
             problem("b", Level::Information),
         ];
         let told = verdict(&status(problems), None);
         let lines: Vec<_> = told.lines().collect();
-        assert_eq!(lines[0], "shop: clients notice 1 problem, as lb1 sees it");
+        assert_eq!(lines[0], "shop: 1 critical problem affects clients (as seen by lb1)");
         assert!(
             lines[1].starts_with("CRITICAL  a happens") && lines[1].ends_with("for 60 s"),
             "{told}"
         );
         assert_eq!(lines[3], "          $ hafleet nodes");
-        assert_eq!(lines[4], "more      $ hafleet explain a");
-        assert_eq!(lines[5], "also      b happens");
+        assert_eq!(lines[4], "details   $ hafleet explain a");
+        assert_eq!(lines[5], "info      b happens");
     }
 
     #[test]

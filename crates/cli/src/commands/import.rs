@@ -25,7 +25,7 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     let file = SpecFile::read(&args.files)?;
     let Some(text) = file.load()?.spec.haproxy_cfg else {
         return Err(Failure::invalid(format_args!(
-            "{} is a spec already, and no haproxy.cfg",
+            "{} is already a spec, not a haproxy.cfg",
             file.name
         )));
     };
@@ -93,7 +93,7 @@ impl Named {
                     named.names.insert(file.name, name);
                 }
                 Err(why) => {
-                    let message = format!("{} stays a file of each node: {why}", file.name);
+                    let message = format!("{} was not imported and must exist on each node: {why}", file.name);
                     let line = file.line;
                     named.kept.push((file.name, Kept { line, message }));
                 }
@@ -108,11 +108,11 @@ impl Named {
 /// # Errors
 /// Why it does not.
 fn content(file: &FoundFile) -> Result<String, String> {
-    let certificates = "`hafleet certificate put` gives certificates and keys to all nodes";
+    let certificates = "use `hafleet certificate put` to distribute certificates and keys to all nodes";
     match file.kind {
         FileKind::Certificate | FileKind::CertificateList => Err(certificates.to_owned()),
         kind if kind.is_for_spec() => file.read(Readers::Same),
-        _ => Err("a spec has maps, lists, Lua, pages and authorities alone".to_owned()),
+        _ => Err("a spec can contain only maps, lists, Lua scripts, error pages and CA certificates".to_owned()),
     }
 }
 

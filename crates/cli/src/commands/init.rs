@@ -87,7 +87,7 @@ struct Made {
 pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::invalid(
-            "it writes /etc/hafleet and starts a service: run it as root",
+            "init must run as root, because it writes /etc/hafleet and starts a service",
         ));
     }
     if Path::new(AGENT_FILE).exists() {
@@ -104,7 +104,7 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
     let identity = credentials.identity();
     let Principal::Node(node) = &identity.principal else {
         return Err(Failure::invalid(format_args!(
-            "{IDENTITY} is the identity of {identity}, and no node's"
+            "{IDENTITY} is the identity of {identity}, which is not a node"
         )));
     };
     write(Path::new(AGENT_FILE), &file)?;
@@ -130,10 +130,10 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
     if let Some(name) = &name {
         next.insert(
             0,
-            format!("{name} serves here. To take it over without an outage: hafleet adopt"),
+            format!("{name} is already running here. To take it over without downtime: hafleet adopt"),
         );
     } else if !started {
-        next.insert(0, "To start its agent: hafleet agent".to_owned());
+        next.insert(0, "To start the agent: hafleet agent".to_owned());
     }
     let address = Config::load(Path::new(AGENT_FILE));
     let made = Made {
@@ -146,9 +146,9 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         next,
     };
     printer.answer(&made, |made| {
-        let what = if made.witness { ", a witness," } else { "" };
+        let what = if made.witness { " (witness)" } else { "" };
         let mut lines = vec![format!(
-            "This machine is {}{what} of fleet {}, at {}.",
+            "This machine is node {}{what} in fleet {}, at {}.",
             made.node, made.fleet, made.address
         )];
         lines.extend(made.next.iter().cloned());
@@ -165,7 +165,7 @@ async fn return_to_fleet(
     let config = Config::load(Path::new(AGENT_FILE)).map_err(Failure::invalid)?;
     let node = &config.node_id;
     let refused = |why: &str| {
-        let words = format!("{AGENT_FILE} is there: this machine is node {node} already{why}");
+        let words = format!("{AGENT_FILE} exists: this machine is already node {node}{why}");
         Err(Failure::new(Exit::Refused, words))
     };
     let Some(host) = &args.join else {
@@ -174,7 +174,7 @@ async fn return_to_fleet(
     let (name, issuer) = parted(host);
     if let Ok(own) = hafleet_agent::own_credentials(&config) {
         match hafleet_identity::connect(&own, &with_port(&name), Expected::AnyNode).await {
-            Ok(_) => return refused(&format!(", and {name} takes it for that")),
+            Ok(_) => return refused(&format!(", and {name} accepts its certificate")),
             Err(ConnectError::RefusedByUs { .. } | ConnectError::RefusedByThem { .. }) => {}
             Err(error) => return Err(no_endpoint(&[error])),
         }
@@ -182,7 +182,8 @@ async fn return_to_fleet(
     let token = token(args, &name)?;
     if token.node.as_ref() != Some(node) {
         return Err(Failure::invalid(format_args!(
-            "this machine is node {node}, and the token is not for it: make one on {name} by `hafleet node token {node}`"
+            "this machine is node {node}, but the token was not created for that node; run `hafleet \
+             node token {node}` on {name}"
         )));
     }
     let directory = config.identity_directory();
@@ -212,7 +213,8 @@ async fn return_to_fleet(
     let until = credentials.facts().not_after;
     printer.answer(&made, |made| {
         format!(
-            "{} has another identity, until {until}. Its agent uses it at once, if it runs, and renews it by itself.",
+            "{} has a new certificate, valid until {until}. A running agent uses it immediately and \
+             renews it automatically.",
             made.node
         )
     })
@@ -227,14 +229,14 @@ fn begin(
     let address = match args.address {
         Some(address) => address,
         None => outward(ELSEWHERE).ok_or_else(|| {
-            Failure::invalid("this machine has no way to others; say at which address they reach it: --address IP")
+            Failure::invalid("cannot detect this machine's address, because it has no default route; specify it with --address IP")
         })?,
     };
     let directory = Path::new(AUTHORITY);
     if directory.join("ca.pem").exists() {
         return Err(Failure::new(
             Exit::Refused,
-            format!("{AUTHORITY} has the CA of a fleet already: move it away first"),
+            format!("{AUTHORITY} already contains the root CA of a fleet; move it away first"),
         ));
     }
     let authority = Authority::create(fleet.clone()).map_err(anyhow::Error::from)?;
@@ -263,14 +265,14 @@ fn begin(
     if let Some(own) = usual_identity().filter(|own| !own.exists()) {
         let name = PersonName::new(identity::own_name()).map_err(Failure::invalid)?;
         next.push(format!(
-            "You are its administrator {name}, by {}.",
+            "You are the admin {name}. Your identity is in {}.",
             own.display()
         ));
         let role = Role::Admin;
         issue(Principal::Person { name, role }, Vec::new(), &own)?;
     }
     next.push(format!(
-        "Move {AUTHORITY} to a safe place that is no load balancer: whoever has it can join the fleet as anyone."
+        "Move {AUTHORITY} to a secure machine that is not a load balancer: its key can impersonate any node or user."
     ));
     next.push("To add a node: hafleet node token".to_owned());
     let file = agent_file(&node, fleet, address, &address.to_string());
@@ -306,19 +308,20 @@ async fn join_fleet(
     };
     let Principal::Node(node) = credentials.identity().principal.clone() else {
         return Err(Failure::invalid(format_args!(
-            "{IDENTITY} is no node's identity"
+            "{IDENTITY} is not a node identity"
         )));
     };
     let granted = credentials.facts().addresses;
     let address = args.address.or(granted.first().copied());
     let address = address.ok_or_else(|| {
-        Failure::invalid("the certificate names no address; say at which others reach this machine: --address IP")
+        Failure::invalid("the certificate contains no address; specify this machine's address with --address IP")
     })?;
     let mut file = agent_file(&node, &credentials.identity().fleet, address, &name);
     let mut next = Vec::new();
     if args.witness {
         file.insert_str(0, "witness = true\n");
-        next.push("It counts for majorities, and runs no HAProxy. To see it: hafleet node list, on any load balancer".to_owned());
+        next.push("A witness counts toward the quorum and runs no HAProxy. To verify, run on any load \
+             balancer: hafleet node list".to_owned());
     }
     Ok((credentials, file, next))
 }
@@ -330,7 +333,7 @@ fn token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {
         return join::token(args.token_file.as_deref());
     }
     let line = question::line(&format!(
-        "The token that `hafleet node token` printed on {host}: "
+        "Join token (from `hafleet node token` on {host}): "
     ));
     line.unwrap_or_default().parse().map_err(Failure::invalid)
 }
@@ -366,7 +369,7 @@ fn own_name() -> Result<NodeId, Failure> {
     let name = machine.nodename().to_string_lossy().into_owned();
     NodeId::new(name).map_err(|error| {
         Failure::invalid(format_args!(
-            "the machine's name cannot be the node's ({error}): give --node ID"
+            "the hostname is not a valid node name ({error}); specify one with --node ID"
         ))
     })
 }

@@ -37,7 +37,7 @@ pub(crate) async fn leave(
     if !args.now && !node.witness {
         drain(&mut client, &id, args).await?;
     }
-    let progress = Progress::begin(format!("{id} leaves the fleet"));
+    let progress = Progress::begin(format!("{id} is leaving the fleet"));
     let mut request = Request::new(v1::LeaveFleetRequest {
         node_id: id.to_string(),
         comment: args.write.comment.clone(),
@@ -48,7 +48,7 @@ pub(crate) async fn leave(
     let written = answer(client.admin.leave_fleet(request).await);
     drop(progress);
     let write = conditions(&args.write);
-    finish(&written?, &format!("{id} has left"), &write, printer)
+    finish(&written?, &format!("{id} has left the fleet"), &write, printer)
 }
 
 /// What ends, and who uses it.
@@ -56,15 +56,15 @@ fn harm(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
     let is_witness = detail.node.as_ref().is_some_and(|node| node.witness);
     let connections = detail.connections().unwrap_or_default();
     let ends = match (is_witness, args.stop_haproxy) {
-        (true, _) => "its agent ends".to_owned(),
+        (true, _) => "its agent will stop".to_owned(),
         (false, true) => {
-            format!("its agent and its HAProxy end (connections of clients: {connections})")
+            format!("its agent and HAProxy will stop (client connections: {connections})")
         }
         (false, false) => format!(
-            "its agent ends, and its HAProxy gets no changes any more (connections of clients: {connections})"
+            "its agent will stop, and its HAProxy will receive no more changes (client connections: {connections})"
         ),
     };
-    format!("{id} leaves the fleet until its agent is started again: {ends}")
+    format!("{id} will leave the fleet until its agent is restarted: {ends}")
 }
 
 /// Takes the node out of DNS, where the fleet publishes anything, and waits until resolvers have forgotten it.
@@ -89,8 +89,8 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
     waited.map_err(|failure| {
         let exit = failure.exit;
         let words = format!(
-            "{failure}; it is in the fleet and drained: `hafleet node leave {id} --now` has it leave all the same, \
-             `hafleet node undrain {id}` brings it back"
+            "{failure}; the node is drained but still in the fleet. Run `hafleet node leave {id} \
+             --now` to leave anyway, or `hafleet node undrain {id}` to return it to service"
         );
         Failure::new(exit, words)
     })
@@ -109,7 +109,7 @@ pub(crate) async fn forget(
         force_without_majority: args.write.force_without_majority,
     });
     let written = answer(client.admin.forget_node(request).await)?;
-    let done = format!("{} is forgotten", args.node);
+    let done = format!("{} is removed from the fleet", args.node);
     finish(&written, &done, &conditions(&args.write), printer)
 }
 

@@ -40,7 +40,7 @@ pub(crate) async fn of_server(client: &Client, server: &ServerPath) -> Option<St
 }
 
 fn words(lost: &[String]) -> Option<String> {
-    (!lost.is_empty()).then(|| format!("clients lose {}", named(lost)))
+    (!lost.is_empty()).then(|| format!("clients will lose {}", named(lost)))
 }
 
 /// The backends of which no server serves without `taken`, in words.

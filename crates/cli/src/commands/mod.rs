@@ -65,7 +65,7 @@ fn read_at_most(file: &Path, most: usize) -> Result<String, Failure> {
     String::from_utf8(read_bytes(file, most)?).map_err(|_| {
         let shown = file.display();
         Failure::invalid(format_args!(
-            "{shown}: it is not UTF-8: save the file as UTF-8"
+            "{shown}: invalid UTF-8; save the file as UTF-8"
         ))
     })
 }

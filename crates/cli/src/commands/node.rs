@@ -47,11 +47,11 @@ pub(crate) async fn follow_fleet(
     wait_known(&mut client, &followed.node_id).await;
     printer.answer(&followed, |followed| match &followed.given_up {
         Some(own) => format!(
-            "{} follows the fleet again; it had {}",
+            "{} now follows the fleet's spec; discarded {}",
             followed.node_id,
             own_words(own)
         ),
-        None => format!("{} follows the fleet already", followed.node_id),
+        None => format!("{} already follows the fleet's spec", followed.node_id),
     })
 }
 
@@ -69,7 +69,7 @@ async fn agreed(
         && node.tries.is_empty()
     {
         let harm = format!(
-            "{} loses {}, and serves what the fleet's spec says",
+            "{} will switch to the fleet's spec and discard {}",
             node.id,
             own_words(own)
         );
@@ -77,7 +77,7 @@ async fn agreed(
     }
     if !node.tries.is_empty() {
         print::note(&format!(
-            "{} tries another spec, and goes on with that: `hafleet rollout abort` ends it",
+            "{} is a canary and keeps running the canary spec; end it with `hafleet rollout abort`",
             node.id
         ));
     }
@@ -127,7 +127,7 @@ pub(crate) async fn reload(
         let answer = answer(client.admin.reload_node(request).await)?;
         let error = answer.reload.clone().unwrap_or_default().error;
         if !error.is_empty() {
-            let message = format!("{} keeps the old process: {error}", answer.node_id);
+            let message = format!("{}: reload failed, and the old process is still running: {error}", answer.node_id);
             return Err(Failure::new(Exit::Failed, message));
         }
         reloaded.push(answer);
@@ -135,7 +135,7 @@ pub(crate) async fn reload(
     printer.answer(&reloaded, |reloaded| {
         let words = reloaded.iter().map(|answer| {
             let pid = answer.reload.clone().unwrap_or_default().pid;
-            format!("{}: HAProxy is process {pid} now", answer.node_id)
+            format!("{}: HAProxy reloaded (PID {pid})", answer.node_id)
         });
         words.collect::<Vec<_>>().join("\n")
     })
@@ -151,12 +151,12 @@ fn for_people(detail: &v1::NodeDetail) -> String {
     };
     let connections = detail
         .connections()
-        .map_or_else(|| "not known".to_owned(), |count| count.to_string());
+        .map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let lines = [
         format!("zone         {zone}"),
-        format!("agent        {} (start {})", node.version, node.generation),
+        format!("agent        {} (generation {})", node.version, node.generation),
         format!("haproxy      {}", haproxy.version),
-        format!("traffic at   {}", node.data_address),
+        format!("traffic IP   {}", node.data_address),
         format!("connections  {connections}"),
         format!("next reload  {}", haproxy.handover),
     ];
@@ -165,7 +165,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
         lines.map(|line| print::wrapped(&line, 13)).join("\n"),
     ];
     if node.witness {
-        parts.push("a witness: it runs no HAProxy, counts for a majority, and may lead".to_owned());
+        parts.push("witness: runs no HAProxy, counts toward the quorum, and can become leader".to_owned());
     }
     if !node.instance.is_empty() {
         parts.push(format!("instance     {}", node.instance));
@@ -177,7 +177,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
             .map(|line| print::wrapped(&format!("  {line}"), 4))
             .collect();
         parts.push(format!(
-            "changed behind the agent's back, and put right:\n{}",
+            "drift detected and corrected:\n{}",
             lines.join("\n")
         ));
     }
@@ -187,7 +187,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
     }
     if !detail.reloads.is_empty() {
         let rows = detail.reloads.iter().map(reload_row).collect();
-        let header = ["id", "at", "spec", "took", "outcome", "why", "handover"];
+        let header = ["id", "time", "spec", "duration", "outcome", "reason", "handover"];
         parts.push(print::table(&header, rows));
     }
     parts.join("\n\n")
@@ -196,7 +196,7 @@ fn for_people(detail: &v1::NodeDetail) -> String {
 /// What a process was started for.
 fn revision_words(revision: &str) -> &str {
     let is_own = revision.parse() == Ok(Revision::OWN);
-    if is_own { "its own" } else { revision }
+    if is_own { "local" } else { revision }
 }
 
 fn old_row(old: &v1::OldProcess) -> Vec<(String, Tone)> {
@@ -212,7 +212,7 @@ fn reload_row(reload: &v1::Reload) -> Vec<(String, Tone)> {
     let took = reload.took.unwrap_or_default();
     let took_ms = took.seconds.saturating_mul(1_000) + i64::from(took.nanos / 1_000_000);
     let outcome = match reload.error.as_str() {
-        "" => (format!("process {}", reload.pid), Tone::Good),
+        "" => (format!("PID {}", reload.pid), Tone::Good),
         error => (format!("failed: {error}"), Tone::Bad),
     };
     vec![

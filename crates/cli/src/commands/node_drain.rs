@@ -65,11 +65,11 @@ pub(crate) async fn wait(
     until: Until,
 ) -> Result<(), Failure> {
     let begun = match until {
-        Until::OutOfDns => format!("waiting until {node} is out of DNS"),
-        Until::Stoppable => format!("waiting until {node} can be stopped"),
+        Until::OutOfDns => format!("waiting until {node} is withdrawn from DNS"),
+        Until::Stoppable => format!("waiting until {node} is safe to stop"),
     };
     let mut progress = Progress::begin(begun);
-    let mut last = "no agent has said how far it is".to_owned();
+    let mut last = "no agent has reported the drain's progress".to_owned();
     let there = async {
         loop {
             let watched = watch(client, node, until, |words| {
@@ -94,7 +94,7 @@ pub(crate) async fn wait(
     drop(progress);
     Err(Failure::new(
         Exit::Unreachable,
-        format!("after {limit:?} it is not safe to stop the node: {last}"),
+        format!("the node is still not safe to stop after {limit:?}: {last}"),
     ))
 }
 
@@ -120,7 +120,7 @@ async fn watch(
     }
     Err(Failure::new(
         Exit::Unreachable,
-        "the agent says no more of the node",
+        "the agent stopped reporting the drain's progress",
     ))
 }
 
@@ -138,5 +138,5 @@ pub(crate) async fn undrain(
         force_without_majority: write.force_without_majority,
     });
     let written = answer(client.admin.undrain_node(request).await)?;
-    finish(&written, &format!("{node} is not drained"), write, printer)
+    finish(&written, &format!("{node} is back in service"), write, printer)
 }

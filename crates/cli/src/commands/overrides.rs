@@ -36,7 +36,7 @@ pub(crate) fn finish(
 
 fn outcome(written: &v1::WriteOverrideResponse, done: &str) -> String {
     if written.unchanged {
-        return format!("{done} already; nothing was written");
+        return format!("{done}; no change was needed");
     }
     let until = written.until.as_ref();
     let until = until.map(|until| format!(" until {}", time_words(Some(until))));
@@ -63,7 +63,7 @@ fn for_people(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
     if rows.is_empty() {
         parts.push("no overrides".to_owned());
     } else {
-        let header = ["what", "asked", "by", "since", "until", "comment"];
+        let header = ["target", "override", "author", "since", "expires", "comment"];
         parts.push(print::table(&header, rows));
     }
     let nodes = list.nodes.iter().map(|node| {
@@ -88,7 +88,7 @@ fn for_people(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
         });
         let lost: Vec<_> = lost.collect();
         parts.push(format!(
-            "lost in a conflict, to be asked for again:\n{}",
+            "lost in a conflict; set these overrides again:\n{}",
             lost.join("\n")
         ));
     }
@@ -127,7 +127,7 @@ fn row(
 /// When something is over, and how far that is.
 pub(super) fn until_words(until: Option<&pbjson_types::Timestamp>, now: Timestamp) -> String {
     let Some(until) = until else {
-        return "until undone".to_owned();
+        return "never".to_owned();
     };
     let left = until.seconds.saturating_sub(now.as_second()).max(0);
     let left = span(left.unsigned_abs());
@@ -184,7 +184,7 @@ mod tests {
         let text = for_people(&list, now);
         for words in [
             "lb1",
-            "until undone",
+            "never",
             "app/s1",
             "maint, weight 7",
             "(in 10 min)",

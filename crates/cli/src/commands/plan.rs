@@ -44,18 +44,18 @@ pub(crate) async fn run(
         0 => Ok(ExitCode::SUCCESS),
         failed => Err(Failure::new(
             Exit::Failed,
-            format!("{failed} of {} nodes would not take it", plan.nodes.len()),
+            format!("{failed} of {} nodes would reject the spec", plan.nodes.len()),
         )),
     }
 }
 
 fn for_people(plan: &v1::PlanSpecResponse) -> String {
-    let orders = plan.orders.iter().map(|order| format!("orders {order}"));
+    let orders = plan.orders.iter().map(|order| format!("would order {order}"));
     let rows = group_nodes(&plan.nodes, outcome).into_iter();
     let rows = rows.map(|(cells, nodes)| [vec![plain(print::named(&nodes))], cells].concat());
     let waves = match plan.waves.as_slice() {
         [] => String::new(),
-        waves => format!("it would go out in waves: {}", waves.join(", then ")),
+        waves => format!("would roll out in waves: {}", waves.join(", then ")),
     };
     let steps = group_nodes(&plan.nodes, |node| node.steps.clone()).into_iter();
     let steps = steps
@@ -65,7 +65,7 @@ fn for_people(plan: &v1::PlanSpecResponse) -> String {
         summary(plan),
         plan.diff.trim_end().to_owned(),
         orders.collect::<Vec<_>>().join("\n"),
-        print::table(&["nodes", "change", "why"], rows.collect()),
+        print::table(&["nodes", "change", "reason"], rows.collect()),
         waves,
         steps.collect::<Vec<_>>().join("\n"),
     ];
@@ -116,7 +116,7 @@ fn group_nodes<K: PartialEq>(
 /// Returns the table cells with the node's action and its reason.
 fn outcome(node: &v1::NodePlan) -> Vec<(String, Tone)> {
     if !node.error.is_empty() {
-        return vec![("refused".to_owned(), Tone::Bad), plain(&node.error)];
+        return vec![("rejected".to_owned(), Tone::Bad), plain(&node.error)];
     }
     let tone = match node.change.as_str() {
         "nothing" | "runtime" => Tone::Good,

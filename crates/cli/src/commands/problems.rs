@@ -81,11 +81,11 @@ fn find<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
     near.truncate(3);
     let near: Vec<_> = near.into_iter().map(|(_, name)| name).collect();
     let hint = match near.as_slice() {
-        [] => "`hafleet explain` lists all".to_owned(),
+        [] => "run `hafleet explain` to list all problems".to_owned(),
         near => format!("did you mean {}?", near.join(", ")),
     };
     Err(Failure::invalid(format_args!(
-        "there is no problem {id:?}; {hint}"
+        "unknown problem ID {id:?}; {hint}"
     )))
 }
 
@@ -266,7 +266,7 @@ The end.
         let unknown = find(&all, "twin").unwrap_err().to_string();
         assert!(unknown.contains("did you mean twins"), "{unknown}");
         let unknown = find(&all, "zzz").unwrap_err().to_string();
-        assert!(unknown.contains("lists all"), "{unknown}");
+        assert!(unknown.contains("list all problems"), "{unknown}");
     }
 
     #[test]
