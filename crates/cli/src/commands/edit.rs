@@ -1,4 +1,4 @@
-//! `hafleet server add|set|remove` and `hafleet backend add|set|remove`: changes of one part of the spec.
+//! `hafleet server add|set|remove` and `hafleet backend add|set|remove`: edits a single server or backend in the spec.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::options::{EditArgs, Target};
 use crate::print::{self, Printer};
 
-/// Changes one server.
+/// Adds, changes or removes a server.
 pub(crate) async fn server(
     action: Action,
     args: ServerEditArgs,
@@ -32,7 +32,7 @@ pub(crate) async fn server(
     write(edit, &args.write, target, printer).await
 }
 
-/// Runs one of the `backend` commands.
+/// Runs a `backend` subcommand.
 pub(crate) async fn backend(
     command: BackendCommand,
     target: &Target,
@@ -65,6 +65,7 @@ pub(crate) async fn backend(
     write(edit, &args, target, printer).await
 }
 
+/// Submits `edit` and reports the result. Prompts for confirmation first if the edit affects clients.
 pub(super) async fn write(
     edit: v1::SpecEdit,
     EditArgs {
@@ -76,10 +77,10 @@ pub(super) async fn write(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     if takes(&edit) && !write.consent.yes {
-        let harm = losses::of_spec(&mut client, |newest| without(newest, &edit)).await;
-        write.consent.ask(harm, printer)?;
+        let impact = losses::of_spec(&mut client, |current| without(current, &edit)).await;
+        write.consent.ask(impact, printer)?;
     }
-    let following = Following::prepare(&mut client, write).await?;
+    let watcher = Following::prepare(&mut client, write).await?;
     let expected = write.expect.map(|revision| revision.to_string());
     let request = client.request(v1::EditSpecRequest {
         edits: vec![edit],
@@ -89,24 +90,24 @@ pub(super) async fn write(
         spent: client::spent(),
         without_tests: *without_tests,
     });
-    let written = client.admin.edit_spec(request).await;
-    let written = written.map_err(|status| past_tests(Failure::from(&status), &status))?;
-    let written = written.into_inner();
-    for warning in &written.warnings {
+    let response = client.admin.edit_spec(request).await;
+    let response = response.map_err(|status| past_tests(Failure::from(&status), &status))?;
+    let response = response.into_inner();
+    for warning in &response.warnings {
         print::note(&format!("{} (warning)", Finding::from(warning.clone())));
     }
-    finish(client, &written, write, following, printer).await
+    finish(client, &response, write, watcher, printer).await
 }
 
-/// Whether it removes something, or gives a server no requests any more.
+/// Returns whether `edit` removes something or sets a weight to 0.
 fn takes(edit: &v1::SpecEdit) -> bool {
-    let weight = serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);
-    edit.action() == Action::Remove || (edit.action() == Action::Set && weight.unwrap_or(false))
+    let is_zero_weight = serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);
+    edit.action() == Action::Remove || (edit.action() == Action::Set && is_zero_weight.unwrap_or(false))
 }
 
-/// The spec without what `edit` takes.
-fn without(newest: &Spec, edit: &v1::SpecEdit) -> Spec {
-    let mut spec = newest.clone();
+/// Returns `current` without the backend or server that `edit` takes out of service.
+fn without(current: &Spec, edit: &v1::SpecEdit) -> Spec {
+    let mut spec = current.clone();
     if edit.server.is_empty() {
         spec.backends.retain(|backend| backend.name != edit.backend);
     }
@@ -118,17 +119,18 @@ fn without(newest: &Spec, edit: &v1::SpecEdit) -> Spec {
     spec
 }
 
-/// Words of the command line as the fields of a part of the spec.
-fn read(words: &[String]) -> Result<String, Failure> {
+/// Parses `ADDRESS:PORT` and `KEY=VALUE` arguments into a JSON object of spec fields. Returns an empty string if there
+/// are none.
+fn read(args: &[String]) -> Result<String, Failure> {
     let mut fields = Map::new();
-    for word in words {
-        if let Ok(address) = word.parse::<SocketAddr>() {
+    for arg in args {
+        if let Ok(address) = arg.parse::<SocketAddr>() {
             fields.insert("address".to_owned(), address.ip().to_string().into());
             fields.insert("port".to_owned(), address.port().into());
-        } else if let Some((key, text)) = word.split_once('=') {
+        } else if let Some((key, text)) = arg.split_once('=') {
             let value = serde_saphyr::from_str::<Value>(text);
             fields.insert(key.to_owned(), value.unwrap_or_else(|_| text.into()));
-        } else if let Some((host, port)) = word
+        } else if let Some((host, port)) = arg
             .rsplit_once(':')
             .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)))
         {
@@ -136,7 +138,7 @@ fn read(words: &[String]) -> Result<String, Failure> {
             fields.insert("port".to_owned(), port.into());
         } else {
             return Err(Failure::invalid(format_args!(
-                "invalid field {word:?}: expected ADDRESS:PORT, or KEY=VALUE such as weight=50"
+                "invalid field {arg:?}: expected ADDRESS:PORT, or KEY=VALUE such as weight=50"
             )));
         }
     }
@@ -151,12 +153,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_read_as_yaml_has_them() {
-        let read = |words: &[&str]| {
-            let words: Vec<_> = words.iter().map(|word| (*word).to_owned()).collect();
-            read(&words)
+    fn field_values_are_parsed_as_yaml() {
+        let parse = |args: &[&str]| {
+            let args: Vec<_> = args.iter().map(|arg| (*arg).to_owned()).collect();
+            read(&args)
         };
-        let fields = read(&[
+        let fields = parse(&[
             "10.0.0.3:8080",
             "weight=50",
             "backup=true",
@@ -167,11 +169,11 @@ mod tests {
             r#"{"address":"10.0.0.3","port":8080,"weight":50,"backup":true,"tls":{"verify":false}}"#
         );
         assert_eq!(
-            read(&["app1.example.com:80"]).unwrap(),
+            parse(&["app1.example.com:80"]).unwrap(),
             r#"{"address":"app1.example.com","port":80}"#
         );
-        assert_eq!(read(&["maxconn="]).unwrap(), r#"{"maxconn":null}"#);
-        assert!(read(&["8080"]).is_err());
-        assert_eq!(read(&[]).unwrap(), "");
+        assert_eq!(parse(&["maxconn="]).unwrap(), r#"{"maxconn":null}"#);
+        assert!(parse(&["8080"]).is_err());
+        assert_eq!(parse(&[]).unwrap(), "");
     }
 }

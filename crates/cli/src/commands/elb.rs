@@ -1,4 +1,5 @@
-//! `hafleet compat elb key create|list|remove`: the access keys with which programs sign requests to the ELB endpoint.
+//! `hafleet compat elb key create|list|remove`: manages the access keys that sign requests to the ELB-compatible
+//! endpoint.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ pub(crate) enum KeyCommand {
     Remove {
         /// Access key ID
         id: String,
-        /// Whether to ask.
+        /// Confirmation options.
         #[command(flatten)]
         consent: Consent,
     },
@@ -56,14 +57,14 @@ pub(crate) struct CreateArgs {
     authority: AuthorityArgs,
 }
 
-/// A new key, in the words of AWS's own tools.
+/// A new access key, with the field names that AWS tools use.
 #[derive(Serialize)]
 struct Created {
     access_key_id: String,
     secret_access_key: String,
 }
 
-/// Does one of the `elb key` commands.
+/// Runs a `compat elb key` subcommand.
 pub(crate) async fn run(
     command: KeyCommand,
     target: &Target,
@@ -79,23 +80,23 @@ pub(crate) async fn run(
         }
         KeyCommand::Remove { id, consent } => {
             let mut client = Client::connect(target).await?;
-            let harm = format!(
+            let impact = format!(
                 "requests signed with access key {id} will be rejected, and the key cannot be restored"
             );
-            consent.ask(harm, printer)?;
+            consent.ask(impact, printer)?;
             let request = client.request(v1::RemoveAccessKeyRequest {
                 access_key_id: id.clone(),
                 comment: String::new(),
             });
-            let written = answer(client.admin.remove_access_key(request).await)?;
-            printer.answer(&written, |_| format!("removed access key {id}"))
+            let response = answer(client.admin.remove_access_key(request).await)?;
+            printer.answer(&response, |_| format!("removed access key {id}"))
         }
     }
 }
 
 async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let (authority, directory) = args.authority.load()?;
-    // Before anything is issued.
+    let (root_ca, directory) = args.authority.load()?;
+    // Connect first, so that no certificate is issued if the fleet is unreachable.
     let mut client = Client::connect(target).await?;
     let principal = Principal::Person {
         name: args.person,
@@ -105,8 +106,8 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
         valid_for: args.valid_for,
         ..IssueRequest::new(principal.clone())
     };
-    let (_, issued) = pki::certified(&authority, &directory, request)?;
-    let created = Created {
+    let (_, issued) = pki::certified(&root_ca, &directory, request)?;
+    let key = Created {
         access_key_id: format!("AKIA{}", random(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 16)),
         secret_access_key: random(
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_",
@@ -114,29 +115,29 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
         ),
     };
     let request = client.request(v1::PutAccessKeyRequest {
-        access_key_id: created.access_key_id.clone(),
-        secret: created.secret_access_key.clone(),
-        // Its private key is forgotten: the secret is all that the program needs.
+        access_key_id: key.access_key_id.clone(),
+        secret: key.secret_access_key.clone(),
+        // The private key is discarded, because clients authenticate with the secret alone.
         certificate: issued.certificate_pem,
         comment: format!("access key of {principal}"),
     });
     answer(client.admin.put_access_key(request).await)?;
-    printer.answer(&created, |created| {
+    printer.answer(&key, |key| {
         format!(
             "export AWS_ACCESS_KEY_ID={}\nexport AWS_SECRET_ACCESS_KEY={}",
-            created.access_key_id, created.secret_access_key
+            key.access_key_id, key.secret_access_key
         )
     })
 }
 
-/// So many characters of `alphabet`, whose length is a power of two.
+/// Returns `length` random characters from `alphabet`, whose length must be a power of two to avoid modulo bias.
 fn random(alphabet: &[u8], length: usize) -> String {
-    let draw = || {
-        let number = usize::from(rand::random::<u8>());
-        alphabet.get(number % alphabet.len()).copied()
+    let random_char = || {
+        let byte = usize::from(rand::random::<u8>());
+        alphabet.get(byte % alphabet.len()).copied()
     };
-    let drawn = std::iter::repeat_with(draw).take(length).flatten();
-    drawn.map(char::from).collect()
+    let chars = std::iter::repeat_with(random_char).take(length).flatten();
+    chars.map(char::from).collect()
 }
 
 fn for_people(list: &v1::ListAccessKeysResponse) -> String {

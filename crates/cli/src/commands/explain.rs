@@ -1,4 +1,4 @@
-//! `hafleet apply --explain` and `hafleet spec explain`: which step of a write took how long on which node.
+//! `hafleet apply --explain` and `hafleet spec explain`: shows the duration of each step of a change on each node.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use crate::client::{Client, answer};
 use crate::failure::Failure;
 use crate::print::{self, Printer, plain};
 
-/// How wide the longest time is drawn, in characters, where there is room.
+/// The maximum width of the timeline, in characters.
 const WIDTH: u64 = 40;
-/// What the other columns need.
+/// The width reserved for the other columns.
 const OTHERS: u16 = 52;
 
-/// Steps that are not shown to people.
+/// Steps that take no longer than this are omitted from the table.
 const UNSEEN: Duration = Duration::from_micros(50);
 
-/// Shows how long `revision` took, the newest if it is empty.
+/// Prints the trace of `revision`, or of the latest revision if it is empty.
 pub(crate) async fn show(
     client: &mut Client,
     revision: &str,
@@ -32,28 +32,27 @@ pub(crate) async fn show(
 
 fn for_people(trace: &v1::GetTraceResponse) -> String {
     let steps = || trace.parts.iter().flat_map(|part| &part.steps);
-    let begin = steps().map(begun).min().unwrap_or_default();
+    let start = steps().map(begun).min().unwrap_or_default();
     let end = steps().map(|step| begun(step) + took(step)).max();
-    let whole = end.unwrap_or_default().saturating_sub(begin);
-    let room = print::columns().map(|columns| u64::from(columns.saturating_sub(OTHERS)));
-    let width = room.unwrap_or(WIDTH).clamp(8, WIDTH);
+    let total = end.unwrap_or_default().saturating_sub(start);
+    let available_width = print::columns().map(|columns| u64::from(columns.saturating_sub(OTHERS)));
+    let width = available_width.unwrap_or(WIDTH).clamp(8, WIDTH);
     let mut rows = Vec::new();
     for part in &trace.parts {
-        let work = match part.work() {
+        let phase = match part.work() {
             Work::Write => "write",
             Work::Apply | Work::Unspecified => "apply",
         };
-        // What took no time is no step to anybody who reads it.
         let steps = part.steps.iter().filter(|step| took(step) > UNSEEN);
-        for (number, step) in steps.enumerate() {
-            let is_first = number == 0;
-            let after = begun(step).saturating_sub(begin);
-            let bar = bar(after, took(step), whole, width);
+        for (index, step) in steps.enumerate() {
+            let is_first = index == 0;
+            let offset = begun(step).saturating_sub(start);
+            let bar = bar(offset, took(step), total, width);
             rows.push(vec![
                 plain(if is_first { part.node_id.as_str() } else { "" }),
-                plain(if is_first { work } else { "" }),
+                plain(if is_first { phase } else { "" }),
                 plain(&step.name),
-                plain(milliseconds(after)),
+                plain(milliseconds(offset)),
                 plain(milliseconds(took(step))),
                 plain(bar),
             ]);
@@ -65,13 +64,13 @@ fn for_people(trace: &v1::GetTraceResponse) -> String {
             trace.revision
         );
     };
-    let first = format!(
+    let headline = format!(
         "revision {} took {} to reach the last node (trace {})",
         trace.revision,
-        milliseconds(whole),
+        milliseconds(total),
         trace.trace_id
     );
-    let mut text = format!("{}\n\n", print::wrapped(&first, 2));
+    let mut text = format!("{}\n\n", print::wrapped(&headline, 2));
     text.push_str(&print::table(
         &["node", "phase", "step", "start", "duration", ""],
         rows,
@@ -85,22 +84,22 @@ fn for_people(trace: &v1::GetTraceResponse) -> String {
     text
 }
 
-/// Where in the whole a step was, and how much of it.
-fn bar(after: Duration, took: Duration, whole: Duration, width: u64) -> String {
-    let whole = whole.as_micros().max(1);
-    let place = |time: Duration| {
-        let place = time.as_micros() * u128::from(width) / whole;
-        usize::try_from(place).unwrap_or_default()
+/// Draws the bar of a step that starts at `offset`, scaled so that `total` spans `width` characters.
+fn bar(offset: Duration, duration: Duration, total: Duration, width: u64) -> String {
+    let total = total.as_micros().max(1);
+    let to_columns = |time: Duration| {
+        let columns = time.as_micros() * u128::from(width) / total;
+        usize::try_from(columns).unwrap_or_default()
     };
-    // No-break spaces: a table cuts others off.
+    // Pad with no-break spaces, because the table trims ordinary spaces.
     format!(
         "{}{}",
-        "\u{a0}".repeat(place(after)),
-        "▇".repeat(place(took).max(1))
+        "\u{a0}".repeat(to_columns(offset)),
+        "▇".repeat(to_columns(duration).max(1))
     )
 }
 
-/// Since 1970.
+/// Returns the start of `step` as the time since the Unix epoch.
 fn begun(step: &v1::TraceStep) -> Duration {
     let at = step.begun_at.unwrap_or_default();
     let seconds = u64::try_from(at.seconds).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `hafleet file put|get|list|remove`: the files of the fleet's spec, without the spec at hand.
+//! `hafleet file put|get|list|remove`: manages the files of the fleet's spec without a local copy of the spec.
 
 use std::path::PathBuf;
 
@@ -28,7 +28,7 @@ pub(crate) enum FileCommand {
         /// Keep new entries of a deny list even if they lock out all clients, a node or a trusted proxy
         #[arg(long)]
         force: bool,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
@@ -48,13 +48,13 @@ pub(crate) enum FileCommand {
     Remove {
         /// File name in the spec, such as countries.map
         name: String,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
 }
 
-/// Does one of them.
+/// Runs a `file` subcommand.
 pub(crate) async fn run(
     command: FileCommand,
     target: &Target,
@@ -87,13 +87,13 @@ pub(crate) async fn run(
             write(edit, &args, target, printer).await
         }
         FileCommand::Get { name, revision } => {
-            let got = files(name, revision, target).await?;
-            let file = got.files.into_iter().next().unwrap_or_default();
+            let response = files(name, revision, target).await?;
+            let file = response.files.into_iter().next().unwrap_or_default();
             printer.answer_file(&file, &file.content)
         }
         FileCommand::List { revision } => {
-            let got = files(String::new(), revision, target).await?;
-            printer.answer(&got, table)
+            let response = files(String::new(), revision, target).await?;
+            printer.answer(&response, table)
         }
     }
 }
@@ -112,8 +112,8 @@ async fn files(
     answer(client.admin.get_spec_files(request).await)
 }
 
-fn table(got: &v1::GetSpecFilesResponse) -> String {
-    if got.files.is_empty() {
+fn table(response: &v1::GetSpecFilesResponse) -> String {
+    if response.files.is_empty() {
         return "the spec has no files; add one with `hafleet file put NAME FILE`".to_owned();
     }
     let row = |file: &v1::SpecFileInfo| {
@@ -124,6 +124,6 @@ fn table(got: &v1::GetSpecFilesResponse) -> String {
             plain(&file.from),
         ]
     };
-    let rows = got.files.iter().map(row).collect();
+    let rows = response.files.iter().map(row).collect();
     print::table(&["name", "bytes", "sha256", "source"], rows)
 }

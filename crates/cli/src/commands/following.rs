@@ -1,4 +1,4 @@
-//! What `--wait` waits for after a write that reaches all nodes at once.
+//! Implements `--wait` for writes that reach all nodes at once, without a rollout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,37 +17,37 @@ use crate::options::WriteArgs;
 use crate::print;
 use crate::progress::Progress;
 
-/// How long a check that does not answer may take beyond its interval, and the agents to report what it says.
+/// The time allowed, beyond the check interval, for a health check to time out and for the agents to report the result.
 const REPORTING: Duration = Duration::from_secs(2);
-/// How long servers are watched whose checks are not known here: those of a whole haproxy.cfg or a template. HAProxy's own
-/// defaults take six seconds.
+/// The time to watch servers whose health check settings are unknown, such as those in a complete haproxy.cfg or a
+/// template. HAProxy's defaults take six seconds to mark a server down.
 const UNKNOWN_CHECKS: Duration = Duration::from_secs(8);
 
-/// How long `--explain` waits for all nodes where `--wait` does not say it.
+/// The time that `--explain` waits for all nodes if `--wait` is not given.
 const EXPLAINED: Duration = Duration::from_secs(60);
 
-/// A write that is about to be made, and to be watched.
+/// Watches the effects of a write, relative to the fleet's state just before it.
 pub(crate) struct Following {
     limit: Duration,
-    /// The backends that had no server up before it.
+    /// The backends that were already down before the write.
     down_before: BTreeSet<String>,
-    /// The newest revision before the write. Empty if there was none.
+    /// The latest revision before the write, or empty if the fleet had no spec.
     pub(super) seen_revision: String,
 }
 
 impl Following {
-    /// Notes how the backends are, if the write is to be watched.
+    /// Records the state of the backends before a write. Returns `None` if `write` does not request a wait.
     pub(crate) async fn prepare(
         client: &mut Client,
         write: &WriteArgs,
     ) -> Result<Option<Self>, Failure> {
-        let Some(limit) = write.wait.or(write.explain.then_some(EXPLAINED)) else {
+        let Some(timeout) = write.wait.or(write.explain.then_some(EXPLAINED)) else {
             return Ok(None);
         };
         let request = client.request(v1::GetStatusRequest {});
         let status = answer(client.admin.get_status(request).await)?;
         Ok(Some(Self {
-            limit,
+            limit: timeout,
             down_before: down(&status)
                 .map(|problem| problem.subject.clone())
                 .collect(),
@@ -55,24 +55,24 @@ impl Following {
         }))
     }
 
-    /// Waits until every live node runs what was written, then for the health checks of the changed backends, and then for the traffic
-    /// analysis if `write` or the fleet acts on it.
+    /// Waits until every live node has applied the write, then for the health checks of the changed backends, and then
+    /// for the traffic analysis if `write` or the fleet acts on it.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
-        written: &v1::WriteSpecResponse,
+        response: &v1::WriteSpecResponse,
         write: &WriteArgs,
     ) -> Result<(), Failure> {
-        let info = written.revision.clone().unwrap_or_default();
+        let info = response.revision.clone().unwrap_or_default();
         let revision = info.revision.parse().map_err(anyhow::Error::from)?;
         let deadline = Instant::now() + self.limit;
         wait(client, revision, self.limit).await?;
-        if written.unchanged && !write.require_pass {
+        if response.unchanged && !write.require_pass {
             return Ok(());
         }
-        if !written.unchanged {
-            let touched = touched(client, &info).await?;
-            self.see(client, &touched, revision, deadline).await?;
+        if !response.unchanged {
+            let changes = touched(client, &info).await?;
+            self.see(client, &changes, revision, deadline).await?;
         }
         let analysis = match waves::wait_for_guard(client, &info, deadline).await? {
             Some(analysis) => analysis,
@@ -84,36 +84,37 @@ impl Following {
         verdict::report(&analysis, write)
     }
 
+    /// Watches the health checks, and fails if a backend that was up before the write goes down.
     async fn see(
         &self,
         client: &mut Client,
-        touched: &Touched,
+        changes: &Touched,
         revision: Revision,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let until = (Instant::now() + touched.watch).min(deadline);
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let watch_end = (Instant::now() + changes.watch).min(deadline);
+        let remaining = watch_end.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Ok(());
         }
-        let words = format!("watching the health checks for {} s", left.as_secs().max(1));
-        let progress = Progress::begin(words);
-        let request = client.request_within(v1::WatchStatusRequest {}, left + REPORTING);
-        let mut changes = answer(client.admin.watch_status(request).await)?;
-        let (mut until, mut lost) = (until, None);
-        while let Ok(Some(Ok(status))) = timeout_at(until, changes.next()).await {
-            let found = down(&status).find(|problem| {
-                let is_old = self.down_before.contains(&problem.subject);
-                !is_old && !touched.new.contains(&problem.subject)
+        let label = format!("watching the health checks for {} s", remaining.as_secs().max(1));
+        let progress = Progress::begin(label);
+        let request = client.request_within(v1::WatchStatusRequest {}, remaining + REPORTING);
+        let mut updates = answer(client.admin.watch_status(request).await)?;
+        let (mut watch_end, mut outage) = (watch_end, None);
+        while let Ok(Some(Ok(status))) = timeout_at(watch_end, updates.next()).await {
+            let new_outage = down(&status).find(|problem| {
+                let was_down = self.down_before.contains(&problem.subject);
+                !was_down && !changes.new.contains(&problem.subject)
             });
-            // The first load balancer that says so is seldom the only one.
-            if found.is_some() && lost.is_none() {
-                until = Instant::now() + REPORTING;
+            // Other load balancers usually report the same outage shortly after the first.
+            if new_outage.is_some() && outage.is_none() {
+                watch_end = Instant::now() + REPORTING;
             }
-            lost = found.cloned();
+            outage = new_outage.cloned();
         }
-        let Some(lost) = lost else {
-            if Instant::now() < until {
+        let Some(outage) = outage else {
+            if Instant::now() < watch_end {
                 let message = format!(
                     "{revision} is applied, but the connection to the agent closed while watching the health checks; see `hafleet status`"
                 );
@@ -125,24 +126,24 @@ impl Following {
         drop(progress);
         let message = format!(
             "{revision} is applied, but {}; the backend was up before the change\n{}",
-            lost.sentence, lost.cause
+            outage.sentence, outage.cause
         );
         Err(Failure::new(Exit::Failed, message))
     }
 }
 
-/// The backends of which no server takes requests, on all load balancers or on some.
+/// Returns the problems about backends that have no available server on some or all load balancers.
 fn down(status: &v1::FleetStatus) -> impl Iterator<Item = &v1::Problem> {
     let problems = status.problems.iter();
     problems.filter(|problem| problem.id.starts_with("backend-down"))
 }
 
-/// What a change of the spec does to its backends.
+/// The effect of a spec change on the backends.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Touched {
-    /// How long their checks take to take a server down.
+    /// The longest time that the health checks of a changed backend need to mark a server down.
     watch: Duration,
-    /// Those that were not there before: that they have no server up is no loss.
+    /// The added backends. They had no servers before, so being down is not a regression.
     new: BTreeSet<String>,
 }
 
@@ -152,11 +153,11 @@ async fn touched(client: &mut Client, info: &v1::RevisionInfo) -> Result<Touched
         "" => None,
         parent => text(client, parent).await.ok(),
     };
-    let read = |text: &str| spec::load(text).ok().map(|loaded| loaded.spec);
-    let after = read(&after);
-    Ok(match (after, before.as_deref().and_then(read)) {
+    let parse = |text: &str| spec::load(text).ok().map(|loaded| loaded.spec);
+    let after = parse(&after);
+    Ok(match (after, before.as_deref().and_then(parse)) {
         (Some(after), before) => difference(before.as_ref(), &after),
-        // The agents read it, and this command is of another version.
+        // The agents accepted the spec, so this CLI must be a different version.
         (None, _) => Touched {
             watch: UNKNOWN_CHECKS,
             ..Touched::default()
@@ -164,7 +165,7 @@ async fn touched(client: &mut Client, info: &v1::RevisionInfo) -> Result<Touched
     })
 }
 
-/// The text of `revision`, or of the newest.
+/// Fetches the spec text of `revision`, or of the latest revision if it is empty.
 pub(crate) async fn text(client: &mut Client, revision: &str) -> Result<String, Failure> {
     let request = client.request(v1::GetSpecRequest {
         revision: revision.to_owned(),
@@ -173,65 +174,64 @@ pub(crate) async fn text(client: &mut Client, revision: &str) -> Result<String, 
 }
 
 fn difference(before: Option<&Spec>, after: &Spec) -> Touched {
-    let whole = |spec: &Spec| {
+    let raw_config = |spec: &Spec| {
         let text = [&spec.haproxy_cfg, &spec.template, &spec.raw];
         text.map(Clone::clone)
     };
-    let is_whole = whole(after).iter().any(Option::is_some);
-    let is_other = before.is_none_or(|before| whole(before) != whole(after));
-    let mut touched = Touched::default();
-    if is_whole && is_other {
-        touched.watch = UNKNOWN_CHECKS;
+    let has_raw_config = raw_config(after).iter().any(Option::is_some);
+    let raw_config_changed = before.is_none_or(|before| raw_config(before) != raw_config(after));
+    let mut changes = Touched::default();
+    if has_raw_config && raw_config_changed {
+        changes.watch = UNKNOWN_CHECKS;
     }
     for backend in &after.backends {
         let old =
             before.and_then(|before| before.backends.iter().find(|old| old.name == backend.name));
         match old {
             None => {
-                touched.new.insert(backend.name.clone());
+                changes.new.insert(backend.name.clone());
             }
             Some(old) if reaches_others(old, backend) => {
-                touched.watch = touched.watch.max(time_to_fall(backend));
+                changes.watch = changes.watch.max(time_to_fall(backend));
             }
             Some(_) => {}
         }
     }
-    touched
+    changes
 }
 
-/// Whether `new` asks servers that `old` did not, or asks them otherwise.
+/// Returns whether the servers of a backend, or the way in which they are checked, have changed.
 fn reaches_others(old: &Backend, new: &Backend) -> bool {
     (&old.servers, &old.sources, &old.health_check, &old.mode)
         != (&new.servers, &new.sources, &new.health_check, &new.mode)
 }
 
 fn time_to_fall(backend: &Backend) -> Duration {
-    // That there is none at all is seen at once.
-    let empty = match backend.servers.is_empty() {
+    // A backend without servers is reported as down immediately.
+    let without_checks = match backend.servers.is_empty() {
         true => REPORTING,
         false => Duration::ZERO,
     };
     let check = backend.health_check.as_ref();
-    check.map_or(empty, |check| {
+    check.map_or(without_checks, |check| {
         check.interval.duration() * u32::from(check.fall) + REPORTING
     })
 }
 
-/// How the nodes stand to a revision.
+/// The live nodes, grouped by their progress in applying a revision.
 struct Tally {
     running: usize,
-    /// They have a configuration of their own.
+    /// The nodes that run a local configuration instead of the fleet's spec.
     apart: Vec<String>,
-    /// They try another spec.
     trying: Vec<String>,
     waiting: Vec<String>,
     refused: Vec<String>,
 }
 
 impl Tally {
-    /// Counts the live nodes of `status`. A node that runs a later revision has passed this one.
+    /// Classifies the live nodes in `status`. A node that runs a later revision counts as having applied `revision`.
     fn of(status: &v1::FleetStatus, revision: Revision) -> Self {
-        let mut tally = Self {
+        let mut nodes = Self {
             running: 0,
             apart: Vec::new(),
             trying: Vec::new(),
@@ -244,11 +244,11 @@ impl Tally {
             .filter(|node| node.liveness() == node_status::Liveness::Live && !node.witness)
         {
             if !node.tries.is_empty() {
-                tally.trying.push(node.id.clone());
+                nodes.trying.push(node.id.clone());
                 continue;
             }
             if node.own_configuration.is_some() {
-                tally.apart.push(node.id.clone());
+                nodes.apart.push(node.id.clone());
                 continue;
             }
             let apply = node.apply.clone().unwrap_or_default();
@@ -258,65 +258,65 @@ impl Tally {
             };
             let is_failed = apply.state() == apply_status::State::Failed;
             if has_reached(&apply.running_revision) {
-                tally.running += 1;
+                nodes.running += 1;
             } else if is_failed && has_reached(&apply.revision) {
-                tally.refused.push(format!("{}: {}", node.id, apply.error));
+                nodes.refused.push(format!("{}: {}", node.id, apply.error));
             } else {
-                tally.waiting.push(node.id.clone());
+                nodes.waiting.push(node.id.clone());
             }
         }
-        tally
+        nodes
     }
 }
 
-/// Waits until every live node runs the newest revision.
-pub(super) async fn everywhere(client: &mut Client, limit: Duration) -> Result<(), Failure> {
+/// Waits until every live node runs the latest revision.
+pub(super) async fn everywhere(client: &mut Client, timeout: Duration) -> Result<(), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
-    let newest = answer(client.admin.get_spec(request).await)?;
-    let revision = newest.revision.unwrap_or_default().revision;
+    let latest = answer(client.admin.get_spec(request).await)?;
+    let revision = latest.revision.unwrap_or_default().revision;
     let revision = revision.parse().map_err(anyhow::Error::from)?;
-    wait(client, revision, limit.max(REPORTING)).await
+    wait(client, revision, timeout.max(REPORTING)).await
 }
 
-async fn wait(client: &mut Client, revision: Revision, limit: Duration) -> Result<(), Failure> {
+async fn wait(client: &mut Client, revision: Revision, timeout: Duration) -> Result<(), Failure> {
     let mut progress = Progress::begin(format!("waiting for every live node to apply {revision}"));
-    let request = client.request_within(v1::WatchStatusRequest {}, limit);
-    let mut changes = answer(client.admin.watch_status(request).await)?;
-    let deadline = tokio::time::Instant::now() + limit;
+    let request = client.request_within(v1::WatchStatusRequest {}, timeout);
+    let mut updates = answer(client.admin.watch_status(request).await)?;
+    let deadline = tokio::time::Instant::now() + timeout;
     let mut last = None;
     loop {
-        match tokio::time::timeout_at(deadline, changes.next()).await {
+        match tokio::time::timeout_at(deadline, updates.next()).await {
             Ok(Some(Ok(status))) => {
-                let tally = Tally::of(&status, revision);
-                if tally.waiting.is_empty() {
-                    return verdict(progress, &tally, revision);
+                let nodes = Tally::of(&status, revision);
+                if nodes.waiting.is_empty() {
+                    return verdict(progress, &nodes, revision);
                 }
                 progress.update(format!(
                     "{revision}: applied on {} nodes, waiting for {}",
-                    tally.running,
-                    tally.waiting.join(", ")
+                    nodes.running,
+                    nodes.waiting.join(", ")
                 ));
-                last = Some(tally);
+                last = Some(nodes);
             }
             Ok(Some(Err(status))) if status.code() != tonic::Code::DeadlineExceeded => {
                 return Err(status.into());
             }
-            Ok(Some(Err(_)) | None) | Err(_) => return Err(too_late(last, revision, limit)),
+            Ok(Some(Err(_)) | None) | Err(_) => return Err(too_late(last, revision, timeout)),
         }
     }
 }
 
-fn verdict(progress: Progress, tally: &Tally, revision: Revision) -> Result<(), Failure> {
-    if tally.refused.is_empty() {
-        progress.end(&format!("{revision} is applied on {} nodes", tally.running));
-        if !tally.apart.is_empty() {
+fn verdict(progress: Progress, nodes: &Tally, revision: Revision) -> Result<(), Failure> {
+    if nodes.refused.is_empty() {
+        progress.end(&format!("{revision} is applied on {} nodes", nodes.running));
+        if !nodes.apart.is_empty() {
             print::note(&format!(
                 "{}: running a local configuration instead of the fleet's spec; see `hafleet node list`",
-                tally.apart.join(", ")
+                nodes.apart.join(", ")
             ));
         }
-        if !tally.trying.is_empty() {
-            let names = tally.trying.join(", ");
+        if !nodes.trying.is_empty() {
+            let names = nodes.trying.join(", ");
             print::note(&format!(
                 "{names}: running a canary spec; see `hafleet rollout`"
             ));
@@ -324,17 +324,17 @@ fn verdict(progress: Progress, tally: &Tally, revision: Revision) -> Result<(), 
         return Ok(());
     }
     drop(progress);
-    let refused = tally.refused.join("\n");
+    let rejections = nodes.refused.join("\n");
     Err(Failure::new(
         Exit::Failed,
-        format!("{revision} was stored, but rejected by\n{refused}"),
+        format!("{revision} was stored, but rejected by\n{rejections}"),
     ))
 }
 
-fn too_late(last: Option<Tally>, revision: Revision, limit: Duration) -> Failure {
-    let waiting = last.map_or_else(|| "every node".to_owned(), |tally| tally.waiting.join(", "));
+fn too_late(last: Option<Tally>, revision: Revision, timeout: Duration) -> Failure {
+    let pending = last.map_or_else(|| "every node".to_owned(), |nodes| nodes.waiting.join(", "));
     let message =
-        format!("{revision} is stored, but after {limit:?} it is still unconfirmed on {waiting}");
+        format!("{revision} is stored, but after {timeout:?} it is still unconfirmed on {pending}");
     Failure::new(Exit::Unreachable, message)
 }
 
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn only_backends_whose_servers_or_checks_change_are_watched() {
+    fn only_changed_backends_are_watched() {
         let backend = |port: u16, path: &str| {
             format!(
                 "{{name: a, health_check: {{type: http, path: {path}, interval: 1s}}, servers: [{{name: s, address: 10.0.0.1, port: {port}}}]}}"
@@ -357,16 +357,16 @@ mod tests {
         };
         let before = read(&format!("[{}]", backend(80, "/")));
         assert_eq!(difference(Some(&before), &before), Touched::default());
-        let watched = |after: &str| difference(Some(&before), &read(after));
-        let moved = watched(&format!("[{}]", backend(81, "/")));
+        let changes_to = |after: &str| difference(Some(&before), &read(after));
+        let moved = changes_to(&format!("[{}]", backend(81, "/")));
         assert_eq!((moved.watch.as_secs(), moved.new.len()), (5, 0));
         assert_eq!(
-            watched(&format!("[{}]", backend(80, "/up")))
+            changes_to(&format!("[{}]", backend(80, "/up")))
                 .watch
                 .as_secs(),
             5
         );
-        let new = watched(&format!("[{}, {{name: b}}]", backend(80, "/")));
-        assert_eq!((new.watch, new.new.len()), (Duration::ZERO, 1));
+        let added = changes_to(&format!("[{}, {{name: b}}]", backend(80, "/")));
+        assert_eq!((added.watch, added.new.len()), (Duration::ZERO, 1));
     }
 }

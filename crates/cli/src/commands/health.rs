@@ -1,4 +1,4 @@
-//! What is wrong with the fleet, at the top of `hafleet status`.
+//! Formats the health summary and the problems at the top of `hafleet status`.
 
 use hafleet_api::v1::{self, problem::Level};
 use hafleet_kit::words;
@@ -6,25 +6,24 @@ use hafleet_kit::words;
 use crate::layout::wrapped;
 use crate::print::within_line;
 
-/// The most problems that are told in full.
+/// The maximum number of problems shown in detail.
 const IN_FULL: usize = 5;
-/// Where the time stands, in columns, if there is room for it.
+/// The column at which a problem's age is aligned, if the terminal is wide enough.
 const WIDTH: usize = 88;
-/// The most that it takes.
 const TIME: usize = 12;
-/// Where the words of a problem begin.
+/// The column at which a problem's description starts.
 const INDENT: usize = 10;
 
-/// The verdict, and the problems with what to do about each, in at most `width` columns if that is given.
+/// Formats the summary line and each problem with its next step, wrapped to `width` columns if given.
 pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
-    let of = |level: Level| {
+    let with_level = |level: Level| {
         status
             .problems
             .iter()
             .filter(move |problem| problem.level() == level)
     };
-    let (critical, warnings) = (of(Level::Critical).count(), of(Level::Warning).count());
-    let words = match (status.judged, critical, warnings) {
+    let (critical, warnings) = (with_level(Level::Critical).count(), with_level(Level::Warning).count());
+    let summary = match (status.judged, critical, warnings) {
         (false, ..) => "health unknown; upgrade this agent".to_owned(),
         (true, 0, 0) => "healthy".to_owned(),
         (true, 0, 1) => "1 warning, no client impact".to_owned(),
@@ -33,22 +32,22 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
         (true, critical, _) => format!("{critical} critical problems affect clients"),
     };
     let mut lines = vec![format!(
-        "{}: {words} (as seen by {})",
+        "{}: {summary} (as seen by {})",
         status.fleet, status.node_id
     )];
-    let serious: Vec<_> = of(Level::Critical).chain(of(Level::Warning)).collect();
+    let serious: Vec<_> = with_level(Level::Critical).chain(with_level(Level::Warning)).collect();
     let now = status.at.as_ref().map_or(0, |at| at.seconds);
     for problem in serious.iter().take(IN_FULL) {
         lines.extend(told(problem, now, width));
     }
-    if let Some(more) = serious.get(IN_FULL..).filter(|more| !more.is_empty()) {
-        let ids: Vec<_> = more.iter().map(|problem| problem.id.as_str()).collect();
-        let more = format!(
+    if let Some(remaining) = serious.get(IN_FULL..).filter(|remaining| !remaining.is_empty()) {
+        let ids: Vec<_> = remaining.iter().map(|problem| problem.id.as_str()).collect();
+        let remaining = format!(
             "and {} more ({}); run `hafleet check health` for the full list",
-            more.len(),
+            remaining.len(),
             ids.join(", ")
         );
-        lines.push(wrapped(&more, INDENT, width));
+        lines.push(wrapped(&remaining, INDENT, width));
     }
     let mut ids: Vec<&str> = Vec::new();
     for problem in serious.iter().take(IN_FULL) {
@@ -57,16 +56,16 @@ pub(crate) fn verdict(status: &v1::FleetStatus, width: Option<u16>) -> String {
         }
     }
     if !ids.is_empty() {
-        // In one line, to be copied.
+        // Commands are not wrapped, so that they can be copied.
         let ids = within_line(&ids.join(" "));
         lines.push(format!("details   $ hafleet explain {ids}"));
     }
-    let also: Vec<_> = of(Level::Information)
+    let notices: Vec<_> = with_level(Level::Information)
         .map(|problem| problem.sentence.as_str())
         .collect();
-    if !also.is_empty() {
-        let also = format!("info      {}", also.join("; "));
-        lines.push(wrapped(&also, INDENT, width));
+    if !notices.is_empty() {
+        let notices = format!("info      {}", notices.join("; "));
+        lines.push(wrapped(&notices, INDENT, width));
     }
     lines.join("\n")
 }
@@ -76,25 +75,25 @@ fn told(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<String> {
         Level::Critical => "CRITICAL",
         _ => "WARNING",
     };
-    let since = problem.since.as_ref().map(|since| {
-        let seconds = now.saturating_sub(since.seconds).max(0);
+    let age = problem.since.as_ref().map(|age| {
+        let seconds = now.saturating_sub(age.seconds).max(0);
         format!("for {}", words::span(seconds.unsigned_abs()))
     });
-    let first = within_line(&format!("{level:<8}  {}", problem.sentence));
-    let room = width.map_or(WIDTH, |width| usize::from(width).saturating_sub(TIME));
-    let room = room.min(WIDTH);
-    let first = match since {
-        Some(since) => format!("{first:<room$}  {since}"),
-        None => first,
+    let headline = within_line(&format!("{level:<8}  {}", problem.sentence));
+    let age_column = width.map_or(WIDTH, |width| usize::from(width).saturating_sub(TIME));
+    let age_column = age_column.min(WIDTH);
+    let headline = match age {
+        Some(age) => format!("{headline:<age_column$}  {age}"),
+        None => headline,
     };
-    let mut lines = vec![wrapped(&first, INDENT, width)];
+    let mut lines = vec![wrapped(&headline, INDENT, width)];
     if !problem.cause.is_empty() {
         let cause = within_line(&format!("          {}", problem.cause));
         lines.push(wrapped(&cause, INDENT, width));
     }
     let next_step = within_line(&problem.next_step);
     if next_step.starts_with("hafleet ") {
-        // In one line, to be copied.
+        // Commands are not wrapped, so that they can be copied.
         lines.push(format!("          $ {next_step}"));
     } else if !next_step.is_empty() {
         lines.push(wrapped(&format!("          {next_step}"), INDENT, width));
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_is_the_verdict() {
+    fn first_line_summarises_health() {
         assert_eq!(
             verdict(&status(Vec::new()), None),
             "shop: healthy (as seen by lb1)"
@@ -145,18 +144,18 @@ mod tests {
             judged: false,
             ..status(Vec::new())
         };
-        let told = verdict(&old, None);
-        assert!(told.contains("health unknown"), "{told}");
+        let output = verdict(&old, None);
+        assert!(output.contains("health unknown"), "{output}");
         let problems = vec![
             problem("a", Level::Critical),
             problem("b", Level::Information),
         ];
-        let told = verdict(&status(problems), None);
-        let lines: Vec<_> = told.lines().collect();
+        let output = verdict(&status(problems), None);
+        let lines: Vec<_> = output.lines().collect();
         assert_eq!(lines[0], "shop: 1 critical problem affects clients (as seen by lb1)");
         assert!(
             lines[1].starts_with("CRITICAL  a happens") && lines[1].ends_with("for 60 s"),
-            "{told}"
+            "{output}"
         );
         assert_eq!(lines[3], "          $ hafleet nodes");
         assert_eq!(lines[4], "details   $ hafleet explain a");
@@ -164,28 +163,28 @@ mod tests {
     }
 
     #[test]
-    fn many_problems_do_not_fill_the_screen() {
-        let told = verdict(&status(vec![problem("a", Level::Warning); 9]), None);
-        assert_eq!(told.lines().count(), 1 + 5 * 3 + 2);
-        assert!(told.contains("and 4 more"), "{told}");
+    fn long_problem_list_is_truncated() {
+        let output = verdict(&status(vec![problem("a", Level::Warning); 9]), None);
+        assert_eq!(output.lines().count(), 1 + 5 * 3 + 2);
+        assert!(output.contains("and 4 more"), "{output}");
     }
     #[test]
-    fn a_narrow_terminal_has_lines_of_its_own_width_but_for_commands() {
+    fn lines_wrap_to_terminal_width_except_commands() {
         let long = v1::Problem {
             sentence: "clients of site get errors: 31 of 100 requests since 1.7 runs on all nodes".into(),
             cause: "revision 1.7 by ada took away the route for www.example.com, and no other one fits".into(),
             next_step: "hafleet rollback 1.6 --expect 1.7 --wait 30s -m 'clients of site got errors since 1.7'".into(),
             ..problem("errors", Level::Critical)
         };
-        let told = verdict(&status(vec![long.clone()]), Some(80));
+        let output = verdict(&status(vec![long.clone()]), Some(80));
         let (commands, others): (Vec<_>, Vec<_>) =
-            told.lines().partition(|line| line.contains("$ hafleet"));
+            output.lines().partition(|line| line.contains("$ hafleet"));
         assert!(
             others.iter().all(|line| line.chars().count() <= 80),
-            "{told}"
+            "{output}"
         );
-        assert!(commands[0].ends_with(&long.next_step), "{told}");
-        assert!(commands[1].ends_with("hafleet explain errors"), "{told}");
-        assert!(told.contains("for 60 s"), "{told}");
+        assert!(commands[0].ends_with(&long.next_step), "{output}");
+        assert!(commands[1].ends_with("hafleet explain errors"), "{output}");
+        assert!(output.contains("for 60 s"), "{output}");
     }
 }

@@ -1,4 +1,4 @@
-//! `hafleet spec import`: a spec out of a haproxy.cfg, with the files that it names.
+//! `hafleet spec import`: converts a haproxy.cfg and the files that it references into a spec.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ use crate::failure::Failure;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
-/// The longest file that stands in the spec itself, in bytes and lines.
+/// The maximum size of a file that is inlined in the spec, in bytes and lines.
 const SHORT: (usize, usize) = (4096, 100);
 
-/// Prints the spec that means the same as a haproxy.cfg. What stays text is told on standard error.
+/// Prints the spec that is equivalent to a haproxy.cfg. Parts that remain raw text are reported on standard error.
 pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     let file = SpecFile::read(&args.files)?;
     let Some(text) = file.load()?.spec.haproxy_cfg else {
@@ -29,21 +29,21 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
             file.name
         )));
     };
-    let named = match args.leave_files {
+    let referenced = match args.leave_files {
         true => Named::default(),
         false => Named::of(&text, args)?,
     };
     let node = context(None, &args.certificate_dir, [127, 0, 0, 1].into())?;
-    let text = renamed(&text, &named.names);
+    let text = renamed(&text, &referenced.names);
     let Import { mut spec, mut kept } = import(&text, &node, &Sandbox::of_this_program());
-    if let (Value::Object(spec), false) = (&mut spec, named.files.is_empty()) {
-        spec.insert("files".to_owned(), json!(named.files));
+    if let (Value::Object(spec), false) = (&mut spec, referenced.files.is_empty()) {
+        spec.insert("files".to_owned(), json!(referenced.files));
     }
-    // What is said of a bind's certificate is not said again.
-    let mut more = named.kept;
-    let names = |kept: &Kept, file: &str| kept.message.split(' ').any(|word| word == file);
-    more.retain(|(file, _)| !kept.iter().any(|kept| names(kept, file)));
-    kept.extend(more.into_iter().map(|(_, kept)| kept));
+    // Do not report a file twice. The importer already reports the certificates of binds.
+    let mut skipped = referenced.kept;
+    let mentions = |kept: &Kept, file: &str| kept.message.split(' ').any(|word| word == file);
+    skipped.retain(|(file, _)| !kept.iter().any(|kept| mentions(kept, file)));
+    kept.extend(skipped.into_iter().map(|(_, kept)| kept));
     kept.sort_by_key(|kept| kept.line);
     for part in kept {
         let message = format!("line {}: {}", part.line, part.message);
@@ -53,80 +53,80 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     printer.answer_file(&spec, &yaml)
 }
 
-/// The files that a configuration names.
+/// The files that a haproxy.cfg references.
 #[derive(Default)]
 struct Named {
-    /// Those of the spec.
+    /// The entries for the spec's `files`.
     files: BTreeMap<String, Value>,
-    /// What they are called there, by what they were called before.
+    /// The name of each imported file in the spec, keyed by its name in the configuration.
     names: BTreeMap<String, String>,
-    /// Those that stay on the nodes, and why.
+    /// The files that are not imported and must exist on each node, with the reason.
     kept: Vec<(String, Kept)>,
 }
 
 impl Named {
-    /// Those that `text` names, which stands in the files of `args`.
+    /// Reads the files that `text` references. `args.files` are the paths from which `text` was read.
     fn of(text: &str, args: &ImportArgs) -> Result<Self, Failure> {
-        let start = std::env::current_dir().map_err(anyhow::Error::from)?;
+        let working_dir = std::env::current_dir().map_err(anyhow::Error::from)?;
         let first = args.files.first().map_or(Path::new("-"), PathBuf::as_path);
-        let config = match first.is_dir() {
+        let config_dir = match first.is_dir() {
             true => first,
             false => first.parent().unwrap_or(first),
         };
         let bases = Bases {
-            config: start.join(config),
-            start: start.clone(),
+            config: working_dir.join(config_dir),
+            start: working_dir.clone(),
         };
-        let (mut named, mut taken) = (Self::default(), TakenIn::default());
+        let (mut referenced, mut imported) = (Self::default(), TakenIn::default());
         for file in found_files(text, &bases) {
-            // Nodes have these already.
+            // Nodes already have the files in the certificate directory.
             if Path::new(&file.name).starts_with(&args.certificate_dir) {
                 continue;
             }
             match content(&file) {
                 Ok(content) => {
-                    let above = file.path.parent().and_then(Path::file_name);
-                    let mark = above.unwrap_or_default().to_string_lossy();
-                    let name = taken.add(&file.path, file.kind, &content, &mark);
-                    let entry = entry(&content, &file.path, &start);
-                    named.files.insert(name.clone(), entry);
-                    named.names.insert(file.name, name);
+                    let parent_name = file.path.parent().and_then(Path::file_name);
+                    let qualifier = parent_name.unwrap_or_default().to_string_lossy();
+                    let name = imported.add(&file.path, file.kind, &content, &qualifier);
+                    let entry = entry(&content, &file.path, &working_dir);
+                    referenced.files.insert(name.clone(), entry);
+                    referenced.names.insert(file.name, name);
                 }
-                Err(why) => {
-                    let message = format!("{} was not imported and must exist on each node: {why}", file.name);
+                Err(reason) => {
+                    let message = format!("{} was not imported and must exist on each node: {reason}", file.name);
                     let line = file.line;
-                    named.kept.push((file.name, Kept { line, message }));
+                    referenced.kept.push((file.name, Kept { line, message }));
                 }
             }
         }
-        Ok(named)
+        Ok(referenced)
     }
 }
 
-/// What the spec gets of `file`.
+/// Reads `file` for inclusion in the spec.
 ///
 /// # Errors
-/// Why it does not.
+/// Returns the reason if the file cannot be imported.
 fn content(file: &FoundFile) -> Result<String, String> {
-    let certificates = "use `hafleet certificate put` to distribute certificates and keys to all nodes";
+    let certificate_hint = "use `hafleet certificate put` to distribute certificates and keys to all nodes";
     match file.kind {
-        FileKind::Certificate | FileKind::CertificateList => Err(certificates.to_owned()),
+        FileKind::Certificate | FileKind::CertificateList => Err(certificate_hint.to_owned()),
         kind if kind.is_for_spec() => file.read(Readers::Same),
         _ => Err("a spec can contain only maps, lists, Lua scripts, error pages and CA certificates".to_owned()),
     }
 }
 
-/// Whether `content` stands in the spec itself.
+/// Returns whether `content` is small enough to be inlined in the spec.
 pub(crate) fn is_short(content: &str) -> bool {
     let (bytes, lines) = SHORT;
     content.len() <= bytes && content.lines().count() <= lines
 }
 
-/// A file of the spec: a short one itself, and of others where they are, from the directory `here`, where the spec will be.
-fn entry(content: &str, path: &Path, here: &Path) -> Value {
+/// Builds an entry of the spec's `files`: the content of a small file, or otherwise its path relative to `spec_dir`.
+fn entry(content: &str, path: &Path, spec_dir: &Path) -> Value {
     if is_short(content) {
         return json!(content);
     }
-    let from = path.strip_prefix(here).unwrap_or(path);
+    let from = path.strip_prefix(spec_dir).unwrap_or(path);
     json!({"from": from.to_string_lossy()})
 }

@@ -1,4 +1,4 @@
-//! `hafleet init`: makes this machine a node, the first of a new fleet or one more of a fleet that there is.
+//! `hafleet init`: sets up this machine as the first node of a new fleet, or joins it to an existing fleet.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -25,14 +25,14 @@ use crate::options::{AGENT_FILE, Target};
 use crate::print::Printer;
 use crate::{identity, question, systemd};
 
-/// Where the agent renews its certificate by itself.
+/// The directory of the node's identity, in which the agent renews its certificate.
 const IDENTITY: &str = "/var/lib/hafleet/identity";
-/// The port of issuers.
+/// The default port of the join listener.
 const ISSUER_PORT: u16 = 7441;
 const DAY: u64 = 86_400;
-/// How long certificates are valid that the authority gives.
+/// The lifetime of certificates that the root CA issues.
 pub(crate) const A_YEAR: Duration = Duration::from_secs(365 * DAY);
-/// Nobody is at this address (RFC 5737). It is asked for the way there, and nothing is sent.
+/// A documentation address (RFC 5737), used only for a route lookup. No packet is sent to it.
 const ELSEWHERE: &str = "192.0.2.1:9";
 
 /// Options of `init`.
@@ -66,24 +66,24 @@ pub(crate) struct InitArgs {
     pub no_start: bool,
 }
 
-/// The node that this machine is now.
+/// The output of `init`.
 #[derive(Serialize)]
 struct Made {
     node: String,
     fleet: String,
     address: IpAddr,
-    /// Whether its agent was started.
+    /// Whether the agent was started.
     started: bool,
-    /// The HAProxy that serves here already, if one does.
+    /// The unit or process of an HAProxy that is already running on this machine.
     serves_already: Option<String>,
-    /// Whether it only counts for majorities.
+    /// Whether the node only counts toward the quorum and runs no HAProxy.
     witness: bool,
-    /// What is to be done next, for people.
+    /// The next steps, shown only in text output.
     #[serde(skip)]
     next: Vec<String>,
 }
 
-/// Makes this machine a node.
+/// Runs `init`.
 pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::invalid(
@@ -94,10 +94,10 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         return return_to_fleet(args, target, printer).await;
     }
     if !args.no_start {
-        // Before anything is written.
+        // Fail before anything is written if the binary cannot be used in a unit.
         systemd::program_for_unit()?;
     }
-    let (credentials, file, mut next) = match &args.join {
+    let (credentials, agent_config, mut next_steps) = match &args.join {
         Some(_) => join_fleet(args, target).await?,
         None => begin(&args.fleet, args)?,
     };
@@ -107,56 +107,56 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
             "{IDENTITY} is the identity of {identity}, which is not a node"
         )));
     };
-    write(Path::new(AGENT_FILE), &file)?;
+    write(Path::new(AGENT_FILE), &agent_config)?;
     let serving = match args.witness {
-        // Whatever serves here is none of its business.
+        // A witness does not manage HAProxy, so it ignores running processes.
         true => Vec::new(),
         false => Serving::find(),
     };
-    let serves_already = serving.into_iter().find(|one| {
-        let is_others = one.starter != Starter::Agent;
-        is_others && !one.ports().is_empty()
+    let existing = serving.into_iter().find(|haproxy| {
+        let is_unmanaged = haproxy.starter != Starter::Agent;
+        is_unmanaged && !haproxy.ports().is_empty()
     });
-    let name = serves_already.map(|one| match one.starter {
+    let existing_name = existing.map(|haproxy| match haproxy.starter {
         Starter::Unit(unit) => unit,
-        _ => format!("HAProxy (process {})", one.process.pid),
+        _ => format!("HAProxy (process {})", haproxy.process.pid),
     });
-    let started = name.is_none() && !args.no_start && systemd::is_there();
+    let started = existing_name.is_none() && !args.no_start && systemd::is_there();
     if started {
         systemd::install_agent()?;
         systemd::give_to_agent(Path::new(IDENTITY))?;
         systemd::start_agent().await?;
     }
-    if let Some(name) = &name {
-        next.insert(
+    if let Some(existing_name) = &existing_name {
+        next_steps.insert(
             0,
-            format!("{name} is already running here. To take it over without downtime: hafleet adopt"),
+            format!("{existing_name} is already running here. To take it over without downtime: hafleet adopt"),
         );
     } else if !started {
-        next.insert(0, "To start the agent: hafleet agent".to_owned());
+        next_steps.insert(0, "To start the agent: hafleet agent".to_owned());
     }
     let address = Config::load(Path::new(AGENT_FILE));
-    let made = Made {
+    let output = Made {
         node: node.to_string(),
         fleet: identity.fleet.to_string(),
         address: address.map_err(Failure::invalid)?.address().ip(),
         started,
-        serves_already: name,
+        serves_already: existing_name,
         witness: args.witness,
-        next,
+        next: next_steps,
     };
-    printer.answer(&made, |made| {
-        let what = if made.witness { " (witness)" } else { "" };
+    printer.answer(&output, |output| {
+        let role = if output.witness { " (witness)" } else { "" };
         let mut lines = vec![format!(
-            "This machine is node {}{what} in fleet {}, at {}.",
-            made.node, made.fleet, made.address
+            "This machine is node {}{role} in fleet {}, at {}.",
+            output.node, output.fleet, output.address
         )];
-        lines.extend(made.next.iter().cloned());
+        lines.extend(output.next.iter().cloned());
         lines.join("\n")
     })
 }
 
-/// Gives this machine's node another identity, if the fleet does not take it by the one that it has.
+/// Obtains a new identity for an existing node, if the fleet no longer accepts its current identity.
 async fn return_to_fleet(
     args: &InitArgs,
     target: &Target,
@@ -164,17 +164,17 @@ async fn return_to_fleet(
 ) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_FILE)).map_err(Failure::invalid)?;
     let node = &config.node_id;
-    let refused = |why: &str| {
-        let words = format!("{AGENT_FILE} exists: this machine is already node {node}{why}");
-        Err(Failure::new(Exit::Refused, words))
+    let already_initialised = |detail: &str| {
+        let message = format!("{AGENT_FILE} exists: this machine is already node {node}{detail}");
+        Err(Failure::new(Exit::Refused, message))
     };
     let Some(host) = &args.join else {
-        return refused("");
+        return already_initialised("");
     };
-    let (name, issuer) = parted(host);
-    if let Ok(own) = hafleet_agent::own_credentials(&config) {
-        match hafleet_identity::connect(&own, &with_port(&name), Expected::AnyNode).await {
-            Ok(_) => return refused(&format!(", and {name} accepts its certificate")),
+    let (name, join_address) = parted(host);
+    if let Ok(current) = hafleet_agent::own_credentials(&config) {
+        match hafleet_identity::connect(&current, &with_port(&name), Expected::AnyNode).await {
+            Ok(_) => return already_initialised(&format!(", and {name} accepts its certificate")),
             Err(ConnectError::RefusedByUs { .. } | ConnectError::RefusedByThem { .. }) => {}
             Err(error) => return Err(no_endpoint(&[error])),
         }
@@ -191,7 +191,7 @@ async fn return_to_fleet(
         token_file: None,
         node: None,
         address: args.address.into_iter().collect(),
-        issuer: Some(issuer),
+        issuer: Some(join_address),
         out: directory.clone(),
     };
     let files = IdentityFiles {
@@ -201,7 +201,7 @@ async fn return_to_fleet(
     private_directory(&directory)?;
     let credentials = join::obtain(&token, &join, &files, target.call_timeout()).await?;
     systemd::give_to_agent(&directory)?;
-    let made = Made {
+    let output = Made {
         node: node.to_string(),
         fleet: config.fleet.to_string(),
         address: config.address().ip(),
@@ -210,17 +210,19 @@ async fn return_to_fleet(
         witness: config.witness,
         next: Vec::new(),
     };
-    let until = credentials.facts().not_after;
-    printer.answer(&made, |made| {
+    let expiry = credentials.facts().not_after;
+    printer.answer(&output, |output| {
         format!(
-            "{} has a new certificate, valid until {until}. A running agent uses it immediately and \
+            "{} has a new certificate, valid until {expiry}. A running agent uses it immediately and \
              renews it automatically.",
-            made.node
+            output.node
         )
     })
 }
 
-/// Begins a fleet: its authority and issuer, its first node, and an administrator.
+/// Creates a fleet's root CA and intermediate CA, and the identities of its first node and admin.
+///
+/// Returns the node's credentials, the agent configuration and the next steps for the user.
 fn begin(
     fleet: &FleetName,
     args: &InitArgs,
@@ -239,19 +241,19 @@ fn begin(
             format!("{AUTHORITY} already contains the root CA of a fleet; move it away first"),
         ));
     }
-    let authority = Authority::create(fleet.clone()).map_err(anyhow::Error::from)?;
+    let root_ca = Authority::create(fleet.clone()).map_err(anyhow::Error::from)?;
     private_directory(directory)?;
-    authority.save(directory).map_err(Failure::invalid)?;
+    root_ca.save(directory).map_err(Failure::invalid)?;
     let issue = |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
         let request = IssueRequest {
             addresses,
             valid_for: A_YEAR,
             ..IssueRequest::new(principal)
         };
-        let (revocations, issued) = certified(&authority, directory, request)?;
+        let (revocations, issued) = certified(&root_ca, directory, request)?;
         private_directory(out)?;
         let files = issued
-            .save(authority.certificate_pem(), out)
+            .save(root_ca.certificate_pem(), out)
             .map_err(Failure::invalid)?;
         lists::put(&revocations, &files)
     };
@@ -260,32 +262,33 @@ fn begin(
         vec![address],
         Path::new(IDENTITY),
     )?;
-    issuer::lay(&issuer::make(&authority, directory)?, Path::new(IDENTITY))?;
-    let mut next = Vec::new();
-    if let Some(own) = usual_identity().filter(|own| !own.exists()) {
+    issuer::lay(&issuer::make(&root_ca, directory)?, Path::new(IDENTITY))?;
+    let mut next_steps = Vec::new();
+    if let Some(admin_dir) = usual_identity().filter(|admin_dir| !admin_dir.exists()) {
         let name = PersonName::new(identity::own_name()).map_err(Failure::invalid)?;
-        next.push(format!(
+        next_steps.push(format!(
             "You are the admin {name}. Your identity is in {}.",
-            own.display()
+            admin_dir.display()
         ));
         let role = Role::Admin;
-        issue(Principal::Person { name, role }, Vec::new(), &own)?;
+        issue(Principal::Person { name, role }, Vec::new(), &admin_dir)?;
     }
-    next.push(format!(
+    next_steps.push(format!(
         "Move {AUTHORITY} to a secure machine that is not a load balancer: its key can impersonate any node or user."
     ));
-    next.push("To add a node: hafleet node token".to_owned());
-    let file = agent_file(&node, fleet, address, &address.to_string());
-    Ok((own_credentials()?, file, next))
+    next_steps.push("To add a node: hafleet node token".to_owned());
+    let agent_config = agent_file(&node, fleet, address, &address.to_string());
+    Ok((own_credentials()?, agent_config, next_steps))
 }
 
-/// Joins a fleet by a token. An identity that is there already is of an attempt that did not come to its end.
+/// Joins a fleet with a token, or reuses the identity that an interrupted attempt left behind. Returns the same as
+/// [`create_fleet`].
 async fn join_fleet(
     args: &InitArgs,
     target: &Target,
 ) -> Result<(Credentials, String, Vec<String>), Failure> {
     let host = args.join.clone().unwrap_or_default();
-    let (name, issuer) = parted(&host);
+    let (name, join_address) = parted(&host);
     let credentials = if Path::new(IDENTITY).join("cert.pem").exists() {
         own_credentials()?
     } else {
@@ -300,7 +303,7 @@ async fn join_fleet(
             token_file: None,
             node,
             address: args.address.into_iter().collect(),
-            issuer: Some(issuer),
+            issuer: Some(join_address),
             out: IDENTITY.into(),
         };
         let files = IdentityFiles::from_directory(Path::new(IDENTITY));
@@ -311,22 +314,22 @@ async fn join_fleet(
             "{IDENTITY} is not a node identity"
         )));
     };
-    let granted = credentials.facts().addresses;
-    let address = args.address.or(granted.first().copied());
+    let certified_addresses = credentials.facts().addresses;
+    let address = args.address.or(certified_addresses.first().copied());
     let address = address.ok_or_else(|| {
         Failure::invalid("the certificate contains no address; specify this machine's address with --address IP")
     })?;
-    let mut file = agent_file(&node, &credentials.identity().fleet, address, &name);
-    let mut next = Vec::new();
+    let mut agent_config = agent_file(&node, &credentials.identity().fleet, address, &name);
+    let mut next_steps = Vec::new();
     if args.witness {
-        file.insert_str(0, "witness = true\n");
-        next.push("A witness counts toward the quorum and runs no HAProxy. To verify, run on any load \
+        agent_config.insert_str(0, "witness = true\n");
+        next_steps.push("A witness counts toward the quorum and runs no HAProxy. To verify, run on any load \
              balancer: hafleet node list".to_owned());
     }
-    Ok((credentials, file, next))
+    Ok((credentials, agent_config, next_steps))
 }
 
-/// The token, from wherever it is.
+/// Reads the join token from `--token-file` or the environment, or prompts for it.
 fn token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {
     let is_given = args.token_file.is_some() || std::env::var_os(join::VARIABLE).is_some();
     if is_given || !question::can_ask() {
@@ -338,7 +341,7 @@ fn token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {
     line.unwrap_or_default().parse().map_err(Failure::invalid)
 }
 
-/// The host that `text` names, as a seed, and where its issuer listens.
+/// Parses `HOST[:PORT]` into a seed and the address of its join listener.
 fn parted(text: &str) -> (String, String) {
     let is_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
     match text.rsplit_once(':') {
@@ -365,35 +368,35 @@ fn own_credentials() -> Result<Credentials, Failure> {
 }
 
 fn own_name() -> Result<NodeId, Failure> {
-    let machine = rustix::system::uname();
-    let name = machine.nodename().to_string_lossy().into_owned();
-    NodeId::new(name).map_err(|error| {
+    let uname = rustix::system::uname();
+    let hostname = uname.nodename().to_string_lossy().into_owned();
+    NodeId::new(hostname).map_err(|error| {
         Failure::invalid(format_args!(
             "the hostname is not a valid node name ({error}); specify one with --node ID"
         ))
     })
 }
 
-/// The address from which this machine would call `whom`.
-fn outward(whom: &str) -> Option<IpAddr> {
+/// Returns the source address that this machine would use to reach `destination`.
+fn outward(destination: &str) -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect(whom).ok()?;
-    let own = socket.local_addr().ok()?.ip();
-    (!own.is_unspecified()).then_some(own)
+    socket.connect(destination).ok()?;
+    let source = socket.local_addr().ok()?.ip();
+    (!source.is_unspecified()).then_some(source)
 }
 
 fn private_directory(path: &Path) -> Result<(), Failure> {
-    let made = file::make_directory(file::directory_of(path));
-    let made = made.and_then(|()| file::make_private_directory(path));
-    Ok(made.with_context(|| path.display().to_string())?)
+    let result = file::make_directory(file::directory_of(path));
+    let result = result.and_then(|()| file::make_private_directory(path));
+    Ok(result.with_context(|| path.display().to_string())?)
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     if let Some(directory) = path.parent() {
         file::make_directory(directory).with_context(|| directory.display().to_string())?;
     }
-    let written = file::write(path, text.as_bytes(), file::PUBLIC);
-    Ok(written.with_context(|| path.display().to_string())?)
+    let result = file::write(path, text.as_bytes(), file::PUBLIC);
+    Ok(result.with_context(|| path.display().to_string())?)
 }
 
 #[cfg(test)]
@@ -401,14 +404,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_a_seed_and_has_an_issuer() {
-        let of = |text: &str| {
-            let (seed, issuer) = parted(text);
-            format!("{seed} {issuer}")
+    fn join_host_yields_seed_and_join_address() {
+        let parse = |text: &str| {
+            let (seed, join_address) = parted(text);
+            format!("{seed} {join_address}")
         };
-        assert_eq!(of("lb1"), "lb1 lb1:7441");
-        assert_eq!(of("lb1:99"), "lb1 lb1:99");
-        assert_eq!(of("2001:db8::1"), "2001:db8::1 [2001:db8::1]:7441");
-        assert_eq!(of("[2001:db8::1]:99"), "2001:db8::1 [2001:db8::1]:99");
+        assert_eq!(parse("lb1"), "lb1 lb1:7441");
+        assert_eq!(parse("lb1:99"), "lb1 lb1:99");
+        assert_eq!(parse("2001:db8::1"), "2001:db8::1 [2001:db8::1]:7441");
+        assert_eq!(parse("[2001:db8::1]:99"), "2001:db8::1 [2001:db8::1]:99");
     }
 }

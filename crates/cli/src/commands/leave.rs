@@ -1,4 +1,4 @@
-//! `hafleet node leave` and `hafleet node remove`: a node that goes, and one that will not return.
+//! `hafleet node leave` and `hafleet node remove`: decommissions a live node, or removes a dead node from the fleet.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::options::Target;
 use crate::print::Printer;
 use crate::progress::Progress;
 
-/// A node may take a while to yield, and another to begin to lead: more than other calls may take by default.
+/// The minimum timeout of `LeaveFleet`. A leadership handover can take longer than the default RPC timeout.
 const LEAVING: Duration = Duration::from_secs(30);
 
-/// Takes a node out of DNS and has it leave the fleet.
+/// Drains a node and then removes it from the fleet.
 pub(crate) async fn leave(
     args: &LeaveArgs,
     target: &Target,
@@ -45,17 +45,17 @@ pub(crate) async fn leave(
         stop_haproxy: args.stop_haproxy,
     });
     request.set_timeout(target.call_timeout().max(LEAVING));
-    let written = answer(client.admin.leave_fleet(request).await);
+    let response = answer(client.admin.leave_fleet(request).await);
     drop(progress);
     let write = conditions(&args.write);
-    finish(&written?, &format!("{id} has left the fleet"), &write, printer)
+    finish(&response?, &format!("{id} has left the fleet"), &write, printer)
 }
 
-/// What ends, and who uses it.
+/// Describes what stops when the node leaves, for the confirmation prompt.
 fn harm(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
     let is_witness = detail.node.as_ref().is_some_and(|node| node.witness);
     let connections = detail.connections().unwrap_or_default();
-    let ends = match (is_witness, args.stop_haproxy) {
+    let effect = match (is_witness, args.stop_haproxy) {
         (true, _) => "its agent will stop".to_owned(),
         (false, true) => {
             format!("its agent and HAProxy will stop (client connections: {connections})")
@@ -64,10 +64,11 @@ fn harm(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> String {
             "its agent will stop, and its HAProxy will receive no more changes (client connections: {connections})"
         ),
     };
-    format!("{id} will leave the fleet until its agent is restarted: {ends}")
+    format!("{id} will leave the fleet until its agent is restarted: {effect}")
 }
 
-/// Takes the node out of DNS, where the fleet publishes anything, and waits until resolvers have forgotten it.
+/// Drains the node and waits until cached DNS records have expired or, with `--stop-haproxy`, until clients have
+/// disconnected.
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
     let list = answer(client.admin.list_dns(request).await)?;
@@ -85,18 +86,18 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
         true => Until::Stoppable,
         false => Until::OutOfDns,
     };
-    let waited = node_drain::wait(client, id, args.wait, until).await;
-    waited.map_err(|failure| {
+    let result = node_drain::wait(client, id, args.wait, until).await;
+    result.map_err(|failure| {
         let exit = failure.exit;
-        let words = format!(
+        let message = format!(
             "{failure}; the node is drained but still in the fleet. Run `hafleet node leave {id} \
              --now` to leave anyway, or `hafleet node undrain {id}` to return it to service"
         );
-        Failure::new(exit, words)
+        Failure::new(exit, message)
     })
 }
 
-/// Has the fleet go on without a node that is dead.
+/// Removes a dead node from the fleet.
 pub(crate) async fn forget(
     args: &ForgetArgs,
     target: &Target,
@@ -108,9 +109,9 @@ pub(crate) async fn forget(
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
     });
-    let written = answer(client.admin.forget_node(request).await)?;
-    let done = format!("{} is removed from the fleet", args.node);
-    finish(&written, &done, &conditions(&args.write), printer)
+    let response = answer(client.admin.forget_node(request).await)?;
+    let summary = format!("{} is removed from the fleet", args.node);
+    finish(&response, &summary, &conditions(&args.write), printer)
 }
 
 fn conditions(write: &super::members_args::MemberArgs) -> SmallWriteArgs {

@@ -1,4 +1,4 @@
-//! What clients lose by a write of the spec, or by a server that is taken out of service.
+//! Describes how a spec change, or taking a server out of service, would affect clients. Used for confirmation prompts.
 
 use std::time::Duration;
 
@@ -12,29 +12,31 @@ use super::questions::fleet::Asker;
 use crate::client::Client;
 use crate::print::named;
 
-/// How long a load balancer may take to say how its servers are.
+/// The time that each load balancer has to report its server states.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What clients lose when the spec that `after` makes of the newest one takes its place; none where that is nothing, or where this
-/// command cannot read one of the two.
+/// Describes what clients would lose if `change` were applied to the current spec.
+///
+/// Returns `None` if they would lose nothing, or if the current spec cannot be fetched or parsed.
 pub(crate) async fn of_spec(
     client: &mut Client,
-    after: impl FnOnce(&Spec) -> Spec,
+    change: impl FnOnce(&Spec) -> Spec,
 ) -> Option<String> {
-    let newest = spec_at(client, "").await?;
-    let after = after(&newest);
-    let mut lost = spec::losses(&newest, &after);
-    lost.extend(last_servers(client, &spec::taken(&newest, &after)).await);
+    let current = spec_at(client, "").await?;
+    let changed = change(&current);
+    let mut lost = spec::losses(&current, &changed);
+    lost.extend(last_servers(client, &spec::taken(&current, &changed)).await);
     words(&lost)
 }
 
-/// The spec of `revision`, or the newest.
+/// Fetches and parses the spec of `revision`, or of the latest revision if it is empty.
 pub(crate) async fn spec_at(client: &mut Client, revision: &str) -> Option<Spec> {
     let text = text(client, revision).await.ok()?;
     spec::load(&text).ok().map(|loaded| loaded.spec)
 }
 
-/// What clients lose without `server`; none where another one serves, or nobody knows.
+/// Describes what clients would lose without `server`. Returns `None` if another server is available, or if the states
+/// are unknown.
 pub(crate) async fn of_server(client: &Client, server: &ServerPath) -> Option<String> {
     words(&last_servers(client, std::slice::from_ref(server)).await)
 }
@@ -43,17 +45,17 @@ fn words(lost: &[String]) -> Option<String> {
     (!lost.is_empty()).then(|| format!("clients will lose {}", named(lost)))
 }
 
-/// The backends of which no server serves without `taken`, in words.
-async fn last_servers(client: &Client, taken: &[ServerPath]) -> Vec<String> {
-    let Some(question) = losses::question(taken) else {
+/// Describes each backend that would have no available server without `removed`.
+async fn last_servers(client: &Client, removed: &[ServerPath]) -> Vec<String> {
+    let Some(expression) = losses::question(removed) else {
         return Vec::new();
     };
-    let terms = Terms {
+    let options = Terms {
         allow_missing: u32::MAX,
         node_timeout: NODE_TIMEOUT,
         ..Terms::default()
     };
-    let answer = Asker::by(client.clone(), terms).evaluate(&question).await;
-    let answer = answer.ok().and_then(|answer| answer.outcome.ok());
-    answer.map_or_else(Vec::new, |answer| losses::last_servers(taken, answer))
+    let result = Asker::by(client.clone(), options).evaluate(&expression).await;
+    let result = result.ok().and_then(|result| result.outcome.ok());
+    result.map_or_else(Vec::new, |result| losses::last_servers(removed, result))
 }

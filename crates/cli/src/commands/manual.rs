@@ -1,4 +1,4 @@
-//! `hafleet completions` and `hafleet man`: generated from the command line itself.
+//! `hafleet completions` and `hafleet man`: generates shell completions and man pages from the clap definitions.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use hafleet_kit::file;
 use crate::failure::Failure;
 use crate::{help, print};
 
-/// Prints the completions of `shell`.
+/// Prints the completion script for `shell`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
     let mut command = without_hidden(&help::command())
@@ -36,7 +36,7 @@ fn without_hidden(command: &Command) -> Command {
         .subcommands(subcommands.map(without_hidden))
 }
 
-/// Prints the manual page, or writes one page for each command into `dir`.
+/// Prints the man page, or writes one page per command to `dir`.
 pub(crate) fn man(dir: Option<&Path>) -> Result<(), Failure> {
     if let Some(dir) = dir {
         file::make_directory(dir).with_context(|| dir.display().to_string())?;

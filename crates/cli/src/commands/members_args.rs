@@ -1,4 +1,4 @@
-//! The command line of who is in the fleet, and of conflicts.
+//! Arguments of the membership commands and of `spec conflicts`.
 
 use std::time::Duration;
 
@@ -22,25 +22,25 @@ pub(crate) struct LeaveArgs {
     /// Also stop the node's HAProxy, and kill it if it is still running after 30 s
     #[arg(long)]
     pub stop_haproxy: bool,
-    /// Whether to ask.
+    /// Confirmation options.
     #[command(flatten)]
     pub consent: Consent,
-    /// Comment and conditions.
+    /// Write options.
     #[command(flatten)]
     pub write: MemberArgs,
 }
 
-/// Options of `node forget`.
+/// Options of `node remove`.
 #[derive(Debug, Args)]
 pub(crate) struct ForgetArgs {
     /// Node name
     pub node: NodeId,
-    /// Comment and conditions.
+    /// Write options.
     #[command(flatten)]
     pub write: MemberArgs,
 }
 
-/// What every change of who is in the fleet takes.
+/// Options shared by all membership changes.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
     /// Comment to record in the history
@@ -61,7 +61,7 @@ pub(crate) struct MemberArgs {
 /// Options of `spec conflicts`.
 #[derive(Debug, Args)]
 pub(crate) struct ConflictsArgs {
-    /// What to do, if not to show them.
+    /// The subcommand. Defaults to `list`.
     #[command(subcommand)]
     pub command: Option<ConflictsCommand>,
 }
@@ -78,7 +78,7 @@ pub(crate) enum ConflictsCommand {
         /// Document with the conflict: spec, overrides or secrets
         #[arg(long, default_value = "spec", value_name = "DOCUMENT")]
         document: DocumentKind,
-        /// Comment and conditions.
+        /// Write options.
         #[command(flatten)]
         write: crate::options::SmallWriteArgs,
     },

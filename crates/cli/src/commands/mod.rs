@@ -1,4 +1,4 @@
-//! One module for each command, or for a few that show the same thing.
+//! The implementations of the commands, with one module per command or group of related commands.
 
 pub(crate) mod adopt;
 pub(crate) mod agent;
@@ -55,30 +55,31 @@ use hafleet_model::spec::MAX_SPEC_BYTES;
 
 use crate::failure::Failure;
 
-/// The text of `file`, or of standard input for `-`, up to the largest size that a spec may have.
+/// Reads `file`, or standard input for `-`, as text, limited to the maximum size of a spec.
 fn read_text(file: &Path) -> Result<String, Failure> {
     read_at_most(file, MAX_SPEC_BYTES)
 }
 
-/// The text of `file`, or of standard input for `-`. Of one that is longer than `most` bytes, so much that this shows.
-fn read_at_most(file: &Path, most: usize) -> Result<String, Failure> {
-    String::from_utf8(read_bytes(file, most)?).map_err(|_| {
-        let shown = file.display();
+/// Like [`read_bytes`], but requires UTF-8.
+fn read_at_most(file: &Path, max_bytes: usize) -> Result<String, Failure> {
+    String::from_utf8(read_bytes(file, max_bytes)?).map_err(|_| {
+        let path = file.display();
         Failure::invalid(format_args!(
-            "{shown}: invalid UTF-8; save the file as UTF-8"
+            "{path}: invalid UTF-8; save the file as UTF-8"
         ))
     })
 }
 
-/// The same as bytes.
-pub(crate) fn read_bytes(file: &Path, most: usize) -> Result<Vec<u8>, Failure> {
-    let limit = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
+/// Reads up to `max_bytes + 1` bytes from `file`, or from standard input for `-`. The extra byte lets callers detect
+/// oversized input.
+pub(crate) fn read_bytes(file: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
+    let limit = u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1);
     let mut bytes = Vec::new();
-    let read = if file == Path::new("-") {
+    let result = if file == Path::new("-") {
         std::io::stdin().lock().take(limit).read_to_end(&mut bytes)
     } else {
-        std::fs::File::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut bytes))
+        std::fs::File::open(file).and_then(|reader| reader.take(limit).read_to_end(&mut bytes))
     };
-    read.map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))?;
+    result.map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))?;
     Ok(bytes)
 }

@@ -1,4 +1,4 @@
-//! `hafleet node`: one load balancer in full.
+//! `hafleet node show|follow-fleet|reload`: inspects and controls individual load balancers.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 use crate::question::Consent;
 
-/// How long news of a node may take to be known elsewhere.
+/// The time to wait for a node's new state to spread through gossip.
 const KNOWN: Duration = Duration::from_secs(5);
 
-/// Shows one node as it sees itself.
+/// Prints the details that a node reports about itself.
 pub(crate) async fn show(
     node: Option<NodeId>,
     target: &Target,
@@ -29,7 +29,7 @@ pub(crate) async fn show(
     printer.answer(&detail, for_people)
 }
 
-/// Has a node run the fleet's spec again.
+/// Discards a node's local configuration, so that it runs the fleet's spec again.
 pub(crate) async fn follow_fleet(
     node: Option<NodeId>,
     consent: Consent,
@@ -43,19 +43,19 @@ pub(crate) async fn follow_fleet(
         false => agreed(&mut client, node_id, consent, printer).await?,
     };
     let request = client.request(v1::FollowFleetRequest { node_id });
-    let followed = answer(client.admin.follow_fleet(request).await)?;
-    wait_known(&mut client, &followed.node_id).await;
-    printer.answer(&followed, |followed| match &followed.given_up {
-        Some(own) => format!(
+    let response = answer(client.admin.follow_fleet(request).await)?;
+    wait_known(&mut client, &response.node_id).await;
+    printer.answer(&response, |response| match &response.given_up {
+        Some(local_config) => format!(
             "{} now follows the fleet's spec; discarded {}",
-            followed.node_id,
-            own_words(own)
+            response.node_id,
+            own_words(local_config)
         ),
-        None => format!("{} already follows the fleet's spec", followed.node_id),
+        None => format!("{} already follows the fleet's spec", response.node_id),
     })
 }
 
-/// The node, if it may lose what it has of its own.
+/// Prompts for confirmation if the node has a local configuration to discard. Returns the node's ID.
 async fn agreed(
     client: &mut Client,
     node_id: String,
@@ -65,15 +65,15 @@ async fn agreed(
     let request = client.request(v1::GetNodeRequest { node_id });
     let node = answer(client.admin.get_node(request).await)?.node;
     let node = node.unwrap_or_default();
-    if let Some(own) = &node.own_configuration
+    if let Some(local_config) = &node.own_configuration
         && node.tries.is_empty()
     {
-        let harm = format!(
+        let impact = format!(
             "{} will switch to the fleet's spec and discard {}",
             node.id,
-            own_words(own)
+            own_words(local_config)
         );
-        consent.ask(harm, printer)?;
+        consent.ask(impact, printer)?;
     }
     if !node.tries.is_empty() {
         print::note(&format!(
@@ -84,29 +84,29 @@ async fn agreed(
     Ok(node.id)
 }
 
-/// Waits until the asked agent knows that `node` follows the fleet, so that whoever waits for a spec next waits for that node, too.
+/// Waits until the connected agent knows that `node` follows the fleet, so that a subsequent `--wait` includes that
+/// node.
 async fn wait_known(client: &mut Client, node: &str) {
     let request = client.request_within(v1::WatchStatusRequest {}, KNOWN);
-    let Ok(changes) = client.admin.watch_status(request).await else {
+    let Ok(updates) = client.admin.watch_status(request).await else {
         return;
     };
-    let is_apart = |status: &v1::FleetStatus| {
+    let still_has_local_config = |status: &v1::FleetStatus| {
         let mut nodes = status.nodes.iter();
-        nodes.any(|other| {
-            let is_apart = other.own_configuration.is_some() && other.tries.is_empty();
-            other.id == node && is_apart
+        nodes.any(|entry| {
+            let has_local_config = entry.own_configuration.is_some() && entry.tries.is_empty();
+            entry.id == node && has_local_config
         })
     };
-    let mut changes = changes.into_inner();
-    while let Ok(Some(status)) = changes.message().await {
-        if !is_apart(&status) {
+    let mut updates = updates.into_inner();
+    while let Ok(Some(status)) = updates.message().await {
+        if !still_has_local_config(&status) {
             return;
         }
     }
 }
 
-/// Has the HAProxy of `nodes` replaced by a new process, one after the other, and ends at the first that goes on with the old
-/// one.
+/// Reloads HAProxy on each of `nodes` in turn, and stops at the first failure.
 pub(crate) async fn reload(
     nodes: &[NodeId],
     force_lists: bool,
@@ -114,30 +114,30 @@ pub(crate) async fn reload(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
-    let asked = match nodes {
+    let node_ids = match nodes {
         [] => vec![String::new()],
         nodes => nodes.iter().map(ToString::to_string).collect(),
     };
     let mut reloaded = Vec::new();
-    for node_id in asked {
+    for node_id in node_ids {
         let request = client.request(v1::ReloadNodeRequest {
             node_id,
             force_lists,
         });
-        let answer = answer(client.admin.reload_node(request).await)?;
-        let error = answer.reload.clone().unwrap_or_default().error;
+        let response = answer(client.admin.reload_node(request).await)?;
+        let error = response.reload.clone().unwrap_or_default().error;
         if !error.is_empty() {
-            let message = format!("{}: reload failed, and the old process is still running: {error}", answer.node_id);
+            let message = format!("{}: reload failed, and the old process is still running: {error}", response.node_id);
             return Err(Failure::new(Exit::Failed, message));
         }
-        reloaded.push(answer);
+        reloaded.push(response);
     }
     printer.answer(&reloaded, |reloaded| {
-        let words = reloaded.iter().map(|answer| {
-            let pid = answer.reload.clone().unwrap_or_default().pid;
-            format!("{}: HAProxy reloaded (PID {pid})", answer.node_id)
+        let lines = reloaded.iter().map(|response| {
+            let pid = response.reload.clone().unwrap_or_default().pid;
+            format!("{}: HAProxy reloaded (PID {pid})", response.node_id)
         });
-        words.collect::<Vec<_>>().join("\n")
+        lines.collect::<Vec<_>>().join("\n")
     })
 }
 
@@ -160,15 +160,15 @@ fn for_people(detail: &v1::NodeDetail) -> String {
         format!("connections  {connections}"),
         format!("next reload  {}", haproxy.handover),
     ];
-    let mut parts = vec![
+    let mut sections = vec![
         node_table(std::slice::from_ref(&node)),
         lines.map(|line| print::wrapped(&line, 13)).join("\n"),
     ];
     if node.witness {
-        parts.push("witness: runs no HAProxy, counts toward the quorum, and can become leader".to_owned());
+        sections.push("witness: runs no HAProxy, counts toward the quorum, and can become leader".to_owned());
     }
     if !node.instance.is_empty() {
-        parts.push(format!("instance     {}", node.instance));
+        sections.push(format!("instance     {}", node.instance));
     }
     if !detail.drift.is_empty() {
         let lines: Vec<_> = detail
@@ -176,41 +176,41 @@ fn for_people(detail: &v1::NodeDetail) -> String {
             .iter()
             .map(|line| print::wrapped(&format!("  {line}"), 4))
             .collect();
-        parts.push(format!(
+        sections.push(format!(
             "drift detected and corrected:\n{}",
             lines.join("\n")
         ));
     }
     if !detail.old_processes.is_empty() {
         let rows = detail.old_processes.iter().map(old_row).collect();
-        parts.push(print::table(&["old process", "age", "connections"], rows));
+        sections.push(print::table(&["old process", "age", "connections"], rows));
     }
     if !detail.reloads.is_empty() {
         let rows = detail.reloads.iter().map(reload_row).collect();
         let header = ["id", "time", "spec", "duration", "outcome", "reason", "handover"];
-        parts.push(print::table(&header, rows));
+        sections.push(print::table(&header, rows));
     }
-    parts.join("\n\n")
+    sections.join("\n\n")
 }
 
-/// What a process was started for.
+/// Returns the label for the revision with which a process was started.
 fn revision_words(revision: &str) -> &str {
-    let is_own = revision.parse() == Ok(Revision::OWN);
-    if is_own { "local" } else { revision }
+    let is_local = revision.parse() == Ok(Revision::OWN);
+    if is_local { "local" } else { revision }
 }
 
-fn old_row(old: &v1::OldProcess) -> Vec<(String, Tone)> {
-    let age = old.age.unwrap_or_default();
+fn old_row(process: &v1::OldProcess) -> Vec<(String, Tone)> {
+    let age = process.age.unwrap_or_default();
     vec![
-        plain(old.pid.to_string()),
+        plain(process.pid.to_string()),
         plain(format!("{} s", age.seconds)),
-        plain(old.connections.to_string()),
+        plain(process.connections.to_string()),
     ]
 }
 
 fn reload_row(reload: &v1::Reload) -> Vec<(String, Tone)> {
-    let took = reload.took.unwrap_or_default();
-    let took_ms = took.seconds.saturating_mul(1_000) + i64::from(took.nanos / 1_000_000);
+    let duration = reload.took.unwrap_or_default();
+    let duration_ms = duration.seconds.saturating_mul(1_000) + i64::from(duration.nanos / 1_000_000);
     let outcome = match reload.error.as_str() {
         "" => (format!("PID {}", reload.pid), Tone::Good),
         error => (format!("failed: {error}"), Tone::Bad),
@@ -219,7 +219,7 @@ fn reload_row(reload: &v1::Reload) -> Vec<(String, Tone)> {
         plain(reload.id.to_string()),
         plain(time_words(reload.at.as_ref())),
         plain(revision_words(&reload.revision)),
-        plain(format!("{took_ms} ms")),
+        plain(format!("{duration_ms} ms")),
         outcome,
         plain(&reload.reason),
         plain(&reload.handover),

@@ -1,4 +1,5 @@
-//! `hafleet node drain` and `hafleet node undrain`: a node out of DNS and back, its HAProxy serving all the while.
+//! `hafleet node drain` and `hafleet node undrain`: withdraws a node from DNS or restores it, while its HAProxy keeps
+//! serving.
 
 use std::time::Duration;
 
@@ -14,71 +15,69 @@ use crate::options::Target;
 use crate::print::Printer;
 use crate::progress::Progress;
 
-/// Before an agent is asked again that did not answer.
+/// The delay before reconnecting to an unreachable agent.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// What is asked of a node.
+/// The arguments of `node drain`.
 #[derive(Debug)]
 pub(crate) struct Drain {
-    /// Which one.
     pub node: NodeId,
-    /// When it is over by itself.
+    /// The time after which the drain expires.
     pub lasting: Option<Duration>,
-    /// Words and conditions.
     pub write: SmallWriteArgs,
-    /// How long to wait until it can be stopped, if at all.
+    /// The time to wait until the node is safe to stop. `None` does not wait.
     pub wait: Option<Duration>,
 }
 
-/// Drains a node, and waits until it can be stopped.
-pub(crate) async fn drain(drain: &Drain, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let Drain { node, write, .. } = drain;
+/// Drains a node, and optionally waits until it is safe to stop.
+pub(crate) async fn drain(options: &Drain, target: &Target, printer: Printer) -> Result<(), Failure> {
+    let Drain { node, write, .. } = options;
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::DrainNodeRequest {
         node_id: node.to_string(),
-        lasting: drain.lasting.map(duration),
+        lasting: options.lasting.map(duration),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let written = answer(client.admin.drain_node(request).await)?;
-    finish(&written, &format!("{node} is drained"), write, printer)?;
-    match drain.wait {
-        Some(limit) => wait(&mut client, node, limit, Until::Stoppable).await,
+    let response = answer(client.admin.drain_node(request).await)?;
+    finish(&response, &format!("{node} is drained"), write, printer)?;
+    match options.wait {
+        Some(timeout) => wait(&mut client, node, timeout, Until::Stoppable).await,
         None => Ok(()),
     }
 }
 
-/// What is waited for.
+/// The stage of a drain to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Until {
-    /// Neither DNS nor resolvers send anybody there.
+    /// The node is withdrawn from DNS, and cached records have expired.
     OutOfDns,
-    /// And nobody is there.
+    /// In addition, no client is connected.
     Stoppable,
 }
 
-/// Waits until `node` is as far as that.
+/// Waits until the drain of `node` reaches `stage`.
 pub(crate) async fn wait(
     client: &mut Client,
     node: &NodeId,
-    limit: Duration,
-    until: Until,
+    timeout: Duration,
+    stage: Until,
 ) -> Result<(), Failure> {
-    let begun = match until {
+    let label = match stage {
         Until::OutOfDns => format!("waiting until {node} is withdrawn from DNS"),
         Until::Stoppable => format!("waiting until {node} is safe to stop"),
     };
-    let mut progress = Progress::begin(begun);
-    let mut last = "no agent has reported the drain's progress".to_owned();
-    let there = async {
+    let mut progress = Progress::begin(label);
+    let mut last_status = "no agent has reported the drain's progress".to_owned();
+    let stage_reached = async {
         loop {
-            let watched = watch(client, node, until, |words| {
-                progress.say(words.to_owned());
-                words.clone_into(&mut last);
+            let attempt = watch(client, node, stage, |status| {
+                progress.say(status.to_owned());
+                status.clone_into(&mut last_status);
             });
-            match watched.await {
-                Ok(words) => return Ok(words),
-                // The agent that was asked may be gone for a moment; it or another begins anew.
+            match attempt.await {
+                Ok(status) => return Ok(status),
+                // The agent may be temporarily unavailable, so restart the watch.
                 Err(failure) if failure.exit == Exit::Unreachable => {
                     progress.say(failure.to_string());
                     tokio::time::sleep(LOOK_AGAIN).await;
@@ -87,36 +86,36 @@ pub(crate) async fn wait(
             }
         }
     };
-    if let Ok(there) = tokio::time::timeout(limit, there).await {
-        progress.end(&there?);
+    if let Ok(result) = tokio::time::timeout(timeout, stage_reached).await {
+        progress.end(&result?);
         return Ok(());
     }
     drop(progress);
     Err(Failure::new(
         Exit::Unreachable,
-        format!("the node is still not safe to stop after {limit:?}: {last}"),
+        format!("the node is still not safe to stop after {timeout:?}: {last_status}"),
     ))
 }
 
-/// Hears from the agent how far `node` is, until it is as far as that; the words for it.
+/// Streams the drain's progress to `on_progress` until it reaches `stage`. Returns the final status message.
 async fn watch(
     client: &mut Client,
     node: &NodeId,
-    until: Until,
-    mut say: impl FnMut(&str),
+    stage: Until,
+    mut on_progress: impl FnMut(&str),
 ) -> Result<String, Failure> {
     let node_id = node.to_string();
     let request = v1::WatchDepartureRequest { node_id };
     let mut departures = answer(client.admin.watch_departure(request).await)?;
     while let Some(departure) = departures.message().await? {
-        let is_there = match until {
+        let is_reached = match stage {
             Until::OutOfDns => departure.out_of_dns,
             Until::Stoppable => departure.may_stop,
         };
-        if is_there {
+        if is_reached {
             return Ok(departure.words);
         }
-        say(&departure.words);
+        on_progress(&departure.words);
     }
     Err(Failure::new(
         Exit::Unreachable,
@@ -124,7 +123,7 @@ async fn watch(
     ))
 }
 
-/// Takes a drain back.
+/// Returns a drained node to service.
 pub(crate) async fn undrain(
     node: &NodeId,
     write: &SmallWriteArgs,
@@ -137,6 +136,6 @@ pub(crate) async fn undrain(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let written = answer(client.admin.undrain_node(request).await)?;
-    finish(&written, &format!("{node} is back in service"), write, printer)
+    let response = answer(client.admin.undrain_node(request).await)?;
+    finish(&response, &format!("{node} is back in service"), write, printer)
 }

@@ -1,4 +1,4 @@
-//! `hafleet plan`: what a spec would change, before anyone applies it.
+//! `hafleet plan`: previews the changes that applying a spec would make.
 
 use std::process::ExitCode;
 
@@ -12,10 +12,10 @@ use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 use crate::spec_file::SpecFile;
 
-/// What `--exit-code` ends with where the spec differs from the fleet's. [`Exit`] has 1 to 4.
+/// The exit status of `--exit-code` if the spec differs from the fleet's. [`Exit`] uses 1 to 4.
 const CHANGES: u8 = 5;
 
-/// Shows the difference, and what each node would do.
+/// Prints the diff and the action that each node would take.
 pub(crate) async fn run(
     args: &PlanArgs,
     target: &Target,
@@ -123,8 +123,8 @@ fn outcome(node: &v1::NodePlan) -> Vec<(String, Tone)> {
         _ => Tone::Warning,
     };
     let taken = node.taken_ports.iter().map(|taken| taken.message.as_str());
-    let words: Vec<_> = [node.reason.as_str()].into_iter().chain(taken).collect();
-    vec![(node.change.clone(), tone), plain(words.join("; "))]
+    let reasons: Vec<_> = [node.reason.as_str()].into_iter().chain(taken).collect();
+    vec![(node.change.clone(), tone), plain(reasons.join("; "))]
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `hafleet explain`: what the manual says of a problem, for a terminal.
+//! `hafleet explain`: prints entries of the manual's troubleshooting page as plain text.
 
 use std::ops::Range;
 
@@ -9,13 +9,13 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::print::{self, Printer, plain};
 
-/// The manual's page of problems. `status`, `check health`, the metrics and the alerts name its entries.
+/// The manual's troubleshooting page. `status`, `check health`, the metrics and the alerts refer to its entries by ID.
 const PAGE: &str = include_str!("../../../../docs/src/problems.md");
 
-/// How a line begins that names its place.
+/// The start of an HTML anchor, which gives an entry an alias.
 const NAME: &str = "<a id=";
 
-/// How alike an id has to be for a suggestion, from 0 to 1.
+/// The Jaro-Winkler similarity, from 0 to 1, above which an ID is suggested.
 const ALIKE: f64 = 0.75;
 
 /// Options of `explain`.
@@ -26,120 +26,120 @@ pub(crate) struct ExplainArgs {
     pub ids: Vec<String>,
 }
 
-/// An entry of the page.
+/// A section of the troubleshooting page.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Entry {
-    /// The first name by which it is found.
+    /// The primary ID, derived from the title.
     pub id: String,
-    /// Other names, such as those that earlier versions used.
+    /// Aliases, such as the IDs that earlier versions used.
     also: Vec<String>,
     title: String,
-    /// In Markdown, with the entries below it.
+    /// The body in Markdown, including subsections.
     text: String,
 }
 
-/// Prints the entries that were asked for, or what entries there are.
+/// Prints the requested entries, or lists all problems.
 pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all = entries(PAGE);
     if args.ids.is_empty() {
-        let problems: Vec<_> = all.into_iter().filter(|one| one.id == one.title).collect();
+        let problems: Vec<_> = all.into_iter().filter(|entry| entry.id == entry.title).collect();
         return printer.answer(&problems, |problems| {
-            let rows = problems.iter().map(|one| {
-                let first = blocks(&one.text).into_iter().find_map(|block| match block {
-                    Block::Words(words) => Some(first_sentence(&words)),
+            let rows = problems.iter().map(|entry| {
+                let summary = blocks(&entry.text).into_iter().find_map(|block| match block {
+                    Block::Words(paragraph) => Some(first_sentence(&paragraph)),
                     _ => None,
                 });
-                vec![plain(&one.id), plain(first.unwrap_or_default())]
+                vec![plain(&entry.id), plain(summary.unwrap_or_default())]
             });
             print::table(&["id", "problem"], rows.collect())
         });
     }
-    let found = args.ids.iter().map(|id| find(&all, id));
-    let found = found.collect::<Result<Vec<_>, _>>()?;
-    printer.answer(&found, |found| {
-        let found = found.iter().map(|entry| shown(entry));
-        found.collect::<Vec<_>>().join("\n\n")
+    let matches = args.ids.iter().map(|id| find(&all, id));
+    let matches = matches.collect::<Result<Vec<_>, _>>()?;
+    printer.answer(&matches, |matches| {
+        let matches = matches.iter().map(|entry| shown(entry));
+        matches.collect::<Vec<_>>().join("\n\n")
     })
 }
 
 fn find<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
-    let wanted = anchor(id);
+    let requested = anchor(id);
     let names = |entry: &'e Entry| std::iter::once(&entry.id).chain(&entry.also);
-    if let Some(found) = all
+    if let Some(entry) = all
         .iter()
-        .find(|entry| names(entry).any(|id| *id == wanted))
+        .find(|entry| names(entry).any(|id| *id == requested))
     {
-        return Ok(found);
+        return Ok(entry);
     }
-    let mut near: Vec<_> = all
+    let mut suggestions: Vec<_> = all
         .iter()
         .flat_map(names)
-        .map(|name| (strsim::jaro_winkler(name, &wanted), name.as_str()))
-        .filter(|(likeness, name)| *likeness > ALIKE || name.contains(&wanted))
+        .map(|name| (strsim::jaro_winkler(name, &requested), name.as_str()))
+        .filter(|(similarity, name)| *similarity > ALIKE || name.contains(&requested))
         .collect();
-    near.sort_by(|(one, _), (other, _)| other.total_cmp(one));
-    near.truncate(3);
-    let near: Vec<_> = near.into_iter().map(|(_, name)| name).collect();
-    let hint = match near.as_slice() {
+    suggestions.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+    suggestions.truncate(3);
+    let suggestions: Vec<_> = suggestions.into_iter().map(|(_, name)| name).collect();
+    let hint = match suggestions.as_slice() {
         [] => "run `hafleet explain` to list all problems".to_owned(),
-        near => format!("did you mean {}?", near.join(", ")),
+        suggestions => format!("did you mean {}?", suggestions.join(", ")),
     };
     Err(Failure::invalid(format_args!(
         "unknown problem ID {id:?}; {hint}"
     )))
 }
 
-/// What a heading is called in addresses, as mdBook and code hosts have it.
+/// Converts a heading to its URL fragment, as mdBook and code hosts do.
 fn anchor(heading: &str) -> String {
-    let letters = heading.trim().to_lowercase();
-    let kept = letters
+    let lowercase = heading.trim().to_lowercase();
+    let allowed = lowercase
         .chars()
-        .filter(|letter| letter.is_alphanumeric() || matches!(letter, ' ' | '-' | '_'));
-    kept.map(|letter| if letter == ' ' { '-' } else { letter })
+        .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    allowed.map(|c| if c == ' ' { '-' } else { c })
         .collect()
 }
 
-/// The entries of a page, each up to the next heading that is not below its own.
+/// Splits a page into entries. Each extends to the next heading of the same or a higher level.
 pub(crate) fn entries(page: &str) -> Vec<Entry> {
     let mut headings: Vec<(HeadingLevel, Range<usize>)> = Vec::new();
     let mut entries: Vec<Entry> = Vec::new();
-    // Names stand above a heading, or between it and its text.
-    let mut names: Vec<String> = Vec::new();
+    // An anchor precedes its heading, or lies between the heading and the body.
+    let mut pending_aliases: Vec<String> = Vec::new();
     let (mut is_title, mut has_text) = (false, true);
-    for (event, place) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
+    for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
         match (event, entries.last_mut()) {
             (Event::Start(Tag::Heading { level, .. }), _) => {
-                headings.push((level, place));
+                headings.push((level, range));
                 entries.push(Entry {
-                    also: std::mem::take(&mut names),
+                    also: std::mem::take(&mut pending_aliases),
                     ..Entry::default()
                 });
                 (is_title, has_text) = (true, false);
             }
             (Event::End(TagEnd::Heading(_)), _) => is_title = false,
-            (Event::Text(words) | Event::Code(words), Some(entry)) if is_title => {
-                entry.title.push_str(&words);
+            (Event::Text(text) | Event::Code(text), Some(entry)) if is_title => {
+                entry.title.push_str(&text);
             }
             (Event::Text(_) | Event::Code(_), _) => {
                 has_text = true;
-                names.clear();
+                pending_aliases.clear();
             }
             (Event::InlineHtml(tag), entry) => {
                 let name = tag.split('"').nth(1).filter(|_| tag.starts_with(NAME));
-                let also = entry.filter(|_| !has_text).map(|entry| &mut entry.also);
-                also.unwrap_or(&mut names).extend(name.map(str::to_owned));
+                let aliases = entry.filter(|_| !has_text).map(|entry| &mut entry.also);
+                aliases.unwrap_or(&mut pending_aliases).extend(name.map(str::to_owned));
             }
             _ => {}
         }
     }
     for (index, entry) in entries.iter_mut().enumerate() {
         let mut later = headings.iter().skip(index);
-        let Some((level, own)) = later.next() else {
+        let Some((level, heading)) = later.next() else {
             continue;
         };
         let end = later.find(|(next, _)| next <= level);
         let end = end.map_or(page.len(), |(_, next)| next.start);
-        let text = page.get(own.end..end).unwrap_or_default();
+        let text = page.get(heading.end..end).unwrap_or_default();
         let text: Vec<_> = (text.lines())
             .filter(|line| !line.starts_with(NAME))
             .collect();
@@ -149,37 +149,37 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
     entries
 }
 
-/// A part of a page.
+/// A block-level element of a Markdown text.
 enum Block {
     Words(String),
-    /// Lines as they are.
+    /// Preformatted lines.
     Code(String),
-    /// The first row has the names of columns.
+    /// Rows of cells, starting with the header.
     Table(Vec<Vec<String>>),
 }
 
-/// The parts of a text without what only pages have: where links lead, and stress.
+/// Parses Markdown into blocks, dropping link targets and emphasis.
 fn blocks(text: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
-    let mut words = String::new();
+    let mut buffer = String::new();
     let mut rows: Vec<Vec<String>> = Vec::new();
     for event in Parser::new_ext(text, Options::ENABLE_TABLES) {
         match event {
-            Event::Start(Tag::Item) => words.push_str("- "),
+            Event::Start(Tag::Item) => buffer.push_str("- "),
             Event::Start(Tag::TableHead | Tag::TableRow) => rows.push(Vec::new()),
-            Event::Text(text) => words.push_str(&text),
-            Event::Code(code) => words.extend(["`", &*code, "`"]),
-            Event::SoftBreak | Event::HardBreak => words.push('\n'),
+            Event::Text(text) => buffer.push_str(&text),
+            Event::Code(code) => buffer.extend(["`", &*code, "`"]),
+            Event::SoftBreak | Event::HardBreak => buffer.push('\n'),
             Event::End(TagEnd::TableCell) => {
                 rows.last_mut()
                     .into_iter()
-                    .for_each(|row| row.push(std::mem::take(&mut words)));
+                    .for_each(|row| row.push(std::mem::take(&mut buffer)));
             }
             Event::End(TagEnd::Table) => blocks.push(Block::Table(std::mem::take(&mut rows))),
-            Event::End(TagEnd::CodeBlock) => blocks.push(Block::Code(std::mem::take(&mut words))),
+            Event::End(TagEnd::CodeBlock) => blocks.push(Block::Code(std::mem::take(&mut buffer))),
             Event::End(TagEnd::Paragraph | TagEnd::Item | TagEnd::Heading(_)) => {
-                // What to do next has a line of its own.
-                let text = std::mem::take(&mut words).replace("\nNext: ", "\n\nNext: ");
+                // The next step gets its own paragraph.
+                let text = std::mem::take(&mut buffer).replace("\nNext: ", "\n\nNext: ");
                 let parts = text.split("\n\n").filter(|part| !part.is_empty());
                 blocks.extend(parts.map(|part| Block::Words(part.replace('\n', " "))));
             }
@@ -189,14 +189,14 @@ fn blocks(text: &str) -> Vec<Block> {
     blocks
 }
 
-fn first_sentence(words: &str) -> String {
-    let end = words.find(". ").map_or(words.len(), |end| end + 1);
-    words.get(..end).unwrap_or(words).to_owned()
+fn first_sentence(paragraph: &str) -> String {
+    let end = paragraph.find(". ").map_or(paragraph.len(), |end| end + 1);
+    paragraph.get(..end).unwrap_or(paragraph).to_owned()
 }
 
 fn shown(entry: &Entry) -> String {
     let blocks = blocks(&entry.text).into_iter().map(|block| match block {
-        Block::Words(words) => print::wrapped(&words, 0),
+        Block::Words(paragraph) => print::wrapped(&paragraph, 0),
         Block::Code(code) => {
             let lines = code.lines().map(|line| format!("    {line}"));
             lines.collect::<Vec<_>>().join("\n")
@@ -253,7 +253,7 @@ The end.
 ";
 
     #[test]
-    fn entries_are_found_by_heading_and_by_name() {
+    fn entries_are_found_by_heading_and_alias() {
         let all = entries(SMALL);
         let ids: Vec<_> = all.iter().map(|entry| entry.id.as_str()).collect();
         assert_eq!(
@@ -263,30 +263,30 @@ The end.
         assert_eq!(find(&all, "drain-ends").unwrap().id, "drained");
         assert_eq!(find(&all, "later").unwrap().id, "last");
         assert_eq!(find(&all, "problems").unwrap().id, "troubleshooting");
-        let unknown = find(&all, "twin").unwrap_err().to_string();
-        assert!(unknown.contains("did you mean twins"), "{unknown}");
-        let unknown = find(&all, "zzz").unwrap_err().to_string();
-        assert!(unknown.contains("list all problems"), "{unknown}");
+        let error = find(&all, "twin").unwrap_err().to_string();
+        assert!(error.contains("did you mean twins"), "{error}");
+        let error = find(&all, "zzz").unwrap_err().to_string();
+        assert!(error.contains("list all problems"), "{error}");
     }
 
     #[test]
-    fn an_entry_is_plain_text() {
+    fn entry_is_rendered_as_plain_text() {
         let all = entries(SMALL);
-        let told = |id: &str| shown(find(&all, id).unwrap());
+        let render = |id: &str| shown(find(&all, id).unwrap());
         assert_eq!(
-            told("twins"),
+            render("twins"),
             "twins\n\nTwo machines have one name. The first one stays, as the page on nodes says.\n\nNext: `hafleet nodes`"
         );
         assert_eq!(
-            told("drained"),
+            render("drained"),
             "drained\n\n    # no heading\n    hafleet node undrain NODE\n\nIt is drained."
         );
-        assert!(told("messages").contains("`a | b`"), "{}", told("messages"));
-        assert!(told("messages").contains("wait"), "{}", told("messages"));
+        assert!(render("messages").contains("`a | b`"), "{}", render("messages"));
+        assert!(render("messages").contains("wait"), "{}", render("messages"));
     }
 
     #[test]
-    fn the_page_has_its_entries() {
+    fn troubleshooting_page_has_expected_entries() {
         let all = entries(PAGE);
         for id in [
             "backend-down",
