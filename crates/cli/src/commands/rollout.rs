@@ -157,7 +157,7 @@ pub(crate) async fn run(
                 comment: args.comment,
             });
             let written = answer(client.admin.resume_rollout(request).await)?;
-            printer.answer(&written, |_| "the rollout continues".to_owned())
+            printer.answer(&written, |_| "the rollout is resumed".to_owned())
         }
         RolloutCommand::Abort { write } => {
             let request = client.request(v1::AbortRolloutRequest {
@@ -194,7 +194,7 @@ pub(crate) async fn start(
     let started = started.map_err(|status| match status.code() {
         Code::Unimplemented => Failure::new(
             Exit::Refused,
-            "the leader is of an earlier version, which applies specs to all nodes only: upgrade it first",
+            "the leader's version does not support canaries; upgrade it first",
         ),
         _ => apply::refused(file, &status),
     })?;
@@ -295,7 +295,7 @@ async fn follow(
     wait: Option<Duration>,
 ) -> Result<(), Failure> {
     let names = names(started);
-    let mut progress = Progress::begin(format!("waiting for {names} to run it"));
+    let mut progress = Progress::begin(format!("waiting for {names} to apply the canary spec"));
     let mut deadline = Instant::now() + wait.unwrap_or(WAIT);
     let (mut line, mut has_alarm) = (None, false);
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
@@ -321,7 +321,7 @@ async fn follow(
                 .iter()
                 .all(|node| node.state() == State::Running);
             if is_running && wait.is_none() {
-                progress.end(&format!("it runs on {names}"));
+                progress.end(&format!("the canary spec is running on {names}"));
                 return Ok(());
             }
             if is_running || line.is_some() {
@@ -345,7 +345,7 @@ async fn follow(
         tokio::time::sleep(PAUSE).await;
     }
     let Some(line) = line else {
-        let message = format!("{names} does not run it yet; follow it with `hafleet rollout`");
+        let message = format!("the canary spec is not running on {names} yet; follow it with `hafleet rollout`");
         return Err(Failure::new(Exit::Unreachable, message));
     };
     progress.end(&line);
@@ -378,8 +378,8 @@ fn names(rollout: &v1::Rollout) -> String {
 fn begun(rollout: &v1::Rollout) -> String {
     let provenance = rollout.provenance.clone().unwrap_or_default();
     format!(
-        "{} runs it until {}; the other load balancers keep the fleet's spec\n\
-         to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
+        "the canary spec runs on {} until {}; the other load balancers keep the fleet's spec\nto \
+         promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
         names(rollout),
         time_words(provenance.until.as_ref())
     )
@@ -396,11 +396,11 @@ fn for_people(answer: &v1::GetRolloutResponse) -> String {
     };
     let rows = rollout.nodes.iter().map(|node| {
         let (state, tone) = match node.state() {
-            State::Running => ("runs it", Tone::Good),
-            State::Refused => ("rejected it", Tone::Bad),
-            State::Silent => ("does not answer", Tone::Bad),
-            State::Apart => ("has a configuration of its own", Tone::Warning),
-            State::Waiting | State::Unspecified => ("is about to run it", Tone::Warning),
+            State::Running => ("running", Tone::Good),
+            State::Refused => ("rejected", Tone::Bad),
+            State::Silent => ("unreachable", Tone::Bad),
+            State::Apart => ("local configuration", Tone::Warning),
+            State::Waiting | State::Unspecified => ("pending", Tone::Warning),
         };
         vec![
             plain(&node.node_id),
@@ -428,7 +428,7 @@ fn for_people(answer: &v1::GetRolloutResponse) -> String {
     if !rollout.waves.is_empty() {
         let next = match (rollout.paused, &rollout.next) {
             (true, _) => "\nto continue: hafleet rollout resume".to_owned(),
-            (false, Some(next)) => format!("\nthe next wave at {}", time_words(Some(next))),
+            (false, Some(next)) => format!("\nnext wave at {}", time_words(Some(next))),
             (false, None) => String::new(),
         };
         return format!(
@@ -451,13 +451,13 @@ fn last_outcome(response: &v1::GetRolloutResponse) -> String {
     let rolled_back_at = response.taken_back.as_ref().and_then(|last| last.at);
     match (&response.promotion, &response.taken_back) {
         (Some(last), _) if !is_before(last.at, rolled_back_at) => format!(
-            "\nthe last one completed at {} as revision {}\n{}",
+            "\nthe last rollout completed at {} as revision {}\n{}",
             time_words(last.at.as_ref()),
             last.revision,
             verdict::describe(&last.analysis.clone().unwrap_or_default())
         ),
         (_, Some(last)) => format!(
-            "\nthe last one, by {}, was rolled back at {}: {}",
+            "\nthe last rollout, by {}, was rolled back at {}: {}",
             last.provenance.clone().unwrap_or_default().author,
             time_words(last.at.as_ref()),
             print::within_line(&last.reason)
@@ -522,7 +522,7 @@ mod tests {
             "ada (admin)",
             ": a new route",
             "port 80 is taken",
-            "runs it",
+            "running",
             "+ new",
             "rollout promote",
             "118",

@@ -45,7 +45,7 @@ pub(crate) struct RouteArgs {
 fn header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once(':')
-        .ok_or("write the name, a colon and the value, such as 'X-Version: green'")?;
+        .ok_or("expected NAME: VALUE, such as 'X-Version: green'")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
@@ -90,7 +90,7 @@ async fn ask_here(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteRespo
     let ways = here.checker().ways(here.subject(&loaded), &[test]).await;
     let ways = ways.map_err(|error| refused(file, &loaded, error))?;
     let way = ways.into_iter().next();
-    let way = way.ok_or_else(|| Failure::invalid("HAProxy gave no answer"))?;
+    let way = way.ok_or_else(|| Failure::invalid("HAProxy did not respond"))?;
     let way = way.map_err(Failure::invalid)?;
     Ok(route_message(way.located(|finding| loaded.locate(finding))))
 }
@@ -136,10 +136,10 @@ fn for_people(
         (false, 0) => "HAProxy closes the connection".to_owned(),
         (false, status) => match location {
             Some(place) => format!(
-                "HAProxy answers {status} and sends to {}",
+                "HAProxy responds with {status} and redirects to {}",
                 within_line(place)
             ),
-            None => format!("HAProxy answers {status}"),
+            None => format!("HAProxy responds with {status}"),
         },
     };
     let mut text = format!("{}: {end}\n", within_line(url));
@@ -148,10 +148,10 @@ fn for_people(
         text.push_str(&format!("  backend {backend}\n"));
     }
     for rule in &route.rules {
-        text.push_str(&format!("  by {}\n", place(rule)));
+        text.push_str(&format!("  matched {}\n", place(rule)));
     }
     for difference in &route.differences {
-        text.push_str(&format!("  left out: {}\n", place(difference)));
+        text.push_str(&format!("  skipped: {}\n", place(difference)));
     }
     text
 }

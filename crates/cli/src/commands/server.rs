@@ -78,7 +78,7 @@ pub(crate) async fn run(
             let written = answer(client.admin.set_server_weight(request).await)?;
             let done = match weight {
                 Some(weight) => format!("{server} has weight {weight}"),
-                None => format!("{server} has the weight that it would have"),
+                None => format!("{server} has its configured weight"),
             };
             conclude(client, &written, &done, (&write, &wait), printer).await
         }
@@ -104,7 +104,7 @@ async fn state(
     let request = client.request(message);
     let written = answer(client.admin.set_server_state(request).await)?;
     let done = match state {
-        v1::ServerState::Drain => format!("{server} drains"),
+        v1::ServerState::Drain => format!("{server} is draining"),
         _ => format!("{server} is in maintenance"),
     };
     conclude(client, &written, &done, (write, wait), printer).await

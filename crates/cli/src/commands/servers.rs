@@ -43,7 +43,7 @@ pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
     let question = Overview::question().map_err(Failure::invalid)?;
     let evaluation = asker.evaluate(&question).await?;
     for missing in &evaluation.missing {
-        print::note(&format!("without {}: {}", missing.node_id, missing.reason));
+        print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
     }
     Overview::of(evaluation).map_err(Failure::invalid)
 }
@@ -89,11 +89,11 @@ fn unknown(backend: &str, mut known: Vec<String>) -> Failure {
         let alike = |name: &str| strsim::jaro_winkler(name, backend);
         alike(one).total_cmp(&alike(other))
     });
-    let hint = nearest.map_or("none has servers".to_owned(), |nearest| {
+    let hint = nearest.map_or("no backend has servers".to_owned(), |nearest| {
         format!("did you mean {nearest:?}?")
     });
     Failure::invalid(format!(
-        "there is no backend {backend:?} with servers; {hint}"
+        "backend {backend:?} does not exist or has no servers; {hint}"
     ))
 }
 
@@ -141,7 +141,7 @@ fn table(sights: &[Sight]) -> String {
         ]
     });
     print::table(
-        &["server", "state", "for", "seen by", "last check"],
+        &["server", "state", "duration", "seen by", "last check"],
         rows.collect(),
     )
 }

@@ -55,28 +55,28 @@ async fn removal(
     );
     Ok((!going.is_empty()).then(|| {
         let (names, count) = (print::named(&going), going.len());
-        let words = format!("clients lose {count} of {servers} servers of {backend}: {names}");
+        let words = format!("clients will lose {count} of the {servers} servers of {backend}: {names}");
         (going, words)
     }))
 }
 
 fn what_went(backend: &str, confirmed: &v1::ConfirmEndpointsResponse) -> String {
     if confirmed.gone.is_empty() {
-        return format!("nothing of {backend} is held back");
+        return format!("{backend} has no pending removals");
     }
     format!(
-        "let through: {} of {backend}",
+        "approved the removal of {} from {backend}",
         print::named(&confirmed.gone)
     )
 }
 
 fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
     if list.sources.is_empty() {
-        return "no backend of the spec has sources".to_owned();
+        return "no backend in the spec has sources".to_owned();
     }
     let sources = list.sources.iter().map(|source| row(source, now));
     let mut parts = vec![print::table(
-        &["source", "backends", "found", "answered", "last change"],
+        &["source", "backends", "found", "last response", "last change"],
         sources.collect(),
     )];
     let backends = list.backends.iter().map(|backend| {
@@ -102,9 +102,9 @@ fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
 fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
     let answered = match (&source.answered_at, source.error.is_empty()) {
         (Some(at), true) => (ago(at, now), Tone::Good),
-        (Some(at), false) => (format!("{}, fails since", ago(at, now)), Tone::Bad),
-        (None, true) => ("not yet".to_owned(), Tone::Warning),
-        (None, false) => ("never, fails".to_owned(), Tone::Bad),
+        (Some(at), false) => (format!("{}, now failing", ago(at, now)), Tone::Bad),
+        (None, true) => ("pending".to_owned(), Tone::Warning),
+        (None, false) => ("never, failing".to_owned(), Tone::Bad),
     };
     let change = source.change.as_ref().map_or_else(String::new, |change| {
         let at = change.at.as_ref().map(|at| ago(at, now));
@@ -132,10 +132,10 @@ fn state(backend: &v1::BackendStatus) -> (String, Tone) {
     match (&backend.held, backend.waiting.as_str()) {
         (Some(held), _) => {
             let (seen, needed) = (held.seen, held.needed);
-            let words = format!("holds back {} ({seen} of {needed} polls)", held.going.len());
+            let words = format!("removal of {} pending ({seen} of {needed} polls)", held.going.len());
             (words, Tone::Warning)
         }
-        (None, "") => ("as its sources say".to_owned(), Tone::Good),
+        (None, "") => ("in sync".to_owned(), Tone::Good),
         (None, waiting) => (waiting.to_owned(), Tone::Warning),
     }
 }
@@ -147,13 +147,13 @@ fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
         let since = source.failing_since.as_ref();
         let since = since.map(|since| format!(" since {}", ago(since, now)));
         let since = since.unwrap_or_default();
-        lines.push(format!("{}: fails{since}: {}", source.query, source.error));
+        lines.push(format!("{}: failing{since}: {}", source.query, source.error));
     }
     let left_out = source.left_out.iter();
     lines.extend(left_out.map(|item| {
         let (what, why) = (print::within_line(&item.what), &item.why);
         let query = &source.query;
-        format!("{query}: left out: {what}: {why}")
+        format!("{query}: skipped {what}: {why}")
     }));
     let warnings = source.warnings.iter();
     lines.extend(warnings.map(|warning| format!("{}: warning: {warning}", source.query)));
@@ -164,7 +164,7 @@ fn held(backend: &v1::BackendStatus) -> Option<String> {
     let held = backend.held.as_ref()?;
     let name = &backend.backend;
     Some(format!(
-        "{name}: {}: {}; `hafleet source approve {name}` lets it through",
+        "{name}: {}: {}; approve the removal with `hafleet source approve {name}`",
         held.reason,
         print::named(&held.going)
     ))
@@ -224,10 +224,10 @@ mod tests {
         let text = for_people(&list, Timestamp::from_second(100).unwrap());
         for words in [
             "-3 60 s ago",
-            "holds back 3 (1 of 3 polls)",
-            "file /x: fails since 50 s ago: it is gone",
-            "left out: s9: no port",
-            "3 of 4 would go at once: s1, s2, s3; `hafleet source approve app`",
+            "removal of 3 pending (1 of 3 polls)",
+            "file /x: failing since 50 s ago: it is gone",
+            "skipped s9: no port",
+            "3 of 4 would go at once: s1, s2, s3; approve the removal with `hafleet source approve app`",
         ] {
             assert!(text.contains(words), "{words:?} is not in\n{text}");
         }

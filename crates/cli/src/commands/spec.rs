@@ -50,7 +50,7 @@ pub(crate) async fn run(
             let diff = answer(client.admin.diff_spec(request).await)?;
             match diff.diff.as_str() {
                 "" => printer.answer(&diff, |diff| {
-                    format!("{} and {} are equal", diff.from_revision, diff.to_revision)
+                    format!("revisions {} and {} are identical", diff.from_revision, diff.to_revision)
                 }),
                 text => printer.answer_file(&diff, text),
             }
@@ -108,7 +108,7 @@ async fn save(
     printer.answer(got, |_| {
         let count = names.len();
         format!(
-            "{}: spec.yaml and {count} files beside it",
+            "wrote to {}: spec.yaml and {count} other files",
             directory.display()
         )
     })
@@ -129,7 +129,7 @@ fn examples(chosen: &[Example]) -> String {
         let (name, spec) = (example.name, example.spec.trim_end());
         format!("\n---\n# hafleet spec examples {name} > {name}.yaml\n{spec}\n")
     });
-    let head = "# Specs to begin with. `hafleet spec examples NAME` prints one alone:\n";
+    let head = "# Example specs. Print a single one with `hafleet spec examples NAME`:\n";
     let text: String = [head.to_owned()]
         .into_iter()
         .chain(list)
@@ -140,7 +140,7 @@ fn examples(chosen: &[Example]) -> String {
 
 fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
     if history.revisions.is_empty() {
-        return "the fleet has no spec yet; `hafleet apply FILE` gives it one".to_owned();
+        return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut line = history.revisions.clone();
     for tried in history.tried.iter().map(tried) {
@@ -164,7 +164,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
     }
     if !others.is_empty() {
         parts.push(format!(
-            "lost, from another fleet:\n{}",
+            "lost revisions from another fleet:\n{}",
             info_table(&others)
         ));
     }
@@ -179,7 +179,7 @@ fn tried(tried: &v1::TakenBack) -> v1::RevisionInfo {
     let words = [by.comment, ended];
     let words = words.iter().filter(|words| !words.is_empty());
     v1::RevisionInfo {
-        revision: "tried".to_owned(),
+        revision: "canary".to_owned(),
         digest: tried.digest.clone(),
         author: by.author,
         comment: words.cloned().collect::<Vec<_>>().join("; "),

@@ -47,7 +47,7 @@ pub(crate) async fn status(
             None => {
                 return Err(Failure::new(
                     Exit::Unreachable,
-                    "the agent ended the stream; run it again",
+                    "the agent closed the stream; run the command again",
                 ));
             }
         }
@@ -63,7 +63,7 @@ fn explain(failure: Failure, agent_file: &Path) -> Failure {
         Some(apart) => Failure::new(
             failure.exit,
             format!(
-                "{failure}\nthis machine's agent looks after HAProxy alone: {}",
+                "{failure}\nthe local agent is managing HAProxy without the fleet: {}",
                 apart.reason
             ),
         ),
@@ -88,7 +88,7 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
         (leader, _) => leader.to_owned(),
     };
     let spec = status.spec.as_ref().map_or_else(
-        || "none; `hafleet apply FILE` gives the fleet one".to_owned(),
+        || "none; create one with `hafleet apply FILE`".to_owned(),
         |spec| format!("{} by {}{}", spec.revision, spec.author, comment_of(spec)),
     );
     let counted = status.nodes.iter().filter(|node| !node.removed);
@@ -101,23 +101,23 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
         format!("leader  {leader}"),
         format!("spec    {spec}"),
         format!(
-            "nodes   {live} of {} live; a write needs {}",
+            "nodes   {live} of {} live; quorum is {}",
             counted.count() + unmet,
             status.majority
         ),
     ];
     if unmet > 0 {
         lines.push(format!(
-            "seeds   never met, and each counts as a node: {}",
+            "seeds   never reached, but counted as nodes: {}",
             status.unmet_seeds.join(", ")
         ));
     }
     if status.blocked_networks > 0 {
         lines.push(format!(
-            "blocks  {}; `hafleet block list` shows how many requests they were refused",
+            "blocks  {}; see `hafleet block list` for the number of rejected requests",
             match status.blocked_networks {
-                1 => "1 network".to_owned(),
-                more => format!("{more} networks"),
+                1 => "1 CIDR".to_owned(),
+                more => format!("{more} CIDRs"),
             }
         ));
     }
@@ -145,8 +145,8 @@ fn address(told: &v1::AddressStatus) -> String {
         }
     });
     let holders = match holders.collect::<Vec<_>>().join("; ") {
-        none if none.is_empty() => "at no live load balancer".to_owned(),
-        some => format!("at {some}"),
+        none if none.is_empty() => "is not held by any live load balancer".to_owned(),
+        some => format!("is held by {some}"),
     };
     format!("address {} {holders}", told.address)
 }
@@ -162,12 +162,14 @@ fn lost(status: &v1::FleetStatus) -> Vec<String> {
         .partition(|lost| is_of_another_fleet(lost, status.spec.as_ref()));
     let own = named(&own).map(|revisions| {
         format!(
-            "lost    {revisions}, in conflict with the line above; `hafleet spec conflicts` lists all and says what to do"
+            "lost    {revisions}, in conflict with the current spec; see `hafleet spec conflicts` \
+             for details and next steps"
         )
     });
     let others = named(&others).map(|revisions| {
         format!(
-            "lost    {revisions}, from another fleet: a node held it that has joined this one; `hafleet spec conflicts` lists all and says what to do"
+            "lost    {revisions}, from another fleet, brought by a node that joined this one; see \
+             `hafleet spec conflicts` for details and next steps"
         )
     });
     own.into_iter().chain(others).collect()
@@ -214,7 +216,7 @@ fn gone(status: &v1::FleetStatus) -> Option<String> {
     if let Some(more) = gone.len().checked_sub(MAX_GONE).filter(|more| *more > 0) {
         named.push(format!("{more} more"));
     }
-    (!named.is_empty()).then(|| format!("gone    {}", named.join(", ")))
+    (!named.is_empty()).then(|| format!("removed {}", named.join(", ")))
 }
 
 /// What discovery found, and how many nodes have it; nothing where it has found nothing yet.
@@ -228,7 +230,7 @@ fn found(status: &v1::FleetStatus) -> Option<String> {
     let count = with_haproxy.clone().filter(has_it).count();
     let nodes = with_haproxy.count();
     Some(format!(
-        "found   the latest discovered servers are on {count} of {nodes} nodes"
+        "sources the latest discovered servers are applied on {count} of {nodes} nodes"
     ))
 }
 
@@ -270,10 +272,10 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
         let (id, words) = (&node.id, own_words(own));
         let trouble = match own.error.as_str() {
             "" => String::new(),
-            error => format!("; HAProxy does not run it: {error}"),
+            error => format!("; HAProxy is not running it: {error}"),
         };
         Some(format!(
-            "{id}: runs {words}{trouble}; `hafleet node follow-fleet {id}` has it run the fleet's spec"
+            "{id}: running {words}{trouble}; switch to the fleet's spec with `hafleet node follow-fleet {id}`"
         ))
     });
     let clocks = nodes.iter().filter_map(clock_trouble);
@@ -299,7 +301,7 @@ pub(crate) fn own_words(own: &v1::OwnConfiguration) -> String {
     };
     let since = time_words(own.since.as_ref());
     format!(
-        "a configuration of its own, set by {} at {since}{comment}",
+        "a local configuration, set by {} at {since}{comment}",
         own.author
     )
 }
@@ -312,7 +314,7 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
     let state = match (node.witness, node.removed) {
-        (_, true) => (format!("{}, not counted yet", state.0), Tone::Warning),
+        (_, true) => (format!("{}, not in quorum yet", state.0), Tone::Warning),
         (true, false) => (format!("{}, witness", state.0), state.1),
         (false, false) => state,
     };
@@ -337,10 +339,10 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
     let apply = node.apply.clone().unwrap_or_default();
     let spec = match apply.state() {
         apply_status::State::Applied => (apply.revision.clone(), Tone::Good),
-        apply_status::State::Applying => (format!("{} under way", apply.revision), Tone::Warning),
-        apply_status::State::Failed => (format!("{} refused", apply.revision), Tone::Bad),
-        _ if !node.tries.is_empty() => ("a trial".to_owned(), Tone::Warning),
-        _ if node.own_configuration.is_some() => ("its own".to_owned(), Tone::Warning),
+        apply_status::State::Applying => (format!("{} applying", apply.revision), Tone::Warning),
+        apply_status::State::Failed => (format!("{} rejected", apply.revision), Tone::Bad),
+        _ if !node.tries.is_empty() => ("canary".to_owned(), Tone::Warning),
+        _ if node.own_configuration.is_some() => ("local".to_owned(), Tone::Warning),
         _ => ("-".to_owned(), Tone::Plain),
     };
     let health = if node.witness {
@@ -398,7 +400,7 @@ fn certificate_trouble(node: &v1::NodeStatus) -> Option<String> {
     let until = jiff::Timestamp::from_second(until).unwrap_or_default();
     certificate.ending.then(|| {
         format!(
-            "{}: its certificate ends at {until}, and then nobody takes its connections",
+            "{}: certificate expires at {until}, after which its connections will be rejected",
             node.id
         )
     })
@@ -409,7 +411,7 @@ fn clock_trouble(node: &v1::NodeStatus) -> Option<String> {
     let seconds = node.clock_ahead.as_ref()?.seconds;
     let direction = if seconds < 0 { "behind" } else { "ahead of" };
     Some(format!(
-        "{}: its clock is {} {direction} the others'; let a time server keep it (chrony, systemd-timesyncd)",
+        "{}: clock is {} {direction} the other nodes; synchronise it with NTP (chrony, systemd-timesyncd)",
         node.id,
         words::span(seconds.unsigned_abs())
     ))
@@ -419,7 +421,7 @@ fn trouble(node: &v1::NodeStatus) -> Option<String> {
     if node.liveness() != node_status::Liveness::Live {
         return Some(match node.liveness_reason.as_str() {
             "it has left" => format!(
-                "{}: its agent was stopped; HAProxy may still be serving",
+                "{}: agent was stopped; HAProxy may still be serving",
                 node.id
             ),
             why => format!("{}: dead: {why}", node.id),
@@ -430,16 +432,16 @@ fn trouble(node: &v1::NodeStatus) -> Option<String> {
         let endpoints = node.endpoints.as_ref();
         let endpoints = endpoints.filter(|endpoints| !endpoints.error.is_empty())?;
         return Some(format!(
-            "{}: keeps the endpoints that it has: {}",
+            "{}: keeping the previous discovered servers: {}",
             node.id, endpoints.error
         ));
     };
     let running = match apply.running_revision.as_str() {
-        "" => "hafleet runs nothing there".to_owned(),
-        running => format!("it still runs {running}"),
+        "" => "no revision is running on this node".to_owned(),
+        running => format!("still running {running}"),
     };
     Some(format!(
-        "{}: refused {}: {}; {running}",
+        "{}: rejected {}: {}; {running}",
         node.id, apply.revision, apply.error
     ))
 }

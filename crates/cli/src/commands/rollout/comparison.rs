@@ -8,7 +8,7 @@ use crate::print::{self, plain};
 pub(super) fn line(names: &str, comparison: &RolloutComparison) -> String {
     if !comparison.suspicion.is_empty() {
         let alarm = print::within_line(&comparison.suspicion);
-        return format!("{alarm}; rolled back until a retry confirms it");
+        return format!("{alarm}; rolled back temporarily, pending a retry");
     }
     let traffic = comparison.nodes.unwrap_or_default();
     let seconds = comparison.lasted.map_or(0, |lasted| lasted.seconds);
@@ -35,6 +35,6 @@ pub(super) fn table(names: &str, comparison: &RolloutComparison) -> String {
         row("connections", |one| one.connections),
         row("failed connections", |one| one.failed_connections),
     ];
-    let table = print::table(&["traffic", names, "others"], rows);
+    let table = print::table(&["traffic", names, "baseline"], rows);
     format!("\n{table}\n{}\n", line(names, comparison))
 }

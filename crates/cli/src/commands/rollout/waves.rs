@@ -113,7 +113,7 @@ async fn follow(
     started: &v1::Rollout,
     write: &WriteArgs,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::begin(format!("waiting for {} to run it", names(started)));
+    let mut progress = Progress::begin(format!("waiting for {} to apply the new spec", names(started)));
     let deadline = Instant::now() + write.wait.unwrap_or(WAIT);
     let since = started.provenance.as_ref().and_then(|one| one.since);
     let mut line = "the rollout has started".to_owned();
@@ -141,7 +141,7 @@ async fn follow(
             if write.wait.is_none() && is_running {
                 let names = names(rollout);
                 progress.end(&format!(
-                    "it runs on {names}; follow the rollout with `hafleet rollout`"
+                    "the new spec is running on {names}; follow the rollout with `hafleet rollout`"
                 ));
                 return Ok(());
             }
@@ -274,7 +274,7 @@ pub(crate) async fn wait_for_guard(
 pub(super) fn summary(rollout: &v1::Rollout, compared: Option<&v1::RolloutComparison>) -> String {
     let wave = format!("wave {} of {}", rollout.wave, rollout.waves.len());
     if is_last_wave(rollout) {
-        return format!("{wave}: all load balancers run it, and their traffic is being analysed");
+        return format!("{wave}: all load balancers run the new spec; analysing their traffic");
     }
     let names = names(rollout);
     let compared = compared.map(|one| comparison::line(&names, one));
