@@ -1,4 +1,4 @@
-//! `hafleet apply --canary` and `hafleet rollout`: a spec that some nodes run before the others.
+//! `hafleet apply --canary` and `hafleet rollout`: starts, shows and controls canaries and staged rollouts.
 
 mod comparison;
 pub(crate) mod waves;
@@ -27,14 +27,13 @@ use crate::question::Consent;
 use crate::spec_file::SpecFile;
 pub(crate) use waves::WavesArgs;
 
-/// How long nodes get to run it where `--wait` does not say it.
+/// The time that canaries have to apply the spec if `--wait` is not given.
 const WAIT: Duration = Duration::from_secs(30);
-/// How long a failed command waits for the nodes to roll back.
+/// The time that a failed command waits for the nodes to roll back.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
-/// Between two looks at them.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where a spec is tried before the whole fleet gets it.
+/// Options of `apply` for a manual canary.
 #[derive(Debug, Args)]
 pub(crate) struct TrialArgs {
     /// Apply only to the load balancer with the most affected traffic, until you run `rollout promote` or --for expires
@@ -52,7 +51,7 @@ pub(crate) struct TrialArgs {
 }
 
 impl TrialArgs {
-    /// Whether it is to be tried at all.
+    /// Returns whether the user requested a manual canary.
     pub(crate) fn is_wanted(&self) -> bool {
         self.canary || !self.nodes.is_empty()
     }
@@ -61,7 +60,7 @@ impl TrialArgs {
 /// Options of `rollout`.
 #[derive(Debug, Args)]
 pub(crate) struct RolloutArgs {
-    /// What to do, if not to show it.
+    /// The subcommand. Defaults to `status`.
     #[command(subcommand)]
     pub command: Option<RolloutCommand>,
 }
@@ -90,7 +89,7 @@ pub(crate) enum RolloutCommand {
     Resume(HoldArgs),
     /// Roll back to the previous spec, even during the last wave
     Abort {
-        /// Words and conditions.
+        /// Write options.
         #[command(flatten)]
         write: crate::options::SmallWriteArgs,
     },
@@ -104,7 +103,7 @@ pub(crate) struct HoldArgs {
     pub comment: String,
 }
 
-/// Does what `command` says.
+/// Runs a `rollout` subcommand.
 pub(crate) async fn run(
     command: Option<RolloutCommand>,
     target: &Target,
@@ -129,35 +128,35 @@ pub(crate) async fn run(
                 force_without_majority: false,
                 consent: Consent { yes: true },
             };
-            let following = Following::prepare(&mut client, &write).await?;
+            let watcher = Following::prepare(&mut client, &write).await?;
             let request = client.request(v1::PromoteRolloutRequest {
                 expected_digest: String::new(),
                 comment: write.comment.clone(),
                 all,
             });
-            let written = answer(client.admin.promote_rollout(request).await)?;
-            if written.rollout.is_some() {
-                return waves::finish(&mut client, &written, &write, printer).await;
+            let response = answer(client.admin.promote_rollout(request).await)?;
+            if response.rollout.is_some() {
+                return waves::finish(&mut client, &response, &write, printer).await;
             }
-            apply::finish(client, &written, &write, following, printer).await
+            apply::finish(client, &response, &write, watcher, printer).await
         }
         RolloutCommand::Pause(args) => {
             let request = client.request(v1::PauseRolloutRequest {
                 expected_digest: String::new(),
                 comment: args.comment,
             });
-            let written = answer(client.admin.pause_rollout(request).await)?;
-            let done =
+            let response = answer(client.admin.pause_rollout(request).await)?;
+            let summary =
                 "the rollout is paused for up to a day; continue with `hafleet rollout resume`";
-            printer.answer(&written, |_| done.to_owned())
+            printer.answer(&response, |_| summary.to_owned())
         }
         RolloutCommand::Resume(args) => {
             let request = client.request(v1::ResumeRolloutRequest {
                 expected_digest: String::new(),
                 comment: args.comment,
             });
-            let written = answer(client.admin.resume_rollout(request).await)?;
-            printer.answer(&written, |_| "the rollout is resumed".to_owned())
+            let response = answer(client.admin.resume_rollout(request).await)?;
+            printer.answer(&response, |_| "the rollout is resumed".to_owned())
         }
         RolloutCommand::Abort { write } => {
             let request = client.request(v1::AbortRolloutRequest {
@@ -165,14 +164,14 @@ pub(crate) async fn run(
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
-            let written = answer(client.admin.abort_rollout(request).await)?;
-            let done = "the rollout is aborted, and all load balancers return to the previous spec";
-            overrides::finish(&written, done, &write, printer)
+            let response = answer(client.admin.abort_rollout(request).await)?;
+            let summary = "the rollout is aborted, and all load balancers return to the previous spec";
+            overrides::finish(&response, summary, &write, printer)
         }
     }
 }
 
-/// Has some nodes run the spec of `file`, and waits until they do.
+/// Starts a manual canary with the spec in `file`, and waits until the canaries run it.
 pub(crate) async fn start(
     mut client: Client,
     (file, files): (&SpecFile, HashMap<String, String>),
@@ -180,38 +179,38 @@ pub(crate) async fn start(
     args: &ApplyArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let (trial, write) = (&args.trial, &args.write);
+    let (canary, write) = (&args.trial, &args.write);
     let request = client.request(v1::StartRolloutRequest {
         spec: file.text.clone(),
         files,
-        node_ids: trial.nodes.iter().map(ToString::to_string).collect(),
-        lasting: trial.lasting.map(sent),
+        node_ids: canary.nodes.iter().map(ToString::to_string).collect(),
+        lasting: canary.lasting.map(sent),
         expected_revision,
         comment: write.comment.clone(),
         without_tests: args.without_tests,
     });
-    let started = client.admin.start_rollout(request).await;
-    let started = started.map_err(|status| match status.code() {
+    let response = client.admin.start_rollout(request).await;
+    let response = response.map_err(|status| match status.code() {
         Code::Unimplemented => Failure::new(
             Exit::Refused,
             "the leader's version does not support canaries; upgrade it first",
         ),
         _ => apply::refused(file, &status),
     })?;
-    let started = started.into_inner();
-    apply::warn(&started.warnings, file);
-    let rollout = started.rollout.clone().unwrap_or_default();
+    let response = response.into_inner();
+    apply::warn(&response.warnings, file);
+    let rollout = response.rollout.clone().unwrap_or_default();
     follow(&mut client, &rollout, write.wait).await?;
-    printer.answer(&started, |_| begun(&rollout))
+    printer.answer(&response, |_| begun(&rollout))
 }
 
-/// Returns the current rollout without its diff, and how the last ones ended.
+/// Fetches the current rollout without its diff, and the outcomes of the most recent rollouts.
 async fn current(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
     let request = client.request(brief_request());
     answer(client.admin.get_rollout(request).await)
 }
 
-/// Like [`current`], but also succeeds in a fleet whose agents predate rollouts.
+/// Like [`fetch_rollout`], but also succeeds in a fleet whose agents predate rollouts.
 async fn current_if_supported(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
     let request = client.request(brief_request());
     or_no_rollout(client.admin.get_rollout(request).await)
@@ -250,9 +249,9 @@ pub(super) async fn before_last_wave(client: &mut Client) -> Result<Option<v1::R
 pub(super) async fn wait_for_rollback(
     client: &mut Client,
     canary: &v1::Rollout,
-    wait: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + wait;
+    let deadline = Instant::now() + timeout;
     let progress = Progress::begin("waiting for the rollback");
     while Instant::now() < deadline {
         let request = client.request(v1::GetStatusRequest {});
@@ -264,7 +263,7 @@ pub(super) async fn wait_for_rollback(
         let mut live = status
             .nodes
             .iter()
-            .filter(|one| one.liveness() == v1::node_status::Liveness::Live);
+            .filter(|node| node.liveness() == v1::node_status::Liveness::Live);
         if is_next || live.all(|node| node.tries.is_empty()) {
             drop(progress);
             return super::following::everywhere(
@@ -303,9 +302,9 @@ async fn follow(
         // An error may mean that a leader is being elected.
         if let Ok(response) = current(client).await {
             let Some(rollout) =
-                (response.rollout.as_ref()).filter(|one| one.digest == started.digest)
+                (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
-                let since = started.provenance.as_ref().and_then(|one| one.since);
+                let since = started.provenance.as_ref().and_then(|provenance| provenance.since);
                 let message =
                     "the canary has ended; `hafleet spec history` shows whether it was promoted";
                 let failure = rolled_back(&response, &started.digest, since);
@@ -358,7 +357,7 @@ fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
     key(time) < key(other)
 }
 
-/// Returns the failure if the rollout with `digest`, which began at `since`, is on record as rolled back.
+/// Returns an error if the rollout with `digest`, which started at `since`, is recorded as rolled back.
 fn rolled_back(
     response: &v1::GetRolloutResponse,
     digest: &str,
@@ -385,14 +384,14 @@ fn begun(rollout: &v1::Rollout) -> String {
     )
 }
 
-fn for_people(answer: &v1::GetRolloutResponse) -> String {
-    let Some(rollout) = &answer.rollout else {
-        return format!("no rollout is in progress{}", last_outcome(answer));
+fn for_people(response: &v1::GetRolloutResponse) -> String {
+    let Some(rollout) = &response.rollout else {
+        return format!("no rollout is in progress{}", last_outcome(response));
     };
     let provenance = rollout.provenance.clone().unwrap_or_default();
     let comment = match provenance.comment.as_str() {
         "" => String::new(),
-        words => format!(": {}", print::within_line(words)),
+        text => format!(": {}", print::within_line(text)),
     };
     let rows = rollout.nodes.iter().map(|node| {
         let (state, tone) = match node.state() {
@@ -409,21 +408,21 @@ fn for_people(answer: &v1::GetRolloutResponse) -> String {
         ]
     });
     let table = print::table(&["node", "state", "error"], rows.collect());
-    let comparison = answer.comparison.as_ref();
-    let comparison = comparison.map(|one| comparison::table(&names(rollout), one));
-    let analysis = answer
+    let comparison = response.comparison.as_ref();
+    let comparison = comparison.map(|traffic| comparison::table(&names(rollout), traffic));
+    let analysis = response
         .analysis
         .iter()
-        .map(|one| verdict::describe(one) + "\n");
+        .map(|analysis| verdict::describe(analysis) + "\n");
     let comparison: String = comparison.into_iter().chain(analysis).collect();
-    let begun = format!(
+    let headline = format!(
         "started by {} at {}{comment}",
         provenance.author,
         time_words(provenance.since.as_ref())
     );
     if is_last_wave(rollout) {
         let summary = waves::summary(rollout, None);
-        return format!("{begun}\n{summary}\n\nto roll back: hafleet rollout abort");
+        return format!("{headline}\n{summary}\n\nto roll back: hafleet rollout abort");
     }
     if !rollout.waves.is_empty() {
         let next = match (rollout.paused, &rollout.next) {
@@ -432,17 +431,17 @@ fn for_people(answer: &v1::GetRolloutResponse) -> String {
             (false, None) => String::new(),
         };
         return format!(
-            "{begun}\n{}{next}\n\n{table}\n{comparison}\n{}\n\
+            "{headline}\n{}{next}\n\n{table}\n{comparison}\n{}\n\
              to advance now: hafleet rollout promote\nto roll back: hafleet rollout abort",
             waves::summary(rollout, None),
-            answer.diff
+            response.diff
         );
     }
     format!(
-        "{begun}\nexpires at {}\n\n{table}\n{comparison}\n{}\n\
+        "{headline}\nexpires at {}\n\n{table}\n{comparison}\n{}\n\
          to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
         time_words(provenance.until.as_ref()),
-        answer.diff
+        response.diff
     )
 }
 
@@ -481,13 +480,13 @@ mod tests {
     }
 
     #[test]
-    fn people_see_who_runs_it_and_how_it_ends() {
+    fn status_shows_canaries_and_last_outcome() {
         let node = |id: &str, state: State, error: &str| v1::RolloutNode {
             node_id: id.into(),
             state: state.into(),
             error: error.into(),
         };
-        let mut answer = v1::GetRolloutResponse {
+        let mut response = v1::GetRolloutResponse {
             rollout: Some(v1::Rollout {
                 digest: "ab".into(),
                 nodes: vec![
@@ -517,8 +516,8 @@ mod tests {
             analysis: Some(v1::TrafficAnalysis::default()),
             promotion: None,
         };
-        let text = for_people(&answer);
-        for words in [
+        let text = for_people(&response);
+        for expected in [
             "ada (admin)",
             ": a new route",
             "port 80 is taken",
@@ -528,18 +527,18 @@ mod tests {
             "118",
             "traffic analysis in progress",
         ] {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+            assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
-        if let Some(rollout) = &mut answer.rollout {
+        if let Some(rollout) = &mut response.rollout {
             (rollout.waves, rollout.wave) = (vec!["1".into(), "100%".into()], 2);
         }
-        let text = for_people(&answer);
+        let text = for_people(&response);
         assert!(
             text.ends_with("to roll back: hafleet rollout abort"),
             "{text}"
         );
-        answer.rollout = None;
-        let text = for_people(&answer);
+        response.rollout = None;
+        let text = for_people(&response);
         assert!(text.contains("was rolled back"), "{text}");
     }
 }

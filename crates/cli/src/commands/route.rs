@@ -1,4 +1,4 @@
-//! `hafleet route`: which way a request takes.
+//! `hafleet route`: traces a request through HAProxy's routing rules.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -49,7 +49,7 @@ fn header(text: &str) -> Result<(String, String), String> {
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// Asks HAProxy, and prints what it says.
+/// Traces the request with the local HAProxy or through an agent, and prints the route.
 pub(crate) async fn run(
     args: &RouteArgs,
     target: &Target,
@@ -65,11 +65,11 @@ pub(crate) async fn run(
         }
         file => ask_there(args, file.as_ref(), target).await?,
     };
-    let place = |rule: &v1::Finding| match &file {
+    let locate = |rule: &v1::Finding| match &file {
         Some(file) => file.told(&rule.clone().into()),
         None => told(rule),
     };
-    printer.answer(&route, |route| for_people(&args.url, route, place))
+    printer.answer(&route, |route| for_people(&args.url, route, locate))
 }
 
 async fn ask_here(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteResponse, Failure> {
@@ -80,19 +80,19 @@ async fn ask_here(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteRespo
         to: args.to,
         ..RouteTest::asking(&args.url)
     };
-    let faults = test.faults("");
-    if !faults.is_empty() {
-        return Err(Failure::invalid(Findings(faults)));
+    let errors = test.faults("");
+    if !errors.is_empty() {
+        return Err(Failure::invalid(Findings(errors)));
     }
     let mut loaded = file.load()?;
     file.fill(&mut loaded)?;
-    let here = Here::find(file, &loaded, args.node.clone()).await?;
-    let ways = here.checker().ways(here.subject(&loaded), &[test]).await;
-    let ways = ways.map_err(|error| refused(file, &loaded, error))?;
-    let way = ways.into_iter().next();
-    let way = way.ok_or_else(|| Failure::invalid("HAProxy did not respond"))?;
-    let way = way.map_err(Failure::invalid)?;
-    Ok(route_message(way.located(|finding| loaded.locate(finding))))
+    let local = Here::find(file, &loaded, args.node.clone()).await?;
+    let routes = local.checker().ways(local.subject(&loaded), &[test]).await;
+    let routes = routes.map_err(|error| refused(file, &loaded, error))?;
+    let route = routes.into_iter().next();
+    let route = route.ok_or_else(|| Failure::invalid("HAProxy did not respond"))?;
+    let route = route.map_err(Failure::invalid)?;
+    Ok(route_message(route.located(|diagnostic| loaded.locate(diagnostic))))
 }
 
 async fn ask_there(
@@ -100,7 +100,7 @@ async fn ask_there(
     file: Option<&SpecFile>,
     target: &Target,
 ) -> Result<v1::GetRouteResponse, Failure> {
-    let text = |address: Option<IpAddr>| address.map(|ip| ip.to_string()).unwrap_or_default();
+    let format_ip = |address: Option<IpAddr>| address.map(|ip| ip.to_string()).unwrap_or_default();
     let mut request = v1::GetRouteRequest {
         url: args.url.clone(),
         node_id: args
@@ -110,8 +110,8 @@ async fn ask_there(
             .unwrap_or_default(),
         method: args.method.clone().unwrap_or_default(),
         headers: args.header.iter().cloned().collect(),
-        from: text(args.from),
-        to: text(args.to),
+        from: format_ip(args.from),
+        to: format_ip(args.to),
         ..v1::GetRouteRequest::default()
     };
     if let Some(file) = file {
@@ -126,43 +126,43 @@ async fn ask_there(
 fn for_people(
     url: &str,
     route: &v1::GetRouteResponse,
-    place: impl Fn(&v1::Finding) -> String,
+    locate: impl Fn(&v1::Finding) -> String,
 ) -> String {
-    let place = |rule| within_line(place(rule).trim_end_matches(": "));
+    let locate = |rule| within_line(locate(rule).trim_end_matches(": "));
     let backend = within_line(&route.backend);
     let location = route.headers.get("location");
-    let end = match (route.served, route.status) {
+    let outcome = match (route.served, route.status) {
         (true, _) => format!("backend {backend}"),
         (false, 0) => "HAProxy closes the connection".to_owned(),
         (false, status) => match location {
-            Some(place) => format!(
+            Some(location) => format!(
                 "HAProxy responds with {status} and redirects to {}",
-                within_line(place)
+                within_line(location)
             ),
             None => format!("HAProxy responds with {status}"),
         },
     };
-    let mut text = format!("{}: {end}\n", within_line(url));
+    let mut text = format!("{}: {outcome}\n", within_line(url));
     text.push_str(&format!("  frontend {}\n", within_line(&route.frontend)));
     if !route.served && !backend.is_empty() {
         text.push_str(&format!("  backend {backend}\n"));
     }
     for rule in &route.rules {
-        text.push_str(&format!("  matched {}\n", place(rule)));
+        text.push_str(&format!("  matched {}\n", locate(rule)));
     }
-    for difference in &route.differences {
-        text.push_str(&format!("  skipped: {}\n", place(difference)));
+    for rule in &route.differences {
+        text.push_str(&format!("  skipped: {}\n", locate(rule)));
     }
     text
 }
 
-/// A rule with its line in the fleet's spec.
+/// Formats a rule with its path and line in the fleet's spec.
 fn told(rule: &v1::Finding) -> String {
     let rule = Finding::from(rule.clone());
     let line = rule.line.map(|line| format!(" (line {line})"));
-    let place = format!("{}{}", rule.path, line.unwrap_or_default());
+    let location = format!("{}{}", rule.path, line.unwrap_or_default());
     match rule.message.as_str() {
-        "" => place,
-        message => format!("{place}: {message}"),
+        "" => location,
+        message => format!("{location}: {message}"),
     }
 }

@@ -1,4 +1,4 @@
-//! `hafleet certificate rotate-key`: another key for the fleet's certificates and their keys.
+//! `hafleet certificate rotate-key`: rotates the key that encrypts the fleet's secrets.
 
 use hafleet_api::v1;
 
@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::options::{SmallWriteArgs, Target};
 use crate::print::Printer;
 
-/// Has the fleet encrypt its certificates and keys under a new key.
+/// Re-encrypts the fleet's certificates and private keys with a new key.
 pub(crate) async fn rotate_key(
     write: &SmallWriteArgs,
     target: &Target,
@@ -18,25 +18,25 @@ pub(crate) async fn rotate_key(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let written = answer(client.admin.rotate_secrets_key(request).await)?;
-    printer.answer(&written, for_people)?;
-    if written.committed {
+    let response = answer(client.admin.rotate_secrets_key(request).await)?;
+    printer.answer(&response, for_people)?;
+    if response.committed {
         return Ok(());
     }
     Failure::not_committed(
-        written.stored_by.len(),
-        written.known_nodes,
+        response.stored_by.len(),
+        response.known_nodes,
         write.force_without_majority,
     )
 }
 
-fn for_people(written: &v1::WriteCertificateResponse) -> String {
-    let revision = written.revision.clone().unwrap_or_default();
+fn for_people(response: &v1::WriteCertificateResponse) -> String {
+    let revision = response.revision.clone().unwrap_or_default();
     format!(
         "{}; stored by {} of {} nodes: {}",
         revision.comment,
-        written.stored_by.len(),
-        written.known_nodes,
-        written.stored_by.join(", ")
+        response.stored_by.len(),
+        response.known_nodes,
+        response.stored_by.join(", ")
     )
 }

@@ -1,4 +1,4 @@
-//! `hafleet server`: changes of servers in the spec, and what operators ask of them by hand, on all nodes.
+//! `hafleet server`: dispatches spec edits, and sets fleet-wide state and weight overrides.
 
 use std::time::Duration;
 
@@ -18,10 +18,9 @@ use crate::print::Printer;
 use crate::progress::Progress;
 use crate::question::Consent;
 
-/// Between two looks at the nodes.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Does one of the `server` commands.
+/// Runs a `server` subcommand.
 pub(crate) async fn run(
     command: ServerCommand,
     target: &Target,
@@ -51,9 +50,9 @@ pub(crate) async fn run(
             let message = state_message(Ready, &server, None, &write);
             let mut client = Client::connect(target).await?;
             let request = client.request(message);
-            let written = answer(client.admin.set_server_state(request).await)?;
-            let done = format!("{server} is back in service");
-            conclude(client, &written, &done, (&write, &wait), printer).await
+            let response = answer(client.admin.set_server_state(request).await)?;
+            let summary = format!("{server} is back in service");
+            conclude(client, &response, &summary, (&write, &wait), printer).await
         }
         ServerCommand::Weight {
             server,
@@ -75,12 +74,12 @@ pub(crate) async fn run(
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
-            let written = answer(client.admin.set_server_weight(request).await)?;
-            let done = match weight {
+            let response = answer(client.admin.set_server_weight(request).await)?;
+            let summary = match weight {
                 Some(weight) => format!("{server} has weight {weight}"),
                 None => format!("{server} has its configured weight"),
             };
-            conclude(client, &written, &done, (&write, &wait), printer).await
+            conclude(client, &response, &summary, (&write, &wait), printer).await
         }
     }
 }
@@ -102,15 +101,15 @@ async fn state(
     let mut client = Client::connect(target).await?;
     agree(*consent, server, &client, printer).await?;
     let request = client.request(message);
-    let written = answer(client.admin.set_server_state(request).await)?;
-    let done = match state {
+    let response = answer(client.admin.set_server_state(request).await)?;
+    let summary = match state {
         v1::ServerState::Drain => format!("{server} is draining"),
         _ => format!("{server} is in maintenance"),
     };
-    conclude(client, &written, &done, (write, wait), printer).await
+    conclude(client, &response, &summary, (write, wait), printer).await
 }
 
-/// Asks first where no other server of its backend serves.
+/// Prompts for confirmation if `server` is the last available server of its backend.
 async fn agree(
     consent: Consent,
     server: &ServerPath,
@@ -126,14 +125,14 @@ async fn agree(
 fn state_message(
     state: v1::ServerState,
     server: &ServerPath,
-    lasting: Option<Duration>,
+    expires_in: Option<Duration>,
     write: &SmallWriteArgs,
 ) -> v1::SetServerStateRequest {
     v1::SetServerStateRequest {
         backend: server.backend.clone(),
         server: server.server.clone(),
         state: state.into(),
-        lasting: lasting.map(duration),
+        lasting: expires_in.map(duration),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     }
@@ -141,55 +140,55 @@ fn state_message(
 
 async fn conclude(
     client: Client,
-    written: &v1::WriteOverrideResponse,
-    done: &str,
+    response: &v1::WriteOverrideResponse,
+    summary: &str,
     (write, wait): (&SmallWriteArgs, &WaitArgs),
     printer: Printer,
 ) -> Result<(), Failure> {
-    let finished = finish(written, done, write, printer);
-    if let (Some(limit), Some(revision)) = (wait.wait, &written.revision) {
+    let result = finish(response, summary, write, printer);
+    if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;
-        wait_for_nodes(client, revision, limit).await?;
+        wait_for_nodes(client, revision, timeout).await?;
     }
-    finished
+    result
 }
 
-/// Waits until the HAProxy of every live node has the overrides of `revision`.
+/// Waits until every live node has applied the overrides of `revision` to its HAProxy.
 async fn wait_for_nodes(
     mut client: Client,
     revision: Revision,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
     let mut progress = Progress::begin("waiting for every live node to apply the override");
-    let deadline = Instant::now() + limit;
-    let mut waiting = "every node".to_owned();
+    let deadline = Instant::now() + timeout;
+    let mut pending_names = "every node".to_owned();
     loop {
-        let looked = look(&mut client, revision);
-        let Ok(looked) = tokio::time::timeout_at(deadline, looked).await else {
+        let poll = look(&mut client, revision);
+        let Ok(result) = tokio::time::timeout_at(deadline, poll).await else {
             break;
         };
-        let (total, missing) = looked?;
-        if missing.is_empty() {
+        let (total, pending) = result?;
+        if pending.is_empty() {
             progress.end(&format!("applied on {total} nodes"));
             return Ok(());
         }
-        waiting = missing.join(", ");
-        progress.update(format!("waiting for {waiting}"));
+        pending_names = pending.join(", ");
+        progress.update(format!("waiting for {pending_names}"));
         if Instant::now() + LOOK_AGAIN >= deadline {
             break;
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
     let message =
-        format!("the override is stored, but after {limit:?} it is still unconfirmed on {waiting}");
+        format!("the override is stored, but after {timeout:?} it is still unconfirmed on {pending_names}");
     Err(Failure::new(Exit::Unreachable, message))
 }
 
-/// How many nodes are live, and those of them whose HAProxy is not known to have the overrides of `revision`.
+/// Returns the number of live load balancers, and those that have not confirmed the overrides of `revision`.
 async fn look(client: &mut Client, revision: Revision) -> Result<(usize, Vec<String>), Failure> {
     let request = client.request(v1::GetStatusRequest {});
     let status = answer(client.admin.get_status(request).await)?;
-    let (mut total, mut missing) = (0, Vec::new());
+    let (mut total, mut pending) = (0, Vec::new());
     for node in status.nodes {
         if node.liveness() != Liveness::Live || node.witness {
             continue;
@@ -198,13 +197,13 @@ async fn look(client: &mut Client, revision: Revision) -> Result<(usize, Vec<Str
         let node_id = node.id.clone();
         let request = client.request(v1::GetNodeRequest { node_id });
         let detail = client.admin.get_node(request).await;
-        let has_it = detail.is_ok_and(|detail| {
-            let held = detail.into_inner().overrides_revision.parse::<Revision>();
-            held.is_ok_and(|held| held >= revision)
+        let is_applied = detail.is_ok_and(|detail| {
+            let applied = detail.into_inner().overrides_revision.parse::<Revision>();
+            applied.is_ok_and(|applied| applied >= revision)
         });
-        if !has_it {
-            missing.push(node.id);
+        if !is_applied {
+            pending.push(node.id);
         }
     }
-    Ok((total, missing))
+    Ok((total, pending))
 }

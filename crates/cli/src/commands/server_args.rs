@@ -1,4 +1,4 @@
-//! The command line of changes to servers and backends.
+//! Arguments of `hafleet server` and `hafleet backend`.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) enum ServerCommand {
     Remove {
         /// BACKEND/SERVER
         server: ServerPath,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
@@ -36,10 +36,10 @@ pub(crate) enum ServerCommand {
     Ready {
         /// BACKEND/SERVER
         server: ServerPath,
-        /// Comment and conditions.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
-        /// How long to wait for all nodes.
+        /// Wait options.
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -50,16 +50,16 @@ pub(crate) enum ServerCommand {
         /// Weight from 0 to 256 [default: clear the override]
         #[arg(value_parser = clap::value_parser!(u16).range(0..=256))]
         weight: Option<u16>,
-        /// Whether to ask.
+        /// Confirmation options.
         #[command(flatten)]
         consent: Consent,
-        /// For how long.
+        /// Expiry options.
         #[command(flatten)]
         lasting: LastingArgs,
-        /// Comment and conditions.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
-        /// How long to wait for all nodes.
+        /// Wait options.
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -76,7 +76,7 @@ pub(crate) struct ServerEditArgs {
     /// ADDRESS:PORT and spec fields, such as weight=50 or backup=true
     #[arg(required = true, value_name = "FIELD")]
     pub fields: Vec<String>,
-    /// Conditions and comment.
+    /// Write options.
     #[command(flatten)]
     pub write: EditArgs,
 }
@@ -93,7 +93,7 @@ pub(crate) enum BackendCommand {
         /// Spec fields, such as balance=leastconn or mode=tcp
         #[arg(value_name = "FIELD")]
         fields: Vec<String>,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
@@ -104,7 +104,7 @@ pub(crate) enum BackendCommand {
         /// Spec fields, such as balance=leastconn or mode=tcp
         #[arg(required = true, value_name = "FIELD")]
         fields: Vec<String>,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
@@ -112,7 +112,7 @@ pub(crate) enum BackendCommand {
     Remove {
         /// Backend name
         backend: String,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
@@ -125,21 +125,21 @@ pub(crate) enum BackendCommand {
 pub(crate) struct ServerStateArgs {
     /// BACKEND/SERVER
     pub server: ServerPath,
-    /// Whether to ask.
+    /// Confirmation options.
     #[command(flatten)]
     pub consent: Consent,
-    /// For how long.
+    /// Expiry options.
     #[command(flatten)]
     pub lasting: LastingArgs,
-    /// Comment and conditions.
+    /// Write options.
     #[command(flatten)]
     pub write: SmallWriteArgs,
-    /// How long to wait for all nodes.
+    /// Wait options.
     #[command(flatten)]
     pub wait: WaitArgs,
 }
 
-/// For how long something is asked.
+/// The expiry option of an override.
 #[derive(Debug, Args)]
 pub(crate) struct LastingArgs {
     /// Expire the override after this time, such as 2h or 7d; `forever` keeps it indefinitely
@@ -147,7 +147,7 @@ pub(crate) struct LastingArgs {
     pub lasting: Expiry,
 }
 
-/// Whether to wait.
+/// The `--wait` option of an override.
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
     /// Wait until HAProxy has applied the change on every live node [default: 30s]

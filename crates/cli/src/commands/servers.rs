@@ -1,4 +1,4 @@
-//! `hafleet server list [BACKEND]`: how each server is, since when, and what its last health check said.
+//! `hafleet server list [BACKEND]`: shows each server's state, the time in that state, and its last health check.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,40 +15,40 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// How long a load balancer may take.
+/// The time that each load balancer has to respond.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A server as one load balancer sees it.
+/// The state of a server on one load balancer.
 #[derive(Debug, Clone, Serialize)]
 struct Sight {
     load_balancer: String,
     backend: String,
     server: String,
-    /// HAProxy's word for its state.
+    /// HAProxy's status, such as `UP`.
     status: String,
-    /// Seconds since it has been in it.
+    /// The number of seconds since the last state change.
     seconds: String,
-    /// What its last health check said; empty without one.
+    /// The result of the last health check, or empty if the server has no check.
     check: String,
 }
 
 /// Queries the backends and servers of all load balancers, and warns about each load balancer that does not respond.
 pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
-    let terms = Terms {
+    let options = Terms {
         allow_missing: u32::MAX,
         node_timeout: NODE_TIMEOUT,
         ..Terms::default()
     };
-    let mut asker = Asker::of_fleet(terms, target).await?;
-    let question = Overview::question().map_err(Failure::invalid)?;
-    let evaluation = asker.evaluate(&question).await?;
+    let mut querier = Asker::of_fleet(options, target).await?;
+    let expression = Overview::question().map_err(Failure::invalid)?;
+    let evaluation = querier.evaluate(&expression).await?;
     for missing in &evaluation.missing {
         print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
     }
     Overview::of(evaluation).map_err(Failure::invalid)
 }
 
-/// Shows the servers of a backend, or all.
+/// Lists the servers of one backend, or of all backends.
 pub(crate) async fn run(
     args: &ServersArgs,
     target: &Target,
@@ -56,38 +56,38 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let overview = overview(target).await?;
     let nodes = overview.nodes.into_iter();
-    let sights = nodes.flat_map(|node| {
+    let reports = nodes.flat_map(|node| {
         let servers = node.servers.into_iter();
-        servers.map(move |seen| sight(&node.id, seen))
+        servers.map(move |view| sight(&node.id, view))
     });
-    let mut sights: Vec<_> = sights.collect();
+    let mut reports: Vec<_> = reports.collect();
     if let Some(backend) = &args.backend {
-        let known: Vec<_> = sights.iter().map(|sight| sight.backend.clone()).collect();
-        sights.retain(|sight| sight.backend == *backend);
-        if sights.is_empty() {
+        let known: Vec<_> = reports.iter().map(|report| report.backend.clone()).collect();
+        reports.retain(|report| report.backend == *backend);
+        if reports.is_empty() {
             return Err(unknown(backend, known));
         }
     }
-    printer.answer(&sights, |sights| table(sights))
+    printer.answer(&reports, |reports| table(reports))
 }
 
-fn sight(load_balancer: &str, seen: ServerView) -> Sight {
+fn sight(load_balancer: &str, view: ServerView) -> Sight {
     Sight {
         load_balancer: load_balancer.to_owned(),
-        backend: seen.backend,
-        server: seen.name,
-        status: seen.status,
-        seconds: seen.seconds.to_string(),
-        check: seen.detail,
+        backend: view.backend,
+        server: view.name,
+        status: view.status,
+        seconds: view.seconds.to_string(),
+        check: view.detail,
     }
 }
 
 fn unknown(backend: &str, mut known: Vec<String>) -> Failure {
     known.sort_unstable();
     known.dedup();
-    let nearest = known.iter().max_by(|one, other| {
-        let alike = |name: &str| strsim::jaro_winkler(name, backend);
-        alike(one).total_cmp(&alike(other))
+    let nearest = known.iter().max_by(|a, b| {
+        let similarity = |name: &str| strsim::jaro_winkler(name, backend);
+        similarity(a).total_cmp(&similarity(b))
     });
     let hint = nearest.map_or("no backend has servers".to_owned(), |nearest| {
         format!("did you mean {nearest:?}?")
@@ -97,29 +97,29 @@ fn unknown(backend: &str, mut known: Vec<String>) -> Failure {
     ))
 }
 
-/// One line for a server where all load balancers agree, one for each state where they do not.
-fn table(sights: &[Sight]) -> String {
-    let all = |sight: &Sight| (sight.backend.clone(), sight.server.clone());
+/// Formats one row per server, or one row per state if the load balancers disagree.
+fn table(reports: &[Sight]) -> String {
+    let server_key = |report: &Sight| (report.backend.clone(), report.server.clone());
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
-    let mut lines: BTreeMap<_, Vec<&Sight>> = BTreeMap::new();
-    for sight in sights {
-        *counts.entry(all(sight)).or_default() += 1;
-        lines
-            .entry((all(sight), &sight.status))
+    let mut groups: BTreeMap<_, Vec<&Sight>> = BTreeMap::new();
+    for report in reports {
+        *counts.entry(server_key(report)).or_default() += 1;
+        groups
+            .entry((server_key(report), &report.status))
             .or_default()
-            .push(sight);
+            .push(report);
     }
-    let rows = lines.into_iter().map(|((server, status), alike)| {
-        let longest = alike
+    let rows = groups.into_iter().map(|((server, status), group)| {
+        let longest = group
             .iter()
-            .filter_map(|sight| sight.seconds.parse().ok())
+            .filter_map(|report| report.seconds.parse().ok())
             .max();
-        let since = longest.map_or("-".to_owned(), words::span);
-        let seen_by: Vec<_> = alike
+        let duration = longest.map_or("-".to_owned(), words::span);
+        let seen_by: Vec<_> = group
             .iter()
-            .map(|sight| sight.load_balancer.as_str())
+            .map(|report| report.load_balancer.as_str())
             .collect();
-        let seen_by = match counts.get(&server) == Some(&alike.len()) {
+        let seen_by = match counts.get(&server) == Some(&group.len()) {
             true => "all".to_owned(),
             false => seen_by.join(", "),
         };
@@ -128,14 +128,14 @@ fn table(sights: &[Sight]) -> String {
             status if status.starts_with("DOWN") => Tone::Bad,
             _ => Tone::Warning,
         };
-        let check = alike
+        let check = group
             .first()
-            .map(|sight| sight.check.clone())
+            .map(|report| report.check.clone())
             .unwrap_or_default();
         vec![
             plain(format!("{}/{}", server.0, server.1)),
             (status.clone(), tone),
-            plain(since),
+            plain(duration),
             plain(seen_by),
             plain(check),
         ]
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     fn row(load_balancer: &str, status: &str) -> Sight {
-        let seen = ServerView {
+        let view = ServerView {
             backend: "site".into(),
             name: "s1".into(),
             status: status.into(),
@@ -159,25 +159,25 @@ mod tests {
             detail: "Layer4 connection problem: Connection refused".into(),
             ..ServerView::default()
         };
-        sight(load_balancer, seen)
+        sight(load_balancer, view)
     }
 
     #[test]
-    fn a_server_has_one_line_where_all_agree() {
-        let told = table(&[row("lb1", "DOWN"), row("lb2", "DOWN")]);
+    fn server_has_one_row_per_distinct_state() {
+        let output = table(&[row("lb1", "DOWN"), row("lb2", "DOWN")]);
         assert!(
-            told.contains("Layer4 connection problem: Connection refused"),
-            "{told}"
+            output.contains("Layer4 connection problem: Connection refused"),
+            "{output}"
         );
-        assert!(told.contains(" all "), "{told}");
-        assert_eq!(told.lines().count(), 2, "{told}");
-        let told = table(&[row("lb1", "DOWN"), row("lb2", "UP")]);
-        assert_eq!(told.lines().count(), 3, "{told}");
+        assert!(output.contains(" all "), "{output}");
+        assert_eq!(output.lines().count(), 2, "{output}");
+        let output = table(&[row("lb1", "DOWN"), row("lb2", "UP")]);
+        assert_eq!(output.lines().count(), 3, "{output}");
     }
 
     #[test]
-    fn a_backend_that_is_not_there_is_told_with_the_nearest() {
-        let told = unknown("sight", vec!["site".into(), "api".into()]).to_string();
-        assert!(told.contains("did you mean \"site\"?"), "{told}");
+    fn unknown_backend_suggests_closest_name() {
+        let output = unknown("sight", vec!["site".into(), "api".into()]).to_string();
+        assert!(output.contains("did you mean \"site\"?"), "{output}");
     }
 }

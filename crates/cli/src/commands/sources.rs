@@ -1,4 +1,5 @@
-//! `hafleet source list` and `hafleet source approve`: where servers come from, and what of it is not believed yet.
+//! `hafleet source list` and `hafleet source approve`: shows the state of service discovery, and approves pending
+//! server removals.
 
 use hafleet_api::v1;
 use jiff::Timestamp;
@@ -9,7 +10,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Shows the sources, or lets through what is held back.
+/// Runs a `source` subcommand.
 pub(crate) async fn run(
     command: Option<SourcesCommand>,
     target: &Target,
@@ -26,47 +27,47 @@ pub(crate) async fn run(
             let mut expected = Vec::new();
             if !consent.yes {
                 let removal = removal(&mut client, &backend).await?;
-                let (going, words) = removal.unzip();
-                consent.ask(words, printer)?;
-                expected = going.unwrap_or_default();
+                let (servers, impact) = removal.unzip();
+                consent.ask(impact, printer)?;
+                expected = servers.unwrap_or_default();
             }
             let request = client.request(v1::ConfirmEndpointsRequest {
                 backend: backend.clone(),
                 expected,
             });
-            let confirmed = answer(client.admin.confirm_endpoints(request).await)?;
-            printer.answer(&confirmed, |confirmed| what_went(&backend, confirmed))
+            let response = answer(client.admin.confirm_endpoints(request).await)?;
+            printer.answer(&response, |response| what_went(&backend, response))
         }
     }
 }
 
-/// The servers that go, and what clients lose by that; none where none is held back.
+/// Returns the servers of `backend` whose removal is pending, if any, and a description of the impact on clients.
 async fn removal(
     client: &mut Client,
     backend: &str,
 ) -> Result<Option<(Vec<String>, String)>, Failure> {
     let request = client.request(v1::ListSourcesRequest {});
     let list = answer(client.admin.list_sources(request).await)?;
-    let of_backend = list.backends.into_iter().find(|of| of.backend == backend);
-    let of_backend = of_backend.unwrap_or_default();
-    let (going, servers) = (
-        of_backend.held.unwrap_or_default().going,
-        of_backend.servers,
+    let status = list.backends.into_iter().find(|entry| entry.backend == backend);
+    let status = status.unwrap_or_default();
+    let (pending, total) = (
+        status.held.unwrap_or_default().going,
+        status.servers,
     );
-    Ok((!going.is_empty()).then(|| {
-        let (names, count) = (print::named(&going), going.len());
-        let words = format!("clients will lose {count} of the {servers} servers of {backend}: {names}");
-        (going, words)
+    Ok((!pending.is_empty()).then(|| {
+        let (names, count) = (print::named(&pending), pending.len());
+        let impact = format!("clients will lose {count} of the {total} servers of {backend}: {names}");
+        (pending, impact)
     }))
 }
 
-fn what_went(backend: &str, confirmed: &v1::ConfirmEndpointsResponse) -> String {
-    if confirmed.gone.is_empty() {
+fn what_went(backend: &str, response: &v1::ConfirmEndpointsResponse) -> String {
+    if response.gone.is_empty() {
         return format!("{backend} has no pending removals");
     }
     format!(
         "approved the removal of {} from {backend}",
-        print::named(&confirmed.gone)
+        print::named(&response.gone)
     )
 }
 
@@ -75,7 +76,7 @@ fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
         return "no backend in the spec has sources".to_owned();
     }
     let sources = list.sources.iter().map(|source| row(source, now));
-    let mut parts = vec![print::table(
+    let mut sections = vec![print::table(
         &["source", "backends", "found", "last response", "last change"],
         sources.collect(),
     )];
@@ -86,21 +87,21 @@ fn for_people(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
             state(backend),
         ]
     });
-    parts.push(print::table(
+    sections.push(print::table(
         &["backend", "servers", "state"],
         backends.collect(),
     ));
-    let troubles = list.sources.iter().flat_map(|source| troubles(source, now));
-    let held = list.backends.iter().filter_map(held);
-    let notes: Vec<_> = troubles.chain(held).collect();
+    let problems = list.sources.iter().flat_map(|source| troubles(source, now));
+    let removals = list.backends.iter().filter_map(held);
+    let notes: Vec<_> = problems.chain(removals).collect();
     if !notes.is_empty() {
-        parts.push(notes.join("\n"));
+        sections.push(notes.join("\n"));
     }
-    parts.join("\n\n")
+    sections.join("\n\n")
 }
 
 fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
-    let answered = match (&source.answered_at, source.error.is_empty()) {
+    let last_response = match (&source.answered_at, source.error.is_empty()) {
         (Some(at), true) => (ago(at, now), Tone::Good),
         (Some(at), false) => (format!("{}, now failing", ago(at, now)), Tone::Bad),
         (None, true) => ("pending".to_owned(), Tone::Warning),
@@ -123,24 +124,24 @@ fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
         plain(&source.query),
         plain(source.backends.join(", ")),
         plain(source.found.to_string()),
-        answered,
+        last_response,
         plain(change),
     ]
 }
 
 fn state(backend: &v1::BackendStatus) -> (String, Tone) {
     match (&backend.held, backend.waiting.as_str()) {
-        (Some(held), _) => {
-            let (seen, needed) = (held.seen, held.needed);
-            let words = format!("removal of {} pending ({seen} of {needed} polls)", held.going.len());
-            (words, Tone::Warning)
+        (Some(removal), _) => {
+            let (seen, needed) = (removal.seen, removal.needed);
+            let label = format!("removal of {} pending ({seen} of {needed} polls)", removal.going.len());
+            (label, Tone::Warning)
         }
         (None, "") => ("in sync".to_owned(), Tone::Good),
         (None, waiting) => (waiting.to_owned(), Tone::Warning),
     }
 }
 
-/// What is wrong with a source, a line each.
+/// Returns one line for each error, skipped entry and warning of a source.
 fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     if !source.error.is_empty() {
@@ -149,11 +150,11 @@ fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
         let since = since.unwrap_or_default();
         lines.push(format!("{}: failing{since}: {}", source.query, source.error));
     }
-    let left_out = source.left_out.iter();
-    lines.extend(left_out.map(|item| {
-        let (what, why) = (print::within_line(&item.what), &item.why);
+    let skipped = source.left_out.iter();
+    lines.extend(skipped.map(|item| {
+        let (entry, reason) = (print::within_line(&item.what), &item.why);
         let query = &source.query;
-        format!("{query}: skipped {what}: {why}")
+        format!("{query}: skipped {entry}: {reason}")
     }));
     let warnings = source.warnings.iter();
     lines.extend(warnings.map(|warning| format!("{}: warning: {warning}", source.query)));
@@ -161,12 +162,12 @@ fn troubles(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
 }
 
 fn held(backend: &v1::BackendStatus) -> Option<String> {
-    let held = backend.held.as_ref()?;
+    let removal = backend.held.as_ref()?;
     let name = &backend.backend;
     Some(format!(
         "{name}: {}: {}; approve the removal with `hafleet source approve {name}`",
-        held.reason,
-        print::named(&held.going)
+        removal.reason,
+        print::named(&removal.going)
     ))
 }
 
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_and_what_is_held_back_is_said_below_the_tables() {
+    fn list_shows_errors_and_pending_removals() {
         let list = v1::ListSourcesResponse {
             sources: vec![v1::SourceStatus {
                 query: "file /x".into(),
@@ -222,14 +223,14 @@ mod tests {
             ..Default::default()
         };
         let text = for_people(&list, Timestamp::from_second(100).unwrap());
-        for words in [
+        for expected in [
             "-3 60 s ago",
             "removal of 3 pending (1 of 3 polls)",
             "file /x: failing since 50 s ago: it is gone",
             "skipped s9: no port",
             "3 of 4 would go at once: s1, s2, s3; approve the removal with `hafleet source approve app`",
         ] {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+            assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
     }
 }

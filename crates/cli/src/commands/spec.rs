@@ -1,4 +1,4 @@
-//! `hafleet spec get|history|diff|schema|examples`: reading what the fleet has and had, and what it could have.
+//! `hafleet spec get|history|diff|explain|schema|examples`: the read-only `spec` subcommands.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, plain};
 
-/// Does one of the reading `spec` commands.
+/// Runs a read-only `spec` subcommand. The caller dispatches the other subcommands itself.
 pub(crate) async fn run(
     command: SpecCommand,
     target: &Target,
@@ -29,10 +29,10 @@ pub(crate) async fn run(
                 .map(|revision| revision.to_string())
                 .unwrap_or_default();
             let request = client.request(v1::GetSpecRequest { revision });
-            let got = answer(client.admin.get_spec(request).await)?;
+            let response = answer(client.admin.get_spec(request).await)?;
             match into {
-                Some(directory) => save(&mut client, &got, &directory, printer).await,
-                None => printer.answer_file(&got, &got.spec),
+                Some(directory) => save(&mut client, &response, &directory, printer).await,
+                None => printer.answer_file(&response, &response.spec),
             }
         }
         SpecCommand::History { limit } => {
@@ -65,10 +65,10 @@ pub(crate) async fn run(
             printer.answer(&schema, |schema| format!("{schema:#}"))
         }
         SpecCommand::Examples { name } => {
-            let chosen = EXAMPLES.into_iter();
-            let chosen =
-                chosen.filter(|example| name.as_ref().is_none_or(|name| name == example.name));
-            printer.answer(&chosen.collect::<Vec<_>>(), |chosen| examples(chosen))
+            let selected = EXAMPLES.into_iter();
+            let selected =
+                selected.filter(|example| name.as_ref().is_none_or(|name| name == example.name));
+            printer.answer(&selected.collect::<Vec<_>>(), |selected| examples(selected))
         }
         SpecCommand::Conflicts(_)
         | SpecCommand::Rollback { .. }
@@ -78,34 +78,34 @@ pub(crate) async fn run(
     }
 }
 
-/// Writes a spec and the files that are beside its text into `directory`.
+/// Writes a spec and its non-inline files to `directory`.
 async fn save(
     client: &mut Client,
-    got: &v1::GetSpecResponse,
+    response: &v1::GetSpecResponse,
     directory: &Path,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let loaded = spec::load(&got.spec).map_err(Failure::invalid)?;
+    let loaded = spec::load(&response.spec).map_err(Failure::invalid)?;
     let write = |name: &str, content: &str| {
         let path = directory.join(name);
-        let written = file::write(&path, content.as_bytes(), file::PUBLIC);
-        written.with_context(|| path.display().to_string())
+        let result = file::write(&path, content.as_bytes(), file::PUBLIC);
+        result.with_context(|| path.display().to_string())
     };
     file::make_directory(directory).with_context(|| directory.display().to_string())?;
     let files = loaded.spec.files.iter();
-    let kept = files.filter(|(_, file)| file.kept().is_some());
-    let names: Vec<_> = kept.map(|(name, _)| name.clone()).collect();
+    let external = files.filter(|(_, file)| file.kept().is_some());
+    let names: Vec<_> = external.map(|(name, _)| name.clone()).collect();
     for name in &names {
         let request = client.request(v1::GetSpecFilesRequest {
-            revision: got.revision.clone().unwrap_or_default().revision,
+            revision: response.revision.clone().unwrap_or_default().revision,
             name: name.clone(),
         });
         let file = answer(client.admin.get_spec_files(request).await)?.files;
         let file = file.into_iter().next().unwrap_or_default();
         write(name, &file.content)?;
     }
-    write("spec.yaml", &got.spec)?;
-    printer.answer(got, |_| {
+    write("spec.yaml", &response.spec)?;
+    printer.answer(response, |_| {
         let count = names.len();
         format!(
             "wrote to {}: spec.yaml and {count} other files",
@@ -114,25 +114,25 @@ async fn save(
     })
 }
 
-/// One example as it is; several as documents of one text, behind a list of them.
-fn examples(chosen: &[Example]) -> String {
-    if let [one] = chosen {
-        return one.spec.trim_end().to_owned();
+/// Formats a single example as is, or several as a multi-document YAML stream that starts with an index.
+fn examples(selected: &[Example]) -> String {
+    if let [example] = selected {
+        return example.spec.trim_end().to_owned();
     }
-    let width = chosen.iter().map(|example| example.name.len()).max();
+    let width = selected.iter().map(|example| example.name.len()).max();
     let width = width.unwrap_or_default();
-    let list = chosen.iter().map(|example| {
+    let index = selected.iter().map(|example| {
         let (name, title) = (example.name, example.title());
         format!("#   {name:width$}  {title}\n")
     });
-    let specs = chosen.iter().map(|example| {
+    let specs = selected.iter().map(|example| {
         let (name, spec) = (example.name, example.spec.trim_end());
         format!("\n---\n# hafleet spec examples {name} > {name}.yaml\n{spec}\n")
     });
-    let head = "# Example specs. Print a single one with `hafleet spec examples NAME`:\n";
-    let text: String = [head.to_owned()]
+    let header = "# Example specs. Print a single one with `hafleet spec examples NAME`:\n";
+    let text: String = [header.to_owned()]
         .into_iter()
-        .chain(list)
+        .chain(index)
         .chain(specs)
         .collect();
     text.trim_end().to_owned()
@@ -142,62 +142,62 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
     if history.revisions.is_empty() {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
-    let mut line = history.revisions.clone();
-    for tried in history.tried.iter().map(tried) {
+    let mut revisions = history.revisions.clone();
+    for canary in history.tried.iter().map(tried) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
-        let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&tried);
-        let place = line.iter().take_while(is_later).count();
-        line.insert(place, tried);
+        let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);
+        let index = revisions.iter().take_while(is_later).count();
+        revisions.insert(index, canary);
     }
-    let line = info_table(&line);
+    let table = info_table(&revisions);
     if history.conflicts.is_empty() {
-        return line;
+        return table;
     }
-    let (others, own): (Vec<_>, Vec<_>) = history
+    let (foreign, own): (Vec<_>, Vec<_>) = history
         .conflicts
         .iter()
         .cloned()
-        .partition(|lost| is_of_another_fleet(lost, history.revisions.first()));
-    let mut parts = vec![line];
+        .partition(|conflict| is_of_another_fleet(conflict, history.revisions.first()));
+    let mut sections = vec![table];
     if !own.is_empty() {
-        parts.push(format!("lost in a conflict:\n{}", info_table(&own)));
+        sections.push(format!("lost in a conflict:\n{}", info_table(&own)));
     }
-    if !others.is_empty() {
-        parts.push(format!(
+    if !foreign.is_empty() {
+        sections.push(format!(
             "lost revisions from another fleet:\n{}",
-            info_table(&others)
+            info_table(&foreign)
         ));
     }
-    parts.join("\n\n")
+    sections.join("\n\n")
 }
 
-/// What nodes ran before the others and was taken back, as a line among the revisions.
-fn tried(tried: &v1::TakenBack) -> v1::RevisionInfo {
-    let by = tried.provenance.clone().unwrap_or_default();
-    let nodes = tried.node_ids.join(", ");
-    let ended = format!("rolled back on {nodes}: {}", tried.reason);
-    let words = [by.comment, ended];
-    let words = words.iter().filter(|words| !words.is_empty());
+/// Converts a rolled-back canary into a row of the history.
+fn tried(canary: &v1::TakenBack) -> v1::RevisionInfo {
+    let provenance = canary.provenance.clone().unwrap_or_default();
+    let nodes = canary.node_ids.join(", ");
+    let outcome = format!("rolled back on {nodes}: {}", canary.reason);
+    let parts = [provenance.comment, outcome];
+    let parts = parts.iter().filter(|parts| !parts.is_empty());
     v1::RevisionInfo {
         revision: "canary".to_owned(),
-        digest: tried.digest.clone(),
-        author: by.author,
-        comment: words.cloned().collect::<Vec<_>>().join("; "),
-        written_at: tried.at,
+        digest: canary.digest.clone(),
+        author: provenance.author,
+        comment: parts.cloned().collect::<Vec<_>>().join("; "),
+        written_at: canary.at,
         ..v1::RevisionInfo::default()
     }
 }
 
-/// Whether a conflict was written in another fleet than the newest revision was.
+/// Returns whether the revision `conflict` was written in a different fleet than `latest`.
 pub(crate) fn is_of_another_fleet(
-    lost: &v1::RevisionInfo,
-    newest: Option<&v1::RevisionInfo>,
+    conflict: &v1::RevisionInfo,
+    latest: Option<&v1::RevisionInfo>,
 ) -> bool {
-    let own = newest.map_or("", |newest| newest.origin.as_str());
-    !own.is_empty() && !lost.origin.is_empty() && lost.origin != own
+    let origin = latest.map_or("", |latest| latest.origin.as_str());
+    !origin.is_empty() && !conflict.origin.is_empty() && conflict.origin != origin
 }
 
-/// Revisions, a line each.
+/// Formats a table with one row per revision.
 pub(crate) fn info_table(infos: &[v1::RevisionInfo]) -> String {
     let header = ["revision", "written", "author", "digest", "comment"];
     let row = |info: &v1::RevisionInfo| {
@@ -217,7 +217,7 @@ fn written(info: &v1::RevisionInfo) -> String {
     time_words(info.written_at.as_ref())
 }
 
-/// A time as people read it, in UTC.
+/// Formats a timestamp in UTC, or `-` if it is absent.
 pub(crate) fn time_words(at: Option<&pbjson_types::Timestamp>) -> String {
     let at = at.and_then(|at| jiff::Timestamp::from_second(at.seconds).ok());
     at.map_or_else(|| "-".to_owned(), |at| at.to_string())

@@ -1,4 +1,4 @@
-//! `hafleet status` and `hafleet node list`: the fleet as one agent sees it.
+//! `hafleet status` and `hafleet node list`: shows the state of the fleet as seen by one agent.
 
 use std::path::Path;
 
@@ -15,14 +15,14 @@ use crate::failure::{Exit, Failure};
 use crate::options::{AGENT_FILE, Target};
 use crate::print::{self, Printer, Tone, plain};
 
-/// Shows the fleet, once or again after each change.
+/// Prints the fleet's status once, or after every change with `--watch`.
 pub(crate) async fn status(
     args: &StatusArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let connected = Client::connect(target).await;
-    let mut client = connected.map_err(|failure| explain(failure, Path::new(AGENT_FILE)))?;
+    let connection = Client::connect(target).await;
+    let mut client = connection.map_err(|failure| explain(failure, Path::new(AGENT_FILE)))?;
     if !args.watch {
         let request = client.request(v1::GetStatusRequest {});
         let status = answer(client.admin.get_status(request).await)?;
@@ -54,24 +54,24 @@ pub(crate) async fn status(
     }
 }
 
-/// Where nobody answers, this machine's own agent may run and look after HAProxy alone: it knows why, and the connection
-/// does not.
+/// Adds a diagnosis to a connection error if the local agent is managing HAProxy without the fleet. Only that agent
+/// knows the cause.
 fn explain(failure: Failure, agent_file: &Path) -> Failure {
     let config = hafleet_agent::Config::load(agent_file).ok();
-    let apart = config.and_then(|config| hafleet_agent::Apart::read(&config));
-    match apart.filter(|_| failure.exit == Exit::Unreachable) {
-        Some(apart) => Failure::new(
+    let standalone = config.and_then(|config| hafleet_agent::Apart::read(&config));
+    match standalone.filter(|_| failure.exit == Exit::Unreachable) {
+        Some(standalone) => Failure::new(
             failure.exit,
             format!(
                 "{failure}\nthe local agent is managing HAProxy without the fleet: {}",
-                apart.reason
+                standalone.reason
             ),
         ),
         None => failure,
     }
 }
 
-/// Shows the nodes alone.
+/// Prints only the node table.
 pub(crate) async fn nodes(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::GetStatusRequest {});
@@ -79,7 +79,7 @@ pub(crate) async fn nodes(target: &Target, printer: Printer) -> Result<(), Failu
     printer.answer(&status.nodes, |nodes| node_table(nodes))
 }
 
-/// All of it for people.
+/// Formats the health summary, the fleet's state and the node table.
 pub(super) fn whole(status: &v1::FleetStatus) -> String {
     let leadership = status.leadership.clone().unwrap_or_default();
     let leader = match (leadership.leader.as_str(), leadership.reason.as_str()) {
@@ -91,22 +91,22 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
         || "none; create one with `hafleet apply FILE`".to_owned(),
         |spec| format!("{} by {}{}", spec.revision, spec.author, comment_of(spec)),
     );
-    let counted = status.nodes.iter().filter(|node| !node.removed);
-    let live = counted
+    let members = status.nodes.iter().filter(|node| !node.removed);
+    let live = members
         .clone()
         .filter(|node| node.liveness() == node_status::Liveness::Live)
         .count();
-    let unmet = status.unmet_seeds.len();
+    let unreached_seeds = status.unmet_seeds.len();
     let mut lines = vec![
         format!("leader  {leader}"),
         format!("spec    {spec}"),
         format!(
             "nodes   {live} of {} live; quorum is {}",
-            counted.count() + unmet,
+            members.count() + unreached_seeds,
             status.majority
         ),
     ];
-    if unmet > 0 {
+    if unreached_seeds > 0 {
         lines.push(format!(
             "seeds   never reached, but counted as nodes: {}",
             status.unmet_seeds.join(", ")
@@ -126,14 +126,14 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
     lines.extend(found(status));
     lines.extend(lost(status));
     let lines: Vec<_> = lines.iter().map(|line| print::wrapped(line, 8)).collect();
-    let verdict = health::verdict(status, print::columns());
+    let health_summary = health::verdict(status, print::columns());
     let nodes = node_table(&status.nodes);
-    format!("{verdict}\n\n{}\n\n{nodes}", lines.join("\n"))
+    format!("{health_summary}\n\n{}\n\n{nodes}", lines.join("\n"))
 }
 
-/// Who has an address that moves, since when and why.
-fn address(told: &v1::AddressStatus) -> String {
-    let holders = told.holders.iter().map(|holder| {
+/// Formats a floating IP with its holders, and when and why they acquired it.
+fn address(status: &v1::AddressStatus) -> String {
+    let holders = status.holders.iter().map(|holder| {
         let since = time_words(holder.since.as_ref());
         match holder.cause.as_str() {
             "" => format!("{} since {since}", holder.node_id),
@@ -145,89 +145,90 @@ fn address(told: &v1::AddressStatus) -> String {
         }
     });
     let holders = match holders.collect::<Vec<_>>().join("; ") {
-        none if none.is_empty() => "is not held by any live load balancer".to_owned(),
-        some => format!("is held by {some}"),
+        names if names.is_empty() => "is not held by any live load balancer".to_owned(),
+        names => format!("is held by {names}"),
     };
-    format!("address {} {holders}", told.address)
+    format!("address {} {holders}", status.address)
 }
 
-/// How many of the revisions that lost are named.
+/// The maximum number of lost revisions that are listed.
 const MAX_LOST: usize = 5;
 
-/// The revisions that lost, the last first: those of this fleet, and those that a node brought from another one.
+/// Formats the revisions lost in conflicts, newest first: one line for this fleet's, and one for those that a node
+/// brought from another fleet.
 fn lost(status: &v1::FleetStatus) -> Vec<String> {
-    let (others, own): (Vec<_>, Vec<_>) = status
+    let (foreign, own): (Vec<_>, Vec<_>) = status
         .conflicts
         .iter()
-        .partition(|lost| is_of_another_fleet(lost, status.spec.as_ref()));
+        .partition(|conflict| is_of_another_fleet(conflict, status.spec.as_ref()));
     let own = named(&own).map(|revisions| {
         format!(
             "lost    {revisions}, in conflict with the current spec; see `hafleet spec conflicts` \
              for details and next steps"
         )
     });
-    let others = named(&others).map(|revisions| {
+    let foreign = named(&foreign).map(|revisions| {
         format!(
             "lost    {revisions}, from another fleet, brought by a node that joined this one; see \
              `hafleet spec conflicts` for details and next steps"
         )
     });
-    own.into_iter().chain(others).collect()
+    own.into_iter().chain(foreign).collect()
 }
 
-/// The first revisions of `lost`, and how many more there are; nothing where there is none.
-fn named(lost: &[&v1::RevisionInfo]) -> Option<String> {
-    let first = lost.iter().take(MAX_LOST);
-    let first: Vec<_> = first.map(|lost| lost.revision.as_str()).collect();
-    let more = match lost.len().saturating_sub(MAX_LOST) {
+/// Lists the first revisions in `conflicts` and counts the rest. Returns `None` if there are none.
+fn named(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
+    let first = conflicts.iter().take(MAX_LOST);
+    let first: Vec<_> = first.map(|conflict| conflict.revision.as_str()).collect();
+    let more = match conflicts.len().saturating_sub(MAX_LOST) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    (!lost.is_empty()).then(|| format!("{}{more}", first.join(", ")))
+    (!conflicts.is_empty()).then(|| format!("{}{more}", first.join(", ")))
 }
 
-/// How many of the nodes that are gone are named.
+/// The maximum number of removed nodes that are listed.
 const MAX_GONE: usize = 5;
 
-/// Who left, was forgotten and so on and is not back, the last first; nothing where there is none.
+/// Formats the nodes that left or were removed and have not rejoined, most recent first.
 fn gone(status: &v1::FleetStatus) -> Option<String> {
-    let is_here = |gone: &&v1::RemovedNode| status.nodes.iter().any(|node| node.id == gone.node_id);
-    let mut gone: Vec<_> = status
+    let has_rejoined = |removed: &&v1::RemovedNode| status.nodes.iter().any(|node| node.id == removed.node_id);
+    let mut removed: Vec<_> = status
         .removed
         .iter()
-        .filter(|gone| !is_here(gone))
+        .filter(|removed| !has_rejoined(removed))
         .collect();
-    let since = |gone: &v1::RemovedNode| {
-        let provenance = gone.provenance.as_ref();
+    let since = |removed: &v1::RemovedNode| {
+        let provenance = removed.provenance.as_ref();
         provenance
             .and_then(|provenance| provenance.since)
             .map_or(0, |since| since.seconds)
     };
-    gone.sort_by_key(|gone| std::cmp::Reverse(since(gone)));
-    let named = gone.iter().take(MAX_GONE).map(|gone| {
-        let provenance = gone.provenance.clone().unwrap_or_default();
+    removed.sort_by_key(|removed| std::cmp::Reverse(since(removed)));
+    let entries = removed.iter().take(MAX_GONE).map(|removed| {
+        let provenance = removed.provenance.clone().unwrap_or_default();
         let at = time_words(provenance.since.as_ref());
         format!(
             "{} ({} {at}, by {})",
-            gone.node_id, gone.reason, provenance.author
+            removed.node_id, removed.reason, provenance.author
         )
     });
-    let mut named: Vec<_> = named.collect();
-    if let Some(more) = gone.len().checked_sub(MAX_GONE).filter(|more| *more > 0) {
-        named.push(format!("{more} more"));
+    let mut entries: Vec<_> = entries.collect();
+    if let Some(more) = removed.len().checked_sub(MAX_GONE).filter(|more| *more > 0) {
+        entries.push(format!("{more} more"));
     }
-    (!named.is_empty()).then(|| format!("removed {}", named.join(", ")))
+    (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))
 }
 
-/// What discovery found, and how many nodes have it; nothing where it has found nothing yet.
+/// Reports how many nodes have the latest discovered servers. Returns `None` before the first discovery result.
 fn found(status: &v1::FleetStatus) -> Option<String> {
-    let newest = &status.endpoints.as_ref()?.revision;
-    let has_it = |node: &&v1::NodeStatus| {
+    let latest = &status.endpoints.as_ref()?.revision;
+    let is_current = |node: &&v1::NodeStatus| {
         let state = node.endpoints.as_ref();
-        state.is_some_and(|state| state.applied_revision == *newest)
+        state.is_some_and(|state| state.applied_revision == *latest)
     };
     let with_haproxy = status.nodes.iter().filter(|node| !node.witness);
-    let count = with_haproxy.clone().filter(has_it).count();
+    let count = with_haproxy.clone().filter(is_current).count();
     let nodes = with_haproxy.count();
     Some(format!(
         "sources the latest discovered servers are applied on {count} of {nodes} nodes"
@@ -242,7 +243,7 @@ fn comment_of(info: &v1::RevisionInfo) -> String {
     }
 }
 
-/// The table of nodes, with the reasons of what is wrong below it.
+/// Formats the node table, followed by notes on each node's problems, local configuration and drain.
 pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let rows = nodes.iter().map(row).collect();
     let table = print::table(
@@ -265,44 +266,44 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let unfit = nodes.iter().filter(|node| !node.unfit.is_empty());
     let unfit = unfit.map(|node| format!("{}: unfit to lead: {}", node.id, node.unfit));
     let certificates = nodes.iter().filter_map(certificate_trouble);
-    let troubles = nodes.iter().filter_map(trouble).chain(certificates);
-    let own = nodes.iter().filter_map(|node| {
-        let own = node.own_configuration.as_ref();
-        let own = own.filter(|_| node.tries.is_empty())?;
-        let (id, words) = (&node.id, own_words(own));
-        let trouble = match own.error.as_str() {
+    let notes = nodes.iter().filter_map(trouble).chain(certificates);
+    let local_configs = nodes.iter().filter_map(|node| {
+        let config = node.own_configuration.as_ref();
+        let config = config.filter(|_| node.tries.is_empty())?;
+        let (id, description) = (&node.id, own_words(config));
+        let error_suffix = match config.error.as_str() {
             "" => String::new(),
             error => format!("; HAProxy is not running it: {error}"),
         };
         Some(format!(
-            "{id}: running {words}{trouble}; switch to the fleet's spec with `hafleet node follow-fleet {id}`"
+            "{id}: running {description}{error_suffix}; switch to the fleet's spec with `hafleet node follow-fleet {id}`"
         ))
     });
     let clocks = nodes.iter().filter_map(clock_trouble);
-    let troubles = troubles
+    let notes = notes
         .chain(clocks)
         .chain(unfit)
-        .chain(own)
+        .chain(local_configs)
         .chain(drained);
-    let troubles = troubles.map(|trouble| print::wrapped(&trouble, 2));
-    let troubles = troubles.collect::<Vec<_>>().join("\n");
-    if troubles.is_empty() {
+    let notes = notes.map(|note| print::wrapped(&note, 2));
+    let notes = notes.collect::<Vec<_>>().join("\n");
+    if notes.is_empty() {
         table
     } else {
-        format!("{table}\n\n{troubles}")
+        format!("{table}\n\n{notes}")
     }
 }
 
-/// What a node has in place of the fleet's spec.
-pub(crate) fn own_words(own: &v1::OwnConfiguration) -> String {
-    let comment = match own.comment.as_str() {
+/// Describes the local configuration that a node runs instead of the fleet's spec.
+pub(crate) fn own_words(config: &v1::OwnConfiguration) -> String {
+    let comment = match config.comment.as_str() {
         "" => String::new(),
         comment => format!(" ({})", print::within_line(comment)),
     };
-    let since = time_words(own.since.as_ref());
+    let since = time_words(config.since.as_ref());
     format!(
         "a local configuration, set by {} at {since}{comment}",
-        own.author
+        config.author
     )
 }
 
@@ -323,7 +324,7 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
         _ => state,
     };
     let haproxy = node.haproxy.clone().unwrap_or_default();
-    // Without what a distribution adds to it, such as `-1+deb12u4`.
+    // Strip the distribution's suffix, such as `-1+deb12u4`.
     let version = haproxy.version.split(['-', '+', '~']).next();
     let version = version.unwrap_or_default();
     let health = match haproxy.health() {
@@ -364,13 +365,13 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
     ]
 }
 
-/// How long the certificate of a node's agent is valid still.
+/// Returns the table cell with the remaining lifetime of the node's certificate.
 fn certificate(node: &v1::NodeStatus) -> (String, Tone) {
     let Some(certificate) = &node.certificate else {
         return ("?".to_owned(), Tone::Plain);
     };
     let seconds = seconds_left(certificate);
-    let words = match seconds {
+    let label = match seconds {
         ..=0 => "expired".to_owned(),
         1..172_800 => format!("{} h", seconds / 3_600),
         _ => format!("{} d", seconds / 86_400),
@@ -380,12 +381,12 @@ fn certificate(node: &v1::NodeStatus) -> (String, Tone) {
         (true, true) => Tone::Warning,
         (true, false) => Tone::Good,
     };
-    (words, tone)
+    (label, tone)
 }
 
 fn seconds_left(certificate: &v1::NodeCertificate) -> i64 {
-    let until = certificate.not_after.as_ref().map_or(0, |at| at.seconds);
-    until.saturating_sub(jiff::Timestamp::now().as_second())
+    let expiry = certificate.not_after.as_ref().map_or(0, |at| at.seconds);
+    expiry.saturating_sub(jiff::Timestamp::now().as_second())
 }
 
 fn certificate_trouble(node: &v1::NodeStatus) -> Option<String> {
@@ -396,17 +397,17 @@ fn certificate_trouble(node: &v1::NodeStatus) -> Option<String> {
     if !certificate.error.is_empty() {
         return Some(format!("{}: certificate: {}", node.id, certificate.error));
     }
-    let until = certificate.not_after.as_ref().map_or(0, |at| at.seconds);
-    let until = jiff::Timestamp::from_second(until).unwrap_or_default();
+    let expiry = certificate.not_after.as_ref().map_or(0, |at| at.seconds);
+    let expiry = jiff::Timestamp::from_second(expiry).unwrap_or_default();
     certificate.ending.then(|| {
         format!(
-            "{}: certificate expires at {until}, after which its connections will be rejected",
+            "{}: certificate expires at {expiry}, after which its connections will be rejected",
             node.id
         )
     })
 }
 
-/// That the clock of a node is not as the others'.
+/// Describes the clock skew between a node and its peers, if there is any.
 fn clock_trouble(node: &v1::NodeStatus) -> Option<String> {
     let seconds = node.clock_ahead.as_ref()?.seconds;
     let direction = if seconds < 0 { "behind" } else { "ahead of" };
@@ -424,7 +425,7 @@ fn trouble(node: &v1::NodeStatus) -> Option<String> {
                 "{}: agent was stopped; HAProxy may still be serving",
                 node.id
             ),
-            why => format!("{}: dead: {why}", node.id),
+            reason => format!("{}: dead: {reason}", node.id),
         });
     }
     let failed = |apply: &&v1::ApplyStatus| apply.state() == apply_status::State::Failed;
@@ -451,24 +452,24 @@ mod tests {
     use super::*;
 
     fn with_lost(count: u32) -> v1::FleetStatus {
-        let lost = (1..=count).rev().map(|number| v1::RevisionInfo {
+        let conflicts = (1..=count).rev().map(|number| v1::RevisionInfo {
             revision: format!("3.{number}"),
             ..v1::RevisionInfo::default()
         });
         v1::FleetStatus {
-            conflicts: lost.collect(),
+            conflicts: conflicts.collect(),
             ..v1::FleetStatus::default()
         }
     }
 
     #[test]
-    fn of_many_revisions_that_lost_the_last_few_are_named() {
+    fn only_newest_conflicts_are_listed() {
         assert!(lost(&with_lost(0)).is_empty());
         let few = lost(&with_lost(2)).concat();
         assert!(few.starts_with("lost    3.2, 3.1, in conflict"), "{few}");
         let many = lost(&with_lost(246)).concat();
-        let words = "3.246, 3.245, 3.244, 3.243, 3.242 and 241 more, ";
-        assert!(many.contains(words), "{many}");
+        let expected = "3.246, 3.245, 3.244, 3.243, 3.242 and 241 more, ";
+        assert!(many.contains(expected), "{many}");
         assert!(many.contains("`hafleet spec conflicts`"), "{many}");
     }
 }

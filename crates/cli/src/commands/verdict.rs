@@ -14,7 +14,7 @@ use crate::print;
 use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long agents of release 0.3.0 take to report unanswered requests after a change.
+/// The time that agents of release 0.3.0 take to report unanswered requests after a change.
 const LEGACY_WAIT: Duration = Duration::from_secs(13);
 
 pub(super) fn inconclusive(reason: &str) -> v1::TrafficAnalysis {
@@ -41,7 +41,7 @@ pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
 /// Prints the verdict.
 ///
 /// # Errors
-/// If the change failed, or if it did not pass and `write` requires that.
+/// Fails if the analysis failed, or if it did not pass and `write` requires a pass.
 pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Result<(), Failure> {
     let text = describe(analysis);
     match analysis.verdict() {
@@ -71,12 +71,12 @@ pub(super) async fn wait(
         let analysis = match client.admin.get_rollout(request).await {
             Ok(response) => response.into_inner().analysis,
             Err(status) if status.code() == tonic::Code::Unimplemented => None,
-            // A leader may be being elected.
+            // A leader election may be in progress.
             Err(_) => Some(v1::TrafficAnalysis::default()),
         };
         let is_final = analysis
             .as_ref()
-            .is_none_or(|one| one.verdict() != Verdict::Unspecified);
+            .is_none_or(|analysis| analysis.verdict() != Verdict::Unspecified);
         match (analysis, is_final) {
             (Some(analysis), true) if analysis.verdict() == Verdict::Failed => return analysis,
             (analysis, true) => match legacy_analysis(client, revision, accept).await {
@@ -105,7 +105,7 @@ enum Legacy {
     Done,
 }
 
-/// Looks for unanswered requests that began with `revision`. This is all that agents of release 0.3.0 report.
+/// Checks for unanswered requests that started with `revision`, which is all that agents of release 0.3.0 report.
 async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[String]) -> Legacy {
     let request = client.request(v1::GetStatusRequest {});
     let Ok(status) = answer(client.admin.get_status(request).await) else {
@@ -117,15 +117,15 @@ async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[Stri
     });
     let mut answers = nodes.filter_map(|node| node.answers.as_ref());
     let unanswered = answers.clone().flat_map(|answers| &answers.unanswered);
-    let caused = unanswered.filter(|one| one.began_with == revision.to_string());
+    let caused = unanswered.filter(|proxy| proxy.began_with == revision.to_string());
     let caused: Vec<_> = caused
-        .map(|one| &one.name)
+        .map(|proxy| &proxy.name)
         .filter(|name| !accept.contains(name))
         .collect();
     let mut critical = status
         .problems
         .iter()
-        .filter(|one| one.level() == problem::Level::Critical);
+        .filter(|problem| problem.level() == problem::Level::Critical);
     if let Some(problem) = critical.find(|problem| caused.contains(&&problem.subject)) {
         return Legacy::Failed(problem.sentence.clone());
     }

@@ -1,10 +1,10 @@
-//! Formats the traffic of the canaries and of the nodes on the old spec.
+//! Formats the traffic of the canaries and of the baseline nodes.
 
 use hafleet_api::v1::{RolloutComparison, RolloutTraffic};
 
 use crate::print::{self, plain};
 
-/// Returns one line about the canaries `names`.
+/// Summarises the traffic of the canaries `names` in one line.
 pub(super) fn line(names: &str, comparison: &RolloutComparison) -> String {
     if !comparison.suspicion.is_empty() {
         let alarm = print::within_line(&comparison.suspicion);
@@ -15,8 +15,8 @@ pub(super) fn line(names: &str, comparison: &RolloutComparison) -> String {
     let (errors, rejected) = (traffic.errors, traffic.refused);
     let summary = match (traffic.requests, traffic.connections) {
         (0, 0) => "no traffic".to_owned(),
-        (0, all) => format!("{all} connections, {} failed", traffic.failed_connections),
-        (all, _) => format!("{all} requests, {errors} with 5xx, {rejected} with 4xx"),
+        (0, total) => format!("{total} connections, {} failed", traffic.failed_connections),
+        (total, _) => format!("{total} requests, {errors} with 5xx, {rejected} with 4xx"),
     };
     format!("{names}, for {seconds} s: {summary}")
 }

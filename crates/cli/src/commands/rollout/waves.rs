@@ -1,4 +1,4 @@
-//! How `apply` requests a staged rollout, queues for it and follows it.
+//! Requests a staged rollout for `apply`, queues behind other rollouts, and follows its progress.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// How long the leader may take to record that another spec has replaced a rollout.
+/// The time that the leader has to record that another spec has replaced a rollout.
 const RECORD_WAIT: Duration = Duration::from_secs(15);
 
 /// Options of `apply` for fleets with `rollout`.
@@ -50,18 +50,19 @@ impl WavesArgs {
     }
 }
 
-/// Sends `request`, and queues for up to `wait` behind other rollouts. After queuing, it must not undo a revision later than `seen`.
+/// Sends `request`, and queues for up to `wait` behind other rollouts. After queuing, it must not undo a revision later
+/// than `base_revision`.
 pub(crate) async fn apply_in_turn(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
-    seen: Option<&str>,
+    base_revision: Option<&str>,
     wait: Option<Duration>,
 ) -> Result<v1::WriteSpecResponse, Status> {
     let deadline = Instant::now() + wait.unwrap_or_default();
     let mut may_retry = false;
     loop {
-        let sent = client.request(request.clone());
-        let rejection = match client.admin.apply_spec(sent).await {
+        let attempt = client.request(request.clone());
+        let rejection = match client.admin.apply_spec(attempt).await {
             Err(status) if is_rollout_under_way(&status) && wait.is_some() => status,
             // Another queued change got in first.
             Err(status)
@@ -73,7 +74,7 @@ pub(crate) async fn apply_in_turn(
         };
         let reason = rejection.message().split(". ").next().unwrap_or_default();
         let _progress = Progress::begin(format!("{reason}; waiting for it to end"));
-        seen.unwrap_or_default()
+        base_revision.unwrap_or_default()
             .clone_into(&mut request.seen_revision);
         may_retry = request.expected_revision.is_empty();
         // Every rejected write enters the audit log, so only reads are repeated.
@@ -83,25 +84,26 @@ pub(crate) async fn apply_in_turn(
             }
             tokio::time::sleep(PAUSE).await;
             let response = current(client).await;
-            if response.is_ok_and(|one| one.rollout.is_none_or(|one| one.waves.is_empty())) {
+            if response.is_ok_and(|current| current.rollout.is_none_or(|current| current.waves.is_empty())) {
                 break;
             }
         }
     }
 }
 
-/// Prints the rollout in `written`. With `--wait`, follows it to completion; otherwise, until the first canary runs the spec.
+/// Prints the rollout in `response`. With `--wait`, follows it to completion; otherwise, until the first canary runs
+/// the spec.
 pub(crate) async fn finish(
     client: &mut Client,
-    written: &v1::WriteSpecResponse,
+    response: &v1::WriteSpecResponse,
     write: &WriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let begun = written.rollout.clone().unwrap_or_default();
-    printer.answer(written, |_| {
-        format!("rolling out in waves: {}", begun.waves.join(", then "))
+    let rollout = response.rollout.clone().unwrap_or_default();
+    printer.answer(response, |_| {
+        format!("rolling out in waves: {}", rollout.waves.join(", then "))
     })?;
-    follow(client, &begun, write).await?;
+    follow(client, &rollout, write).await?;
     if write.explain && write.wait.is_some() {
         explain::show(client, "", printer).await?;
     }
@@ -115,14 +117,14 @@ async fn follow(
 ) -> Result<(), Failure> {
     let mut progress = Progress::begin(format!("waiting for {} to apply the new spec", names(started)));
     let deadline = Instant::now() + write.wait.unwrap_or(WAIT);
-    let since = started.provenance.as_ref().and_then(|one| one.since);
+    let since = started.provenance.as_ref().and_then(|provenance| provenance.since);
     let mut line = "the rollout has started".to_owned();
     let mut last = None;
     while Instant::now() < deadline {
         // An error may mean that a leader is being elected.
         if let Ok(response) = current(client).await {
             let Some(rollout) =
-                (response.rollout.as_ref()).filter(|one| one.digest == started.digest)
+                (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
                 drop(progress);
                 let analysis = outcome(client, &started.digest, since).await;
@@ -154,7 +156,7 @@ async fn follow(
             let new_line = summary(rollout, response.comparison.as_ref());
             let is_suspended = response
                 .comparison
-                .is_some_and(|one| !one.suspicion.is_empty());
+                .is_some_and(|comparison| !comparison.suspicion.is_empty());
             let state = Some((
                 rollout.wave,
                 rollout.paused,
@@ -186,7 +188,7 @@ async fn follow(
 /// Returns the verdict of the finished rollout with `digest`. Records from before its start time, `since`, are ignored.
 ///
 /// # Errors
-/// Unless there is evidence that its spec was promoted.
+/// Fails unless there is evidence that the rollout's spec was promoted.
 async fn outcome(
     client: &mut Client,
     digest: &str,
@@ -196,15 +198,15 @@ async fn outcome(
     while Instant::now() < deadline {
         // The leader records the end before it stops showing the rollout, unless another spec has replaced it.
         let request = client.request(v1::GetSpecRequest::default());
-        let newest = answer(client.admin.get_spec(request).await).ok();
-        let is_newest = newest
-            .and_then(|one| one.revision)
-            .is_some_and(|one| one.digest == digest);
+        let latest = answer(client.admin.get_spec(request).await).ok();
+        let is_latest = latest
+            .and_then(|spec| spec.revision)
+            .is_some_and(|info| info.digest == digest);
         if let Ok(response) = current(client).await {
             if let Some(result) = recorded(&response, digest, since) {
                 return result;
             }
-            if is_newest && response.rollout.is_none_or(|one| one.digest != digest) {
+            if is_latest && response.rollout.is_none_or(|rollout| rollout.digest != digest) {
                 return Ok(verdict::inconclusive("the leader recorded no verdict"));
             }
         }
@@ -224,21 +226,22 @@ fn recorded(
     }
     let promotion = response.promotion.as_ref();
     let promotion =
-        promotion.filter(|one| one.digest == digest && !super::is_before(one.at, since));
-    promotion.map(|one| Ok(one.analysis.clone().unwrap_or_default()))
+        promotion.filter(|promotion| promotion.digest == digest && !super::is_before(promotion.at, since));
+    promotion.map(|promotion| Ok(promotion.analysis.clone().unwrap_or_default()))
 }
 
-/// Waits for the verdict if the leader analyses `revision` by itself, as it does for a single load balancer with `rollout`.
+/// Waits for the verdict if the leader analyses `revision` automatically, as it does for a single load balancer with
+/// `rollout`.
 ///
 /// # Errors
-/// If the revision is rolled back or replaced.
+/// Fails if the revision is rolled back or replaced.
 pub(crate) async fn wait_for_guard(
     client: &mut Client,
     revision: &v1::RevisionInfo,
     deadline: Instant,
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
     let (digest, since) = (revision.digest.as_str(), revision.written_at);
-    let is_guard = |one: &v1::Rollout| one.digest == digest && is_last_wave(one);
+    let is_guard = |rollout: &v1::Rollout| rollout.digest == digest && is_last_wave(rollout);
     let retry_deadline = deadline.min(Instant::now() + RECORD_WAIT);
     let response = loop {
         match current_if_supported(client).await {
@@ -261,7 +264,7 @@ pub(crate) async fn wait_for_guard(
         tokio::time::sleep(PAUSE).await;
         if current(client)
             .await
-            .is_ok_and(|one| !one.rollout.as_ref().is_some_and(is_guard))
+            .is_ok_and(|response| !response.rollout.as_ref().is_some_and(is_guard))
         {
             return outcome(client, digest, since).await.map(Some);
         }
@@ -271,27 +274,27 @@ pub(crate) async fn wait_for_guard(
 }
 
 /// Returns the state of `rollout` in one line.
-pub(super) fn summary(rollout: &v1::Rollout, compared: Option<&v1::RolloutComparison>) -> String {
+pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutComparison>) -> String {
     let wave = format!("wave {} of {}", rollout.wave, rollout.waves.len());
     if is_last_wave(rollout) {
         return format!("{wave}: all load balancers run the new spec; analysing their traffic");
     }
     let names = names(rollout);
-    let compared = compared.map(|one| comparison::line(&names, one));
-    let waits = match (rollout.waits.as_str(), rollout.paused) {
+    let traffic_line = traffic.map(|traffic| comparison::line(&names, traffic));
+    let wait_reason = match (rollout.waits.as_str(), rollout.paused) {
         ("", _) => String::new(),
         (reason, true) => format!("; paused: {}", print::within_line(reason)),
         (reason, false) => format!("; waiting: {}", print::within_line(reason)),
     };
-    format!("{wave}: {}{waits}", compared.unwrap_or(names))
+    format!("{wave}: {}{wait_reason}", traffic_line.unwrap_or(names))
 }
 
-/// In a young fleet that could change in waves and does not: how to.
-pub(crate) fn recommend(has_waves: bool, written: &v1::WriteSpecResponse) {
-    let revision = written.revision.clone().unwrap_or_default().revision;
+/// Suggests staged rollouts to interactive users of a new fleet that has at least three nodes and no `rollout`.
+pub(crate) fn recommend(has_waves: bool, response: &v1::WriteSpecResponse) {
+    let revision = response.revision.clone().unwrap_or_default().revision;
     let sequence = revision.rsplit_once('.').map(|(_, sequence)| sequence);
-    let is_young = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
-    if !has_waves && written.known_nodes >= 3 && is_young && print::is_watched() {
+    let is_new_fleet = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
+    if !has_waves && response.known_nodes >= 3 && is_new_fleet && print::is_watched() {
         print::note(
             "add `rollout: {}` to the spec to test each change on one load balancer first, with automatic rollback",
         );
