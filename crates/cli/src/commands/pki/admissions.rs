@@ -246,7 +246,7 @@ fn table(admissions: &[Admission]) -> String {
         ]
     });
     print::table(
-        &["name", "role", "admitted by", "at", "access"],
+        &["name", "role", "admitted by", "admitted at", "access"],
         rows.collect(),
     )
 }

@@ -30,7 +30,8 @@ const RENEWING: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(250);
 
 /// What is lost when the fleet gets another issuer.
-pub(super) const LOSS: &str = "whom the fleet's issuer has certified is refused from then on: people need another certificate, and nodes that are off need a token";
+pub(super) const LOSS: &str = "certificates from the old intermediate CA will be rejected: users need new certificates, and \
+     offline nodes need a join token";
 
 /// What became of the fleet's issuer.
 #[derive(Serialize)]
@@ -91,12 +92,14 @@ pub(super) async fn run(
     };
     printer.answer(&given, |given| match &given.directory {
         _ if given.unchanged => format!(
-            "fleet {} has an issuer already, which stays: --replace takes another",
+            "fleet {} already has an intermediate CA; use --replace to replace it",
             given.fleet
         ),
-        None => format!("fleet {} has an issuer: its nodes renew themselves", given.fleet),
+        None => format!("fleet {} now has an intermediate CA; its nodes renew their certificates automatically", given.fleet),
         Some(directory) => format!(
-            "the fleet cannot store it now, so the issuer waits in {}: this machine's agent renews itself by it, and has it stored later. Do the same on each node that is out",
+            "the fleet cannot store the intermediate CA now, so it was saved in {}. The local agent \
+             will renew its certificate with it and store it in the fleet later. Repeat this command \
+             on each disconnected node",
             directory.display()
         ),
     })
@@ -110,7 +113,7 @@ async fn led(target: &Target) -> Result<(FleetLists, v1::FleetStatus), Failure> 
     match leader {
         None | Some("") => Err(Failure::new(
             Exit::Refused,
-            "no node leads the fleet, so nothing can be stored",
+            "the fleet has no leader, so it cannot store the intermediate CA",
         )),
         Some(_) => Ok((agent, status)),
     }
@@ -137,7 +140,8 @@ pub(super) async fn replace(
     };
     if !late.is_empty() {
         note(&format!(
-            "{} did not renew their certificates by the new issuer in time. If they do not come back by themselves: `hafleet init --join HOST` there, with a token",
+            "{} did not renew their certificates with the new intermediate CA in time. If they do \
+             not rejoin automatically, run `hafleet init --join HOST` on them with a join token",
             late.join(", ")
         ));
     }
@@ -204,8 +208,9 @@ fn for_node(
     let made = Made::new(out, &["issuer.pem", "issuer-key.pem"]);
     printer.answer(&made, |made| {
         format!(
-            "issuer of node {node} in {}\nwhoever has issuer-key.pem can be any node of the fleet: give it to this node alone, and \
-             name both files in the part [issuer] of its agent.toml",
+            "wrote the intermediate CA of node {node} to {}\nissuer-key.pem can impersonate any \
+             node of the fleet: copy it only to this node, and list both files in the [issuer] \
+             section of its agent.toml",
             made.directory.display()
         )
     })

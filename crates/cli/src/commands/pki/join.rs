@@ -40,7 +40,7 @@ pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> R
     for file in [&files.ca, &files.certificate, &files.key] {
         if file.symlink_metadata().is_ok() {
             return Err(Failure::invalid(format_args!(
-                "{} exists already: use another directory, or move it away first",
+                "{} already exists; use another directory, or move it away first",
                 file.display()
             )));
         }
@@ -56,7 +56,7 @@ pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> R
     };
     printer.answer(&joined, |joined| {
         format!(
-            "certificate of {} for {} in {}, until {}; the agent renews it by itself",
+            "wrote the certificate of {} for {} to {}, valid until {}; the agent renews it automatically",
             joined.identity,
             joined.addresses.join(", "),
             joined.directory.display(),
@@ -105,7 +105,7 @@ pub(crate) async fn obtain(
     let credentials = Credentials::from_pem(pem.map(String::as_bytes), files, SystemTime::now())
         .map_err(|error| {
             Failure::invalid(format_args!(
-                "what the issuer answered is not usable: {error}"
+                "the issuing node returned an unusable certificate: {error}"
             ))
         })?;
     check(&credentials, token, args)?;
@@ -124,7 +124,7 @@ pub(crate) fn token(file: Option<&Path>) -> Result<JoinToken, Failure> {
         Some(file) => read_at_most(file, MAX_TOKEN_LEN)?,
         None => std::env::var(VARIABLE).map_err(|_| {
             Failure::invalid(format_args!(
-                "no token: give --token-file FILE, - for standard input, or set {VARIABLE}"
+                "no join token; pass --token-file FILE (- for standard input), or set {VARIABLE}"
             ))
         })?,
     };
@@ -141,7 +141,7 @@ fn check(credentials: &Credentials, token: &JoinToken, args: &JoinArgs) -> Resul
         return Ok(());
     }
     Err(Failure::invalid(format_args!(
-        "the issuer answered with a certificate of {}, which was not asked for; it is not used",
+        "the issuing node returned an unexpected certificate for {}; it was discarded",
         credentials.identity()
     )))
 }

@@ -45,8 +45,8 @@ pub(crate) async fn run(
             authority.save(&dir).map_err(Failure::invalid)?;
             printer.answer(&Made::new(&dir, &["ca.pem", "ca-key.pem"]), |made| {
                 format!(
-                    "authority of fleet {} in {}\nkeep ca-key.pem off the load balancers: whoever has it can join \
-                     the fleet as anyone",
+                    "wrote the root CA of fleet {} to {}\nkeep ca-key.pem off the load balancers: \
+                     it can impersonate any node or user",
                     authority.fleet(),
                     made.directory.display()
                 )
@@ -100,7 +100,7 @@ fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
             name,
             role: args.role,
         },
-        (None, None) => return Err(Failure::invalid("give --node ID or --person NAME")),
+        (None, None) => return Err(Failure::invalid("specify --node ID or --person NAME")),
     };
     let request = IssueRequest {
         addresses: args.address.clone(),
@@ -127,13 +127,14 @@ fn print_issued(
         (Principal::Node(_), _) => String::new(),
         (_, true) => format!("\naccess ends at {expiry}; the certificate is never renewed"),
         (_, false) => format!(
-            "\nvalid until {expiry}, and renewed automatically until you revoke it; use --expires-in to limit access in time"
+            "\nvalid until {expiry}, and renewed automatically until you revoke it; use \
+             --expires-in for temporary access"
         ),
     };
     let made = Made::new(directory, &["ca.pem", "cert.pem", "key.pem"]);
     printer.answer(&made, |_| {
         format!(
-            "certificate of {principal} in {}{access}",
+            "wrote the certificate of {principal} to {}{access}",
             directory.display()
         )
     })
@@ -224,9 +225,9 @@ fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
     };
     printer.answer(&shown, |shown| {
         let authority = if shown.is_authority {
-            "a fleet's authority"
+            "fleet CA"
         } else {
-            "nobody of a fleet"
+            "not a fleet identity"
         };
         [
             format!("file        {}", shown.file.display()),

@@ -30,7 +30,7 @@ pub(super) async fn issue(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let name = args.person.clone().context("a person's name")?;
+    let name = args.person.clone().context("missing user name")?;
     let principal = Principal::Person {
         name: name.clone(),
         role: args.role,

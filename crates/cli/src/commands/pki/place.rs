@@ -44,7 +44,7 @@ impl AuthorityArgs {
     pub(crate) fn directory(&self) -> Result<PathBuf, Failure> {
         self.find().ok_or_else(|| {
             Failure::invalid(format_args!(
-                "no CA is in ./{MADE_HERE} or in {MADE_BY_INIT}: say where it is by --authority DIR"
+                "no root CA found in ./{MADE_HERE} or {MADE_BY_INIT}; specify its directory with --authority DIR"
             ))
         })
     }

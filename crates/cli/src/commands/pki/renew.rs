@@ -35,7 +35,7 @@ pub(super) async fn renew(
 ) -> Result<(), Failure> {
     let own = || target.identity.clone().or_else(usual_identity);
     let dir = args.dir.clone().or_else(own);
-    let dir = dir.ok_or_else(|| Failure::invalid("name the directory of the identity to renew"))?;
+    let dir = dir.ok_or_else(|| Failure::invalid("specify the directory of the identity to renew"))?;
     let files = IdentityFiles::from_directory(&dir);
     let before = describe(&files)?;
     if before.is_temporary {
@@ -74,7 +74,8 @@ pub(super) async fn renew(
     };
     printer.answer(&renewed, |renewed| {
         format!(
-            "certificate of {} in {} renewed, until {}; an agent that has its files there uses it at once",
+            "renewed the certificate of {} in {}, valid until {}; an agent that uses this directory \
+             loads it immediately",
             renewed.identity,
             renewed.directory.display(),
             renewed.not_after
@@ -97,7 +98,7 @@ pub(super) fn by_authority(
     let holder = before.identity.as_ref().map(|identity| &identity.fleet);
     if holder != Some(authority.fleet()) {
         return Err(Failure::invalid(format_args!(
-            "{} is not of fleet {}: it can be renewed by its own authority alone",
+            "{} does not belong to fleet {}; only its own fleet's root CA can renew it",
             files.certificate.display(),
             authority.fleet()
         )));

@@ -77,7 +77,7 @@ pub(super) async fn revoke(
     let listed = Listed::new(&lists::file_of(&directory), &list);
     printer.answer(&listed, |listed| {
         format!(
-            "list {} in {}: {}\ngive it to the fleet with `hafleet pki publish-revocations {}`",
+            "wrote CRL {} to {}: {}\npublish it with `hafleet pki publish-revocations {}`",
             listed.number,
             listed.file.display(),
             counted(&list),
@@ -91,7 +91,7 @@ pub(super) fn harm(args: &RevokeArgs) -> String {
     let nodes = args.node.iter().map(|node| format!("node {node}"));
     let issuers = args.issuer.iter();
     let issuers =
-        issuers.map(|node| format!("the issuer of {node} and all nodes that it has certified"));
+        issuers.map(|node| format!("the intermediate CA of {node} and all nodes that it has certified"));
     let people = args.person.iter().map(ToString::to_string);
     let serials = args.serial.iter().map(ToString::to_string);
     let files = args
@@ -105,7 +105,7 @@ pub(super) fn harm(args: &RevokeArgs) -> String {
         .chain(files);
     let whom: Vec<_> = whom.collect();
     format!(
-        "the certificates of {} never count again: agents refuse them",
+        "the certificates of {} will be revoked permanently, and agents will reject them",
         named(&whom)
     )
 }
@@ -144,7 +144,7 @@ pub(super) async fn add(
     request: &RevokeRequest,
     fleet: &mut FleetLists,
 ) -> Result<(v1::PublishRevocationsResponse, String), Failure> {
-    let id = authority.id().context("the authority's certificate")?;
+    let id = authority.id().context("cannot read the root CA's certificate")?;
     let read = |lists: Vec<Vec<u8>>| -> Result<Vec<_>, Failure> {
         let lists = lists.iter().map(|list| authority.examine(list));
         lists.collect::<Result<_, _>>().map_err(Failure::invalid)
@@ -163,7 +163,8 @@ pub(super) async fn add(
     Err(Failure::new(
         Exit::Refused,
         format_args!(
-            "not revoked: whenever a list of authority {id} with what was asked for was given to the fleet, it had a later one without it. Somebody else revokes at the same time: run the same command again. What it has made is in {}",
+            "revocation failed: each CRL published for CA {id} was superseded by a concurrent \
+             revocation that does not include it; run the command again. The last CRL is in {}",
             file.display()
         ),
     ))
@@ -240,7 +241,9 @@ async fn tell_of_issuers(
             };
         if has_issuer {
             note(&format!(
-                "{node} has had an issuer, and whoever has its key can be any node: `hafleet pki revoke --issuer {node}` ends it, and every node that it has certified"
+                "{node} has had its own intermediate CA, whose key can impersonate any node; run \
+                 `hafleet pki revoke --issuer {node}` to revoke it and every node that it has \
+                 certified"
             ));
         }
     }
@@ -255,8 +258,8 @@ fn unknown(
     admissions: &[v1::Admission],
 ) -> Failure {
     let asked = match args.publish {
-        true => ", and the fleet does not know it",
-        false => "; with --publish the fleet is asked too",
+        true => ", and the fleet has no record of it either",
+        false => "; --publish also checks the fleet's records",
     };
     let users = user_names(admissions);
     let suggestion = match holder {
@@ -265,7 +268,7 @@ fn unknown(
     };
     let suggestion = suggestion.map_or_else(String::new, |name| format!(" Did you mean {name:?}?"));
     Failure::invalid(format_args!(
-        "{}: no certificate of {holder} is noted there{asked}.{suggestion} If the name is right, say --force",
+        "{}: no record of a certificate for {holder}{asked}.{suggestion} If the name is correct, use --force",
         directory.display()
     ))
 }
@@ -288,7 +291,7 @@ pub(super) async fn publish(
     let list = std::fs::read(file).map_err(|error| bad(&error))?;
     if list.len() > MAX_LIST_LEN {
         return Err(Failure::invalid(format_args!(
-            "{}: {} bytes are too many: {MAX_LIST_LEN} are allowed",
+            "{}: the CRL is too large: {} bytes, limit {MAX_LIST_LEN}",
             file.display(),
             list.len()
         )));
@@ -302,7 +305,7 @@ pub(super) async fn publish(
             &counting(&own, &list, &mut fleet).await.unwrap_or_default(),
         )
     {
-        let harm = format!("list {} holds for good: {}", list.number(), counted(&list));
+        let harm = format!("publishing CRL {} cannot be undone: {}", list.number(), counted(&list));
         consent.ask(harm, printer)?;
     }
     let published = fleet.publish(list.clone()).await?;
@@ -313,7 +316,8 @@ pub(super) async fn publish(
         return Err(Failure::new(
             Exit::Refused,
             format_args!(
-                "the fleet has list {} of authority {}, which lacks some of those on list {} in {}: `hafleet pki revoke --publish`, with the authority's key, makes one of both",
+                "the fleet has CRL {} of CA {}, which lacks some revocations of CRL {} in {}; merge \
+                 them by running `hafleet pki revoke --publish` with the root CA's key",
                 number.unwrap_or_default(),
                 published.authority,
                 list.number(),
@@ -354,16 +358,17 @@ async fn tell(
     let without = fleet.without(authority, *number).await?;
     if !without.is_empty() {
         note(&format!(
-            "{} did not take list {number} within some seconds: `hafleet status --output json` shows the number of each node",
+            "{} did not receive CRL {number} within a few seconds; `hafleet status --output json` \
+             shows each node's CRL number",
             without.join(", ")
         ));
     }
     let summary = if published.unchanged {
         format!(
-            "the fleet has list {number} of authority {authority} already, or a later one with all that is on it"
+            "the fleet already has CRL {number} of CA {authority}, or a later CRL that includes it"
         )
     } else {
-        format!("list {number} of authority {authority} counts: {counted}")
+        format!("CRL {number} of CA {authority} is in effect: {counted}")
     };
     report.print(published, &summary, printer)
 }
@@ -376,10 +381,10 @@ fn counted(list: &RevocationList) -> String {
     };
     let holders = list.holders().iter();
     let holders: Vec<_> = holders
-        .map(|(holder, before)| format!("all of {holder} from before {before}"))
+        .map(|(holder, before)| format!("all certificates of {holder} issued before {before}"))
         .collect();
     match holders.is_empty() {
         true => certificates,
-        false => format!("{certificates}, and {}", holders.join(", ")),
+        false => format!("{certificates}, as well as {}", holders.join(", ")),
     }
 }

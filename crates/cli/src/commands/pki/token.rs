@@ -41,7 +41,7 @@ pub(super) async fn run(
                     let info = created.info.unwrap_or_default();
                     printer.answer(&info, |info| {
                         format!(
-                            "token {} of issuer {} in {}",
+                            "wrote token {} (issued by {}) to {}",
                             info.id,
                             info.issuer,
                             file.display()
@@ -64,7 +64,7 @@ pub(super) async fn run(
             });
             let removed = answer(client.admin.remove_join_token(request).await)?;
             printer.answer(&removed, |removed| {
-                format!("token {id} of issuer {} is void", removed.issuer)
+                format!("revoked token {id} (issued by {})", removed.issuer)
             })
         }
     }
@@ -77,13 +77,13 @@ fn write(path: &Path, token: &str) -> Result<(), Failure> {
 
 fn table(listed: &v1::ListJoinTokensResponse) -> String {
     let mut text = if listed.tokens.is_empty() {
-        "there are no tokens".to_owned()
+        "no join tokens".to_owned()
     } else {
         let rows = listed.tokens.iter().map(row).collect();
-        print::table(&["id", "node", "state", "until", "issuer", "by"], rows)
+        print::table(&["id", "node", "state", "expires", "issued by", "author"], rows)
     };
     for missing in &listed.missing {
-        text.push_str(&format!("\n\nnot asked: {missing}"));
+        text.push_str(&format!("\n\nnot queried: {missing}"));
     }
     text
 }
@@ -102,7 +102,7 @@ fn row(token: &v1::JoinTokenInfo) -> Vec<(String, Tone)> {
     } else if until <= jiff::Timestamp::now() {
         ("expired".to_owned(), Tone::Plain)
     } else {
-        ("good".to_owned(), Tone::Good)
+        ("valid".to_owned(), Tone::Good)
     };
     vec![
         plain(&token.id),

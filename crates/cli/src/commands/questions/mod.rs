@@ -153,7 +153,7 @@ pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -
         }
     };
     for missing in &evaluation.missing {
-        print::note(&format!("without {}: {}", missing.node_id, missing.reason));
+        print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
     }
     let standing = match (args.exit_code, &value) {
         (true, Value::Bool(false)) => Standing::Critical,
@@ -175,7 +175,7 @@ async fn evaluated(args: &QueryArgs, target: &Target) -> Result<Evaluation, Fail
 fn compiled(text: &str, has_to_be_bool: bool) -> Result<Expression, Failure> {
     let expression = Expression::compile(text).map_err(Failure::invalid)?;
     if has_to_be_bool && !expression.is_bool() {
-        let words = "the expression has to be true or false; compare its value with something";
+        let words = "the expression must be boolean; add a comparison";
         return Err(Failure::invalid(words));
     }
     Ok(expression)
@@ -230,7 +230,7 @@ impl Wait {
         match (&self.unknown, self.in_a_row) {
             (Some(words), _) => format!("unknown: {words}"),
             (None, 0) => "not true yet".to_owned(),
-            (None, in_a_row) => format!("true {in_a_row} of {successes} times in a row"),
+            (None, in_a_row) => format!("{in_a_row} of {successes} consecutive checks were true"),
         }
     }
 }
@@ -256,7 +256,7 @@ async fn wait(args: &QueryArgs, limit: Duration, target: &Target, printer: Print
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(outcome) => wait.take(outcome),
             Err(_) if wait.asked > 0 => break,
-            Err(_) => wait.take(Err(Failure::invalid("no answer came in that time"))),
+            Err(_) => wait.take(Err(Failure::invalid("timed out waiting for a response"))),
         }
         progress.say(wait.words(args.poll.successes));
     }

@@ -15,13 +15,13 @@ use crate::failure::Failure;
 pub(super) fn allow(check: &Check) -> Result<(), Failure> {
     match check {
         Check::Converged(_) => Err(Failure::invalid(
-            "HAProxies without agents have no spec in common; ask a fleet with --endpoint",
+            "standalone HAProxies have no shared spec; query a fleet with --endpoint",
         )),
         Check::Certificates(_) => Err(Failure::invalid(
-            "statistics tell of no certificates; ask a fleet with --endpoint",
+            "HAProxy statistics contain no certificates; query a fleet with --endpoint",
         )),
         Check::Health(_) | Check::Security(_) => Err(Failure::invalid(
-            "HAProxies without agents do not judge themselves; ask a fleet with --endpoint",
+            "this check requires agents; query a fleet with --endpoint",
         )),
         _ => Ok(()),
     }
@@ -40,7 +40,7 @@ pub(super) async fn ask(wanted: &Wanted, question: &QuestionArgs) -> Asked {
     for (source, part) in sources.iter().zip(join_all(parts).await) {
         let late = || {
             Err(format!(
-                "it did not answer within {} ms",
+                "no response within {} ms",
                 question.node_timeout.as_millis()
             ))
         };
@@ -82,7 +82,7 @@ async fn read(source: &Source, wanted: &Wanted, secure: &Secure) -> Result<Readi
             ..NodePart::default()
         },
         statistics: statistics
-            .map_err(|error| format!("its statistics cannot be read: {error}"))?,
+            .map_err(|error| format!("cannot parse the statistics: {error}"))?,
         info: ProcessInfo::parse(&info),
         certificates: Vec::new(),
         problems: None,

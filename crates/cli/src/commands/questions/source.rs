@@ -42,7 +42,7 @@ pub(crate) struct Page {
 
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Source").field(&self.name).finish()
+        f.debug_tuple("StatsSource").field(&self.name).finish()
     }
 }
 
@@ -56,7 +56,8 @@ impl fmt::Display for SourceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}: write http://HOST:PORT/PATH;csv, https://…, unix:/PATH, tcp://HOST:PORT, or the path of a file or a socket",
+            "{}; expected http://HOST:PORT/PATH;csv, https://…, unix:/PATH, tcp://HOST:PORT, or the \
+             path of a file or socket",
             self.0
         )
     }
@@ -146,7 +147,7 @@ fn place(url: &str) -> Result<Place, SourceError> {
     if path.is_empty() || path.contains("://") {
         // The rest may hold a password.
         let scheme = path.split("://").next().unwrap_or_default();
-        return Err(SourceError(format!("{scheme:?} is no way to statistics")));
+        return Err(SourceError(format!("unsupported scheme {scheme:?}")));
     }
     Ok(if is_socket(Path::new(path)) {
         Place::Unix(path.into())
@@ -175,7 +176,7 @@ fn page(rest: &str, is_tls: bool) -> Result<Page, SourceError> {
         (decoded(user), decoded(password))
     });
     let usual = if is_tls { 443 } else { 80 };
-    let wrong = || SourceError(format!("{address:?} is no HOST:PORT"));
+    let wrong = || SourceError(format!("invalid address {address:?}"));
     let (host, port) = match address
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))
@@ -250,7 +251,7 @@ mod tests {
     #[test]
     fn places_are_told_apart() {
         let Place::Http(page) = read("http://ada:p%40ss@lb1:8404/stats").place else {
-            panic!("a page");
+            panic!("expected an HTTP location");
         };
         assert_eq!(
             (page.host.as_str(), page.port, page.path.as_str()),
@@ -259,7 +260,7 @@ mod tests {
         assert_eq!(page.login, Some(("ada".into(), "p@ss".into())));
         let Place::Http(page) = read("https://[2001:db8::1]/haproxy?stats;csv;norefresh").place
         else {
-            panic!("a page");
+            panic!("expected an HTTP location");
         };
         assert_eq!(
             (page.host.as_str(), page.port, page.is_tls),
@@ -275,7 +276,7 @@ mod tests {
     fn names_never_hold_a_password() {
         assert_eq!(read("http://ada:secret@lb1:8404/stats").name, "lb1:8404");
         let Place::Http(page) = read("http://ada:s3/cr@t@lb1:8404/stats").place else {
-            panic!("a page");
+            panic!("expected an HTTP location");
         };
         assert_eq!(page.login, Some(("ada".to_owned(), "s3/cr@t".to_owned())));
         let shown = "http://ada:s3cret@lb1:port/stats".parse::<Given>().unwrap();

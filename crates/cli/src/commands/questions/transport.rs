@@ -35,7 +35,7 @@ impl Secure {
 /// Reads a page over HTTP.
 pub(crate) async fn page(page: &Page, secure: &Secure) -> Result<String, String> {
     let stream = TcpStream::connect((page.host.as_str(), page.port)).await;
-    let stream = stream.map_err(|error| format!("it cannot be reached: {error}"))?;
+    let stream = stream.map_err(|error| format!("cannot connect: {error}"))?;
     if page.is_tls {
         let trust = secure.0.as_ref().map_err(String::clone)?;
         let stream = trust.connect(stream, &page.host).await;
@@ -48,7 +48,7 @@ async fn get(
     page: &Page,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<String, String> {
-    let broken = |error: hyper::Error| format!("its page broke off: {error}");
+    let broken = |error: hyper::Error| format!("HTTP request failed: {error}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(broken)?;
@@ -58,13 +58,14 @@ async fn get(
         match response.status() {
             StatusCode::OK => {}
             StatusCode::UNAUTHORIZED => {
-                return Err("it asks for a user and a password: put them into the URL, ~/.netrc, or HAFLEET_STATS_USER and HAFLEET_STATS_PASSWORD".to_owned());
+                return Err("authentication required; put the user and password in the URL, in ~/.netrc, or \
+                     in HAFLEET_STATS_USER and HAFLEET_STATS_PASSWORD".to_owned());
             }
-            other => return Err(format!("its page answers {other}")),
+            other => return Err(format!("the statistics page returned {other}")),
         }
         let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
         let body = Limited::new(response.into_body(), limit).collect().await;
-        let body = body.map_err(|error| format!("its page broke off: {error}"))?;
+        let body = body.map_err(|error| format!("cannot read the response body: {error}"))?;
         Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
     };
     let answer = answer.await;
@@ -119,7 +120,7 @@ fn address(path: &Path) -> Option<&str> {
 
 /// Runs a command over a stats socket.
 pub(super) async fn command(place: &Place, command: &str) -> Result<String, String> {
-    let unreached = |error: std::io::Error| format!("it cannot be reached: {error}");
+    let unreached = |error: std::io::Error| format!("cannot connect: {error}");
     match place {
         Place::Unix(path) => {
             exchange(UnixStream::connect(path).await.map_err(unreached)?, command).await
@@ -131,7 +132,7 @@ pub(super) async fn command(place: &Place, command: &str) -> Result<String, Stri
             )
             .await
         }
-        Place::Http(_) | Place::File(_) => Err("it is no socket".to_owned()),
+        Place::Http(_) | Place::File(_) => Err("not a socket".to_owned()),
     }
 }
 
@@ -139,7 +140,7 @@ async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     command: &str,
 ) -> Result<String, String> {
-    let broken = |error: std::io::Error| format!("its socket broke off: {error}");
+    let broken = |error: std::io::Error| format!("stats socket error: {error}");
     stream
         .write_all(format!("{command}\n").as_bytes())
         .await
@@ -153,7 +154,7 @@ async fn exchange(
     // An empty line ends each reply (Management Guide, section 9.3).
     if !reply.ends_with(b"\n\n") {
         return Err(format!(
-            "its socket closed before the answer to {command:?} was complete"
+            "the stats socket closed before the response to {command:?} was complete"
         ));
     }
     let text = String::from_utf8_lossy(&reply);
@@ -168,9 +169,9 @@ pub(super) async fn file(path: &Path) -> Result<(String, SystemTime), String> {
             _ => None,
         };
         let remedy = remedy.map(|address| {
-            format!("; if it is a load balancer, write the URL of its page: http://{address}/…")
+            format!("; if this is a load balancer, use the URL of its statistics page: http://{address}/…")
         });
-        format!("it cannot be read: {error}{}", remedy.unwrap_or_default())
+        format!("cannot read the file: {error}{}", remedy.unwrap_or_default())
     };
     let mut text = String::new();
     let file = tokio::fs::File::open(path).await.map_err(failed)?;
