@@ -1,4 +1,4 @@
-//! `hafleet pki list`, and the report of what a revoked user leaves behind.
+//! `hafleet pki list`, and the report of the tokens and certificates that a revoked user issued.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -98,7 +98,8 @@ impl RevocationReport {
         report
     }
 
-    /// Current agents cancel the tokens as soon as they have the revocation list. Those of older agents are removed here.
+    /// Cancels the unused join tokens of `users`. Current agents do this when they receive the CRL, but older agents
+    /// need an explicit call.
     async fn cancel_tokens(
         &mut self,
         client: &mut Client,
@@ -108,8 +109,8 @@ impl RevocationReport {
         let tokens = answer(client.admin.list_join_tokens(request).await)?.tokens;
         for token in tokens {
             let author = token.author.split(" (").next();
-            let is_theirs = users.iter().any(|user| Some(user.as_str()) == author);
-            if !is_theirs || !token.used_by.is_empty() || has_passed(token.expires_at) {
+            let is_by_revoked_user = users.iter().any(|user| Some(user.as_str()) == author);
+            if !is_by_revoked_user || !token.used_by.is_empty() || has_passed(token.expires_at) {
                 continue;
             }
             if !token.cancelled {
@@ -204,11 +205,11 @@ impl RevocationReport {
     }
 }
 
-/// Returns the valid admissions that go back to `users`, also through admins who were admitted in between.
+/// Returns the valid admissions that `users` granted, directly or through admins whom they admitted.
 fn admitted_by(users: &[PersonName], admissions: &[Admission]) -> Vec<Admission> {
     let mut pending: Vec<_> = users.iter().map(|name| format!("{USER}{name}")).collect();
     let mut visited: BTreeSet<_> = pending.iter().cloned().collect();
-    let mut found = Vec::new();
+    let mut valid = Vec::new();
     while let Some(admitter) = pending.pop() {
         let admitted = admissions.iter();
         for admission in admitted.filter(|admission| admission.admitted_by == admitter) {
@@ -216,11 +217,11 @@ fn admitted_by(users: &[PersonName], admissions: &[Admission]) -> Vec<Admission>
                 pending.push(admission.holder.clone());
             }
             if !admission.revoked && !has_passed(admission.expires_at) {
-                found.push(admission.clone());
+                valid.push(admission.clone());
             }
         }
     }
-    found
+    valid
 }
 
 fn has_passed(at: Option<pbjson_types::Timestamp>) -> bool {
@@ -270,8 +271,8 @@ mod tests {
             admission("node/lb9", "person/backup", false),
             admission("person/root", "node/lb9", false),
         ];
-        let found = admitted_by(&["bob".parse().unwrap()], &record);
-        let holders: Vec<_> = found.iter().map(|found| found.holder.as_str()).collect();
+        let admitted = admitted_by(&["bob".parse().unwrap()], &record);
+        let holders: Vec<_> = admitted.iter().map(|admission| admission.holder.as_str()).collect();
         assert_eq!(holders, ["node/lb9", "person/root"]);
     }
 }

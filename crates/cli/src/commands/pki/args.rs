@@ -1,4 +1,4 @@
-//! The command line of `hafleet pki`.
+//! Arguments of `hafleet pki`.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ pub(crate) enum PkiCommand {
     PublishRevocations {
         /// Revocation list [default: revocations.pem in the CA directory]
         file: Option<PathBuf>,
-        /// Whether to ask.
+        /// Confirmation options.
         #[command(flatten)]
         consent: Consent,
     },
@@ -116,7 +116,7 @@ pub(crate) struct IssuerArgs {
     /// Replace the fleet's current intermediate CA
     #[arg(long, conflicts_with = "node")]
     pub replace: bool,
-    /// Whether to ask.
+    /// Confirmation options.
     #[command(flatten)]
     pub consent: Consent,
     #[command(flatten)]
@@ -141,7 +141,7 @@ pub(crate) struct SingleIssuerArgs {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("whom").required(true).multiple(true))]
 pub(crate) struct RevokeArgs {
-    // The list of revoked certificates is kept in its directory, too.
+    // The CA directory also holds the CRL.
     #[command(flatten)]
     pub authority: AuthorityArgs,
     /// Revoke all current certificates of this node. Can be repeated
@@ -165,13 +165,13 @@ pub(crate) struct RevokeArgs {
     /// Accept names that are unknown to both the CA directory and the fleet
     #[arg(long)]
     pub force: bool,
-    /// Whether to ask.
+    /// Confirmation options.
     #[command(flatten)]
     pub consent: Consent,
 }
 
 impl RevokeArgs {
-    /// Whether it names people alone, whom any agent can revoke.
+    /// Returns whether only users are named. Any agent can revoke users without the root CA's key.
     pub(super) fn is_of_people(&self) -> bool {
         self.node.is_empty()
             && self.issuer.is_empty()

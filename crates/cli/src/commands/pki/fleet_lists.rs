@@ -1,4 +1,4 @@
-//! The lists of revoked certificates that a fleet has.
+//! A client for the RPCs that manage the fleet's certificate revocation lists (CRLs) and intermediate CA.
 
 use std::time::Duration;
 
@@ -14,12 +14,11 @@ use crate::client::{Client, answer};
 use crate::failure::Failure;
 use crate::options::Target;
 
-/// How long the other nodes are waited for to have a list: they fetch it when gossip tells them.
+/// The time to wait for all nodes to fetch a new CRL after gossip announces it.
 const SPREADING: Duration = Duration::from_secs(5);
-/// Between two looks at whether they have.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// The fleet, by way of one agent.
+/// A connection to one agent, through which `pki` commands reach the fleet.
 pub(super) struct FleetLists {
     client: Client,
 }
@@ -30,13 +29,13 @@ impl FleetLists {
         Ok(Self { client })
     }
 
-    /// The lists of `authority` that count where we ask, in DER.
-    pub(super) async fn of(&mut self, authority: &AuthorityId) -> Result<Vec<Vec<u8>>, Failure> {
-        let authority = authority.to_string();
-        let request = self.client.request(v1::GetRevocationsRequest { authority });
+    /// Fetches the agent's active CRLs from the CA `ca_id`, in DER.
+    pub(super) async fn of(&mut self, ca_id: &AuthorityId) -> Result<Vec<Vec<u8>>, Failure> {
+        let ca_id = ca_id.to_string();
+        let request = self.client.request(v1::GetRevocationsRequest { authority: ca_id });
         match self.client.admin.get_revocations(request).await {
-            Ok(answer) => {
-                let v1::GetRevocationsResponse { list, others } = answer.into_inner();
+            Ok(response) => {
+                let v1::GetRevocationsResponse { list, others } = response.into_inner();
                 Ok([vec![list], others].concat())
             }
             Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
@@ -77,17 +76,18 @@ impl FleetLists {
         RevocationReport::collect(&mut self.client, users).await
     }
 
-    /// Whether `node` has an issuer, as far as the fleet knows.
+    /// Returns whether `node` advertises a join listener, which indicates that it has an intermediate CA.
     pub(super) async fn has_issuer(&mut self, node: &NodeId) -> Result<bool, Failure> {
         let nodes = self.nodes().await?;
-        let mut nodes = nodes.iter().filter(|known| known.id == node.as_str());
-        Ok(nodes.any(|known| !known.join_address.is_empty()))
+        let mut nodes = nodes.iter().filter(|entry| entry.id == node.as_str());
+        Ok(nodes.any(|entry| !entry.join_address.is_empty()))
     }
 
-    /// The live nodes that do not have list `number` of `authority`, after they had some time to fetch it.
+    /// Waits for CRL `number` of the CA `ca_id` to propagate. Returns the live nodes that still lack it after the
+    /// timeout.
     pub(super) async fn without(
         &mut self,
-        authority: &str,
+        ca_id: &str,
         number: u64,
     ) -> Result<Vec<String>, Failure> {
         let deadline = Instant::now() + SPREADING;
@@ -96,33 +96,32 @@ impl FleetLists {
             let live = nodes
                 .iter()
                 .filter(|node| node.liveness() != v1::node_status::Liveness::Dead);
-            let without = live.filter(|node| {
-                let has = node.revocations.get(authority);
-                has.is_none_or(|has| *has < number)
+            let pending = live.filter(|node| {
+                let current = node.revocations.get(ca_id);
+                current.is_none_or(|current| *current < number)
             });
-            let without: Vec<_> = without.map(|node| node.id.clone()).collect();
-            if without.is_empty() || Instant::now() >= deadline {
-                return Ok(without);
+            let pending: Vec<_> = pending.map(|node| node.id.clone()).collect();
+            if pending.is_empty() || Instant::now() >= deadline {
+                return Ok(pending);
             }
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// The fleet as the asked agent sees it.
     pub(super) async fn status(&mut self) -> Result<v1::FleetStatus, Failure> {
         let request = self.client.request(v1::GetStatusRequest {});
         answer(self.client.admin.get_status(request).await)
     }
 
-    /// Gives the fleet an issuer.
+    /// Stores an intermediate CA in the fleet.
     pub(super) async fn put_issuer(
         &mut self,
-        issuer: &Issued,
+        intermediate: &Issued,
         replace: bool,
     ) -> Result<v1::WriteCertificateResponse, Failure> {
         let request = self.client.request(v1::PutIssuerRequest {
-            certificate_pem: issuer.certificate_pem.clone(),
-            key_pem: issuer.key_pem.clone(),
+            certificate_pem: intermediate.certificate_pem.clone(),
+            key_pem: intermediate.key_pem.clone(),
             replace,
             comment: String::new(),
         });

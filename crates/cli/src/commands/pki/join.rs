@@ -1,4 +1,5 @@
-//! `hafleet pki join`: a new node obtains its certificate by a token. Its key is made here and stays here.
+//! `hafleet pki join`: obtains a node certificate with a join token. The private key is generated locally and never
+//! leaves this machine.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -17,12 +18,12 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// The variable that may hold the token.
+/// The environment variable that can hold the token.
 pub(crate) const VARIABLE: &str = "HAFLEET_JOIN_TOKEN";
-/// More than any token has.
+/// A size limit well above that of any valid token.
 const MAX_TOKEN_LEN: usize = 8192;
 
-/// What was obtained.
+/// The output of `pki join`.
 #[derive(Serialize)]
 struct Joined {
     directory: PathBuf,
@@ -32,11 +33,11 @@ struct Joined {
     not_after: String,
 }
 
-/// Obtains the certificate of this node.
+/// Runs `pki join`.
 pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let token = token(args.token_file.as_deref())?;
     let files = IdentityFiles::from_directory(&args.out);
-    // Before the token is used up.
+    // Check the destination first, because the token is single-use.
     for file in [&files.ca, &files.certificate, &files.key] {
         if file.symlink_metadata().is_ok() {
             return Err(Failure::invalid(format_args!(
@@ -46,26 +47,26 @@ pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> R
         }
     }
     let credentials = obtain(&token, args, &files, target.call_timeout()).await?;
-    let facts = credentials.facts();
-    let joined = Joined {
+    let details = credentials.facts();
+    let output = Joined {
         directory: args.out.clone(),
         identity: credentials.identity().principal.to_string(),
-        addresses: facts.addresses.iter().map(ToString::to_string).collect(),
-        serial: facts.serial.to_string(),
-        not_after: facts.not_after.to_string(),
+        addresses: details.addresses.iter().map(ToString::to_string).collect(),
+        serial: details.serial.to_string(),
+        not_after: details.not_after.to_string(),
     };
-    printer.answer(&joined, |joined| {
+    printer.answer(&output, |output| {
         format!(
             "wrote the certificate of {} for {} to {}, valid until {}; the agent renews it automatically",
-            joined.identity,
-            joined.addresses.join(", "),
-            joined.directory.display(),
-            joined.not_after
+            output.identity,
+            output.addresses.join(", "),
+            output.directory.display(),
+            output.not_after
         )
     })
 }
 
-/// Obtains the certificate of this node by `token`, and puts it into `files`, in place of what is there.
+/// Obtains this node's certificate with `token`, and writes the identity to `files`, replacing any existing files.
 pub(crate) async fn obtain(
     token: &JoinToken,
     args: &JoinArgs,
@@ -74,11 +75,11 @@ pub(crate) async fn obtain(
 ) -> Result<Credentials, Failure> {
     file::make_directory(&args.out).with_context(|| args.out.display().to_string())?;
     let key = KeyRequest::make().map_err(anyhow::Error::from)?;
-    let issuer = args
+    let join_address = args
         .issuer
         .clone()
         .unwrap_or_else(|| token.issuer.to_string());
-    let channel = join_channel(token, &issuer)
+    let channel = join_channel(token, &join_address)
         .await
         .map_err(|error| no_endpoint(&[error]))?;
     let mut request = tonic::Request::new(v1::JoinRequest {
@@ -95,10 +96,10 @@ pub(crate) async fn obtain(
         with_revocations: true,
     });
     request.set_timeout(timeout);
-    let answer = join::client(channel).join(request).await?.into_inner();
-    let issued = key.certified(answer.certificate_pem);
+    let response = join::client(channel).join(request).await?.into_inner();
+    let issued = key.certified(response.certificate_pem);
     let pem = [
-        &answer.authorities_pem,
+        &response.authorities_pem,
         &issued.certificate_pem,
         &issued.key_pem,
     ];
@@ -109,16 +110,16 @@ pub(crate) async fn obtain(
             ))
         })?;
     check(&credentials, token, args)?;
-    super::replace(&issued, &answer.authorities_pem, files)?;
-    if !answer.revocations_pem.is_empty() {
+    super::replace(&issued, &response.authorities_pem, files)?;
+    if !response.revocations_pem.is_empty() {
         files
-            .save_revocations(&answer.revocations_pem)
+            .save_revocations(&response.revocations_pem)
             .map_err(anyhow::Error::from)?;
     }
     Ok(credentials)
 }
 
-/// The token in `file`, or in the environment.
+/// Reads the token from `file`, or otherwise from the environment.
 pub(crate) fn token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     let text = match file {
         Some(file) => read_at_most(file, MAX_TOKEN_LEN)?,
@@ -132,10 +133,11 @@ pub(crate) fn token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     text.expose().parse().map_err(Failure::invalid)
 }
 
-/// The issuer was known by the token's authority; what it made has to be by the same, and for this node.
+/// Verifies that the certificate names this node, and chains to the root CA that the token pins and that authenticated
+/// the issuing node.
 fn check(credentials: &Credentials, token: &JoinToken, args: &JoinArgs) -> Result<(), Failure> {
-    let wanted = token.node.as_ref().or(args.node.as_ref());
-    let expected = wanted.map(|node| Identity::node(token.fleet.clone(), node.clone()));
+    let requested_node = token.node.as_ref().or(args.node.as_ref());
+    let expected = requested_node.map(|node| Identity::node(token.fleet.clone(), node.clone()));
     let is_expected = expected.as_ref() == Some(credentials.identity());
     if is_expected && credentials.authority_digest() == Some(token.authority) {
         return Ok(());

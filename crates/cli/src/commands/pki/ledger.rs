@@ -1,5 +1,5 @@
-//! Which certificates an authority has issued: one line of JSON for each, beside it. So that they can be revoked by whom
-//! they name.
+//! The ledger of the certificates that the root CA has issued, stored as JSON Lines in the CA directory. It maps
+//! holders to serial numbers, so that certificates can be revoked by name.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -19,66 +19,66 @@ struct Line {
     not_after: String,
 }
 
-/// The file with the certificates of nodes and people.
+/// The ledger of node and user certificates.
 const ISSUED: &str = "issued.jsonl";
-/// The file with those of issuers, each with its node in place of an identity.
+/// The ledger of intermediate CAs. Its `identity` field holds the owning node.
 const ISSUERS: &str = "issuers.jsonl";
 
-/// Notes that the authority in the directory `authority` has issued `issued`.
-pub(crate) fn note(authority: &Path, issued: &Issued) -> anyhow::Result<()> {
-    let facts = certificate::describe(&issued.certificate_pem)?;
-    let identity = facts.identity.as_ref().map(Identity::to_uri);
+/// Records `issued` in the ledger in `ca_dir`.
+pub(crate) fn note(ca_dir: &Path, issued: &Issued) -> anyhow::Result<()> {
+    let details = certificate::describe(&issued.certificate_pem)?;
+    let identity = details.identity.as_ref().map(Identity::to_uri);
     append(
-        &authority.join(ISSUED),
-        &facts,
+        &ca_dir.join(ISSUED),
+        &details,
         identity.unwrap_or_default(),
     )
 }
 
-/// For whom an issuer of the whole fleet is noted: no node can be called so.
+/// The owner recorded for a fleet-wide intermediate CA. It is not a valid node ID.
 pub(super) const OF_THE_FLEET: &str = "the fleet";
 
-/// Notes that it has made the issuer `issued`, for a node or [`OF_THE_FLEET`].
-pub(super) fn note_issuer(authority: &Path, whose: &str, issued: &Issued) -> anyhow::Result<()> {
-    let facts = certificate::describe(&issued.certificate_pem)?;
-    append(&authority.join(ISSUERS), &facts, whose.to_owned())
+/// Records the intermediate CA `issued`, whose `owner` is a node ID or [`FLEET_OWNER`].
+pub(super) fn note_issuer(ca_dir: &Path, owner: &str, issued: &Issued) -> anyhow::Result<()> {
+    let details = certificate::describe(&issued.certificate_pem)?;
+    append(&ca_dir.join(ISSUERS), &details, owner.to_owned())
 }
 
-fn append(path: &Path, facts: &CertificateFacts, identity: String) -> anyhow::Result<()> {
-    let line = Line {
-        serial: facts.serial.to_string(),
+fn append(path: &Path, details: &CertificateFacts, identity: String) -> anyhow::Result<()> {
+    let entry = Line {
+        serial: details.serial.to_string(),
         identity,
-        not_after: facts.not_after.to_string(),
+        not_after: details.not_after.to_string(),
     };
-    let mut text = serde_json::to_string(&line)?;
+    let mut text = serde_json::to_string(&entry)?;
     text.push('\n');
-    let written = file::append(path, file::PUBLIC).and_then(|mut file| {
+    let result = file::append(path, file::PUBLIC).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()
     });
-    written.with_context(|| path.display().to_string())
+    result.with_context(|| path.display().to_string())
 }
 
-/// The serial numbers of the issuers that were made for the whole fleet.
-pub(super) fn issuers_of_fleet(authority: &Path) -> Result<Vec<Serial>, Failure> {
-    noted(&authority.join(ISSUERS), |whose| Ok(whose == OF_THE_FLEET))
+/// Returns the serial numbers of all fleet-wide intermediate CAs.
+pub(super) fn issuers_of_fleet(ca_dir: &Path) -> Result<Vec<Serial>, Failure> {
+    noted(&ca_dir.join(ISSUERS), |owner| Ok(owner == OF_THE_FLEET))
 }
 
-/// The serial numbers of the certificates that were issued to `holder`, expired ones too.
-pub(super) fn issued_to(authority: &Path, holder: &Holder) -> Result<Vec<Serial>, Failure> {
+/// Returns the serial numbers of all certificates issued to `holder`, including expired ones.
+pub(super) fn issued_to(ca_dir: &Path, holder: &Holder) -> Result<Vec<Serial>, Failure> {
     match holder {
-        Holder::Issuer(node) => noted(&authority.join(ISSUERS), |whose| Ok(whose == node.as_str())),
-        Holder::Node(_) | Holder::Person(_) => noted(&authority.join(ISSUED), |identity| {
+        Holder::Issuer(node) => noted(&ca_dir.join(ISSUERS), |owner| Ok(owner == node.as_str())),
+        Holder::Node(_) | Holder::Person(_) => noted(&ca_dir.join(ISSUED), |identity| {
             let identity = Identity::from_uri(identity)?;
             Ok(Holder::from(&identity.principal) == *holder)
         }),
     }
 }
 
-/// The serial numbers in the file at `path` beside an identity that `is_meant`.
+/// Returns the serial numbers of the entries in the ledger at `path` whose identity satisfies `is_match`.
 fn noted(
     path: &Path,
-    is_meant: impl Fn(&str) -> Result<bool, IdentityError>,
+    is_match: impl Fn(&str) -> Result<bool, IdentityError>,
 ) -> Result<Vec<Serial>, Failure> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
@@ -91,17 +91,17 @@ fn noted(
         }
     };
     let mut serials = Vec::new();
-    for (number, line) in text.lines().enumerate() {
-        let bad = |error: &dyn std::fmt::Display| {
+    for (index, line) in text.lines().enumerate() {
+        let invalid = |error: &dyn std::fmt::Display| {
             Failure::invalid(format_args!(
                 "{}: line {}: {error}",
                 path.display(),
-                number + 1
+                index + 1
             ))
         };
-        let line: Line = serde_json::from_str(line).map_err(|error| bad(&error))?;
-        if is_meant(&line.identity).map_err(|error| bad(&error))? {
-            serials.push(line.serial.parse().map_err(|error| bad(&error))?);
+        let entry: Line = serde_json::from_str(line).map_err(|error| invalid(&error))?;
+        if is_match(&entry.identity).map_err(|error| invalid(&error))? {
+            serials.push(entry.serial.parse().map_err(|error| invalid(&error))?);
         }
     }
     Ok(serials)

@@ -1,4 +1,4 @@
-//! The lists of revoked certificates in files: beside an authority, and beside the identities that it issues.
+//! Reads and writes the certificate revocation lists (CRLs) in the CA directory and in identity directories.
 
 use std::path::{Path, PathBuf};
 
@@ -6,37 +6,37 @@ use hafleet_identity::{Authority, IdentityFiles, REVOCATIONS_FILE, Revocations, 
 
 use crate::failure::Failure;
 
-/// Where the authority in `directory` keeps its newest list.
+/// Returns the path of the latest CRL in the CA directory.
 pub(super) fn file_of(directory: &Path) -> PathBuf {
     directory.join(REVOCATIONS_FILE)
 }
 
-/// What the authority in `directory` has revoked, as far as its list there says.
-pub(super) fn beside(authority: &Authority, directory: &Path) -> Result<Revocations, Failure> {
+/// Loads and verifies the CRLs in the CA directory. A missing file means that nothing is revoked.
+pub(super) fn beside(root_ca: &Authority, directory: &Path) -> Result<Revocations, Failure> {
     let path = file_of(directory);
-    let bad = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         Failure::invalid(format_args!("{}: {error}", path.display()))
     };
-    let file = match std::fs::read(&path) {
-        Ok(file) => file,
+    let contents = match std::fs::read(&path) {
+        Ok(contents) => contents,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             return Ok(Revocations::default());
         }
-        Err(error) => return Err(bad(&error)),
+        Err(error) => return Err(invalid(&error)),
     };
-    let mut all = Revocations::default();
-    for list in revocation::split(&file) {
-        let list = authority.examine(&list).map_err(|error| bad(&error))?;
-        all = all.with(list).unwrap_or(all);
+    let mut revocations = Revocations::default();
+    for list in revocation::split(&contents) {
+        let list = root_ca.examine(&list).map_err(|error| invalid(&error))?;
+        revocations = revocations.with(list).unwrap_or(revocations);
     }
-    Ok(all)
+    Ok(revocations)
 }
 
-/// Puts `revocations` beside an identity, so that its node knows from its start who was thrown out.
+/// Saves `revocations` with an identity, so that its node rejects revoked peers from its first start.
 pub(crate) fn put(revocations: &Revocations, files: &IdentityFiles) -> Result<(), Failure> {
     if revocations.lists().next().is_none() {
         return Ok(());
     }
-    let saved = files.save_revocations(&revocations.to_pem());
-    Ok(saved.map_err(anyhow::Error::from)?)
+    let result = files.save_revocations(&revocations.to_pem());
+    Ok(result.map_err(anyhow::Error::from)?)
 }

@@ -1,7 +1,7 @@
-//! `hafleet pki`: the fleet's authority, and certificates of nodes and people.
+//! `hafleet pki`: manages the fleet's CAs and the certificates of nodes and users.
 //!
-//! What needs the authority's key works on files alone; agents are asked for tokens, given lists of revoked certificates, and
-//! certify new nodes.
+//! Commands that need the root CA's key sign locally, from files. Agents create join tokens, distribute certificate
+//! revocation lists (CRLs) and issue certificates with the intermediate CA.
 
 mod admissions;
 pub(crate) mod args;
@@ -32,7 +32,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// Does one of the `pki` commands.
+/// Runs a `pki` subcommand.
 pub(crate) async fn run(
     command: PkiCommand,
     target: &Target,
@@ -40,15 +40,15 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     match command {
         PkiCommand::Init { fleet, dir } => {
-            let authority = Authority::create(fleet).map_err(anyhow::Error::from)?;
+            let root_ca = Authority::create(fleet).map_err(anyhow::Error::from)?;
             file::make_directory(&dir).with_context(|| dir.display().to_string())?;
-            authority.save(&dir).map_err(Failure::invalid)?;
-            printer.answer(&Made::new(&dir, &["ca.pem", "ca-key.pem"]), |made| {
+            root_ca.save(&dir).map_err(Failure::invalid)?;
+            printer.answer(&Made::new(&dir, &["ca.pem", "ca-key.pem"]), |output| {
                 format!(
                     "wrote the root CA of fleet {} to {}\nkeep ca-key.pem off the load balancers: \
                      it can impersonate any node or user",
-                    authority.fleet(),
-                    made.directory.display()
+                    root_ca.fleet(),
+                    output.directory.display()
                 )
             })
         }
@@ -76,7 +76,7 @@ pub(crate) async fn run(
     }
 }
 
-/// What was written.
+/// The output of a command that writes files.
 #[derive(Serialize)]
 struct Made {
     directory: PathBuf,
@@ -93,7 +93,7 @@ impl Made {
 }
 
 fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
-    let (authority, directory) = args.authority.load()?;
+    let (root_ca, directory) = args.authority.load()?;
     let principal = match (args.node.clone(), args.person.clone()) {
         (Some(node), _) => Principal::Node(node),
         (None, Some(name)) => Principal::Person {
@@ -108,8 +108,8 @@ fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
         is_temporary: args.expires_in.is_some(),
         ..IssueRequest::new(principal.clone())
     };
-    let (revocations, issued) = certified(&authority, &directory, request)?;
-    let files = save(&issued, authority.certificate_pem(), &args.out)?;
+    let (revocations, issued) = certified(&root_ca, &directory, request)?;
+    let files = save(&issued, root_ca.certificate_pem(), &args.out)?;
     lists::put(&revocations, &files)?;
     print_issued(&principal, &issued, &args.out, printer)
 }
@@ -121,9 +121,9 @@ fn print_issued(
     directory: &Path,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let facts = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
-    let expiry = facts.not_after;
-    let access = match (principal, facts.is_temporary) {
+    let details = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
+    let expiry = details.not_after;
+    let access = match (principal, details.is_temporary) {
         (Principal::Node(_), _) => String::new(),
         (_, true) => format!("\naccess ends at {expiry}; the certificate is never renewed"),
         (_, false) => format!(
@@ -131,8 +131,8 @@ fn print_issued(
              --expires-in for temporary access"
         ),
     };
-    let made = Made::new(directory, &["ca.pem", "cert.pem", "key.pem"]);
-    printer.answer(&made, |_| {
+    let output = Made::new(directory, &["ca.pem", "cert.pem", "key.pem"]);
+    printer.answer(&output, |_| {
         format!(
             "wrote the certificate of {principal} to {}{access}",
             directory.display()
@@ -140,47 +140,46 @@ fn print_issued(
     })
 }
 
-/// Puts an identity into `directory`, in place of one that has ended. Any other stays, and is an error.
-fn save(issued: &Issued, authorities: &str, directory: &Path) -> Result<IdentityFiles, Failure> {
+/// Saves an identity in `directory`. An existing identity is replaced only if it has expired; otherwise this fails.
+fn save(issued: &Issued, ca_pem: &str, directory: &Path) -> Result<IdentityFiles, Failure> {
     file::make_directory(directory).with_context(|| directory.display().to_string())?;
     let files = IdentityFiles::from_directory(directory);
-    let before = std::fs::read_to_string(&files.certificate).unwrap_or_default();
-    let before = certificate::describe(&before);
-    if !before.is_ok_and(|before| before.not_after <= Timestamp::now()) {
+    let existing = std::fs::read_to_string(&files.certificate).unwrap_or_default();
+    let existing = certificate::describe(&existing);
+    if !existing.is_ok_and(|existing| existing.not_after <= Timestamp::now()) {
         return issued
-            .save(authorities, directory)
+            .save(ca_pem, directory)
             .map_err(Failure::invalid);
     }
-    replace(issued, authorities, &files)?;
+    replace(issued, ca_pem, &files)?;
     Ok(files)
 }
 
-/// Puts an identity in place of what is in `files`.
-fn replace(issued: &Issued, authorities: &str, files: &IdentityFiles) -> anyhow::Result<()> {
-    let written = file::write(&files.ca, authorities.as_bytes(), file::PUBLIC);
-    written.with_context(|| files.ca.display().to_string())?;
+/// Overwrites the identity in `files`.
+fn replace(issued: &Issued, ca_pem: &str, files: &IdentityFiles) -> anyhow::Result<()> {
+    let result = file::write(&files.ca, ca_pem.as_bytes(), file::PUBLIC);
+    result.with_context(|| files.ca.display().to_string())?;
     Ok(issued.replace(files)?)
 }
 
-/// Has the authority of `directory` do what `request` says, and notes it. Also gives the lists of revoked certificates that are
-/// there.
+/// Issues a certificate with the root CA and records it in the ledger. Also returns the CRLs in the CA directory.
 pub(crate) fn certified(
-    authority: &Authority,
+    root_ca: &Authority,
     directory: &Path,
     request: IssueRequest,
 ) -> Result<(Revocations, Issued), Failure> {
-    let revocations = lists::beside(authority, directory)?;
+    let revocations = lists::beside(root_ca, directory)?;
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
     };
-    let issued = authority.issue(&request).map_err(Failure::invalid)?;
-    // First of all, so that there is none that could not be revoked by its holder's name.
+    let issued = root_ca.issue(&request).map_err(Failure::invalid)?;
+    // Record the certificate before it is used, so that it can always be revoked by its holder's name.
     ledger::note(directory, &issued)?;
     Ok((revocations, issued))
 }
 
-/// What a certificate says.
+/// The output of `pki show`.
 #[derive(Serialize)]
 struct Shown {
     file: PathBuf,
@@ -200,46 +199,46 @@ fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
         .map(|name| path.join(name))
         .find(|file| file.is_file())
         .unwrap_or_else(|| path.to_owned());
-    let explain = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         Failure::invalid(format_args!("{}: {error}", file.display()))
     };
-    let pem = std::fs::read_to_string(&file).map_err(|error| explain(&error))?;
-    let facts = certificate::describe(&pem).map_err(|error| explain(&error))?;
-    let shown = Shown {
-        subject: facts.subject,
-        identity: facts
+    let pem = std::fs::read_to_string(&file).map_err(|error| invalid(&error))?;
+    let details = certificate::describe(&pem).map_err(|error| invalid(&error))?;
+    let output = Shown {
+        subject: details.subject,
+        identity: details
             .identity
             .as_ref()
             .map(|identity| identity.principal.to_string()),
-        spiffe_id: facts
+        spiffe_id: details
             .sans
             .iter()
             .find_map(|name| name.strip_prefix("URI:"))
             .map(str::to_owned),
-        is_authority: facts.is_authority,
-        not_before: facts.not_before.to_string(),
-        not_after: facts.not_after.to_string(),
-        subject_alternative_names: facts.sans,
-        serial: facts.serial.to_string(),
+        is_authority: details.is_authority,
+        not_before: details.not_before.to_string(),
+        not_after: details.not_after.to_string(),
+        subject_alternative_names: details.sans,
+        serial: details.serial.to_string(),
         file,
     };
-    printer.answer(&shown, |shown| {
-        let authority = if shown.is_authority {
+    printer.answer(&output, |output| {
+        let fallback = if output.is_authority {
             "fleet CA"
         } else {
             "not a fleet identity"
         };
         [
-            format!("file        {}", shown.file.display()),
+            format!("file        {}", output.file.display()),
             format!(
                 "identity    {}",
-                shown.identity.as_deref().unwrap_or(authority)
+                output.identity.as_deref().unwrap_or(fallback)
             ),
-            format!("spiffe id   {}", shown.spiffe_id.as_deref().unwrap_or("-")),
-            format!("subject     {}", shown.subject),
-            format!("valid       {} to {}", shown.not_before, shown.not_after),
-            format!("names       {}", shown.subject_alternative_names.join(", ")),
-            format!("serial      {}", shown.serial),
+            format!("spiffe id   {}", output.spiffe_id.as_deref().unwrap_or("-")),
+            format!("subject     {}", output.subject),
+            format!("valid       {} to {}", output.not_before, output.not_after),
+            format!("names       {}", output.subject_alternative_names.join(", ")),
+            format!("serial      {}", output.serial),
         ]
         .join("\n")
     })

@@ -1,4 +1,5 @@
-//! People's certificates without the authority's key: agents give and revoke them, by the fleet's issuer.
+//! Issues and revokes user certificates through an agent, which signs with the intermediate CA. Used if the root CA's
+//! key is unavailable.
 
 use anyhow::Context as _;
 use hafleet_api::v1;
@@ -15,16 +16,17 @@ use crate::identity::administrator;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// An agent, asked as an administrator. Who has none may have meant to use the authority's key.
-async fn agent(authority: &AuthorityArgs, target: &Target) -> Result<Client, Failure> {
-    let asked = administrator(target).await;
-    asked.map_err(|failure| match authority.directory() {
-        Err(nowhere) => Failure::new(failure.exit, format_args!("{nowhere}\n{failure}")),
+/// Connects to an agent as an admin. The error also mentions a missing root CA, because the user may have intended to
+/// use its key.
+async fn agent(ca_args: &AuthorityArgs, target: &Target) -> Result<Client, Failure> {
+    let result = administrator(target).await;
+    result.map_err(|failure| match ca_args.directory() {
+        Err(ca_error) => Failure::new(failure.exit, format_args!("{ca_error}\n{failure}")),
         Ok(_) => failure,
     })
 }
 
-/// Has an agent certify a person.
+/// Requests a user certificate from an agent.
 pub(super) async fn issue(
     args: &IssueArgs,
     target: &Target,
@@ -44,20 +46,20 @@ pub(super) async fn issue(
         lasting: Some(Duration::from(args.lifetime())),
         temporary: args.expires_in.is_some(),
     });
-    let certified = answer(client.admin.certify_person(request).await)?;
-    let issued = key.certified(certified.certificate_pem);
-    let facts = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
-    if args.expires_in.is_some() && !facts.is_temporary {
+    let response = answer(client.admin.certify_person(request).await)?;
+    let issued = key.certified(response.certificate_pem);
+    let details = certificate::describe(&issued.certificate_pem).map_err(anyhow::Error::from)?;
+    if args.expires_in.is_some() && !details.is_temporary {
         // The key is dropped, so the renewable certificate is useless.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",
         ));
     }
-    let files = save(&issued, &certified.authorities_pem, &args.out)?;
-    if !certified.revocations_pem.is_empty() {
-        let saved = files.save_revocations(&certified.revocations_pem);
-        saved.map_err(anyhow::Error::from)?;
+    let files = save(&issued, &response.authorities_pem, &args.out)?;
+    if !response.revocations_pem.is_empty() {
+        let result = files.save_revocations(&response.revocations_pem);
+        result.map_err(anyhow::Error::from)?;
     }
     print_issued(&principal, &issued, &args.out, printer)
 }
@@ -71,7 +73,7 @@ async fn revoke_one(
     answer(client.admin.revoke_person(request).await)
 }
 
-/// Has an agent revoke people.
+/// Revokes users through an agent.
 pub(super) async fn revoke(
     args: &RevokeArgs,
     target: &Target,

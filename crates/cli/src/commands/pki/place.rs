@@ -1,4 +1,4 @@
-//! Where the fleet's authority is.
+//! Locates and loads the fleet's root CA.
 
 use std::path::{Path, PathBuf};
 
@@ -8,12 +8,12 @@ use hafleet_identity::authority::AUTHORITY_FILE;
 
 use crate::failure::Failure;
 
-/// Where `pki init` puts an authority.
+/// The default directory of `pki init`.
 const MADE_HERE: &str = "pki";
-/// Where `hafleet init` puts that of the fleet that it begins, until it is brought to a safe place.
+/// The directory in which `hafleet init` creates the root CA, until the admin moves it to a secure machine.
 pub(crate) const MADE_BY_INIT: &str = "/etc/hafleet/authority";
 
-/// The option that names the directory of an authority.
+/// The `--authority` option, which locates the root CA.
 #[derive(Debug, Default, Args)]
 pub(crate) struct AuthorityArgs {
     /// Directory of the fleet's root CA [default: ./pki, otherwise /etc/hafleet/authority]
@@ -22,25 +22,25 @@ pub(crate) struct AuthorityArgs {
 }
 
 impl AuthorityArgs {
-    /// The directory that was named, or the first usual one that has an authority. None where its key is kept elsewhere, and an
-    /// agent has to be asked.
+    /// Returns the specified directory, or the first default directory that contains a CA. `None` means that the key is
+    /// kept elsewhere, so the command must go through an agent.
     pub(crate) fn find(&self) -> Option<PathBuf> {
         if let Some(directory) = &self.directory {
             return Some(directory.clone());
         }
-        // One that this user may not look into is there, too: reading it says so.
-        let is_there = |path: &&str| {
+        // Treat an inaccessible directory as present, so that loading it reports the permission error.
+        let has_ca = |path: &&str| {
             let file = Path::new(path).join(AUTHORITY_FILE);
             file.try_exists().unwrap_or(true)
         };
-        let found = [MADE_HERE, MADE_BY_INIT].into_iter().find(is_there);
-        found.map(PathBuf::from)
+        let directory = [MADE_HERE, MADE_BY_INIT].into_iter().find(has_ca);
+        directory.map(PathBuf::from)
     }
 
-    /// As [`Self::find`].
+    /// Like [`Self::find`], but requires a directory.
     ///
     /// # Errors
-    /// When none was named and no usual one has any.
+    /// Fails if no directory was specified and no default directory contains a CA.
     pub(crate) fn directory(&self) -> Result<PathBuf, Failure> {
         self.find().ok_or_else(|| {
             Failure::invalid(format_args!(
@@ -49,13 +49,13 @@ impl AuthorityArgs {
         })
     }
 
-    /// The authority, with its directory.
+    /// Loads the root CA, and returns it with its directory.
     ///
     /// # Errors
-    /// When it is not found, or cannot be read.
+    /// Fails if the CA is not found or cannot be read.
     pub(crate) fn load(&self) -> Result<(Authority, PathBuf), Failure> {
         let directory = self.directory()?;
-        let authority = Authority::load(&directory).map_err(Failure::invalid)?;
-        Ok((authority, directory))
+        let root_ca = Authority::load(&directory).map_err(Failure::invalid)?;
+        Ok((root_ca, directory))
     }
 }

@@ -1,4 +1,4 @@
-//! `hafleet pki renew`.
+//! `hafleet pki renew`: replaces the certificate and key of an identity.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -16,7 +16,7 @@ use crate::identity;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// What was renewed.
+/// The output of `pki renew`.
 #[derive(Serialize)]
 struct Renewed {
     directory: PathBuf,
@@ -27,58 +27,59 @@ struct Renewed {
     replaced_not_after: String,
 }
 
-/// Puts a new certificate and key in place of those in a directory: by the authority, where that is at hand, or else by an agent.
+/// Renews the identity in a directory with the root CA if its key is available, and otherwise through an agent.
 pub(super) async fn renew(
     args: &RenewArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let own = || target.identity.clone().or_else(usual_identity);
-    let dir = args.dir.clone().or_else(own);
+    let default_dir = || target.identity.clone().or_else(usual_identity);
+    let dir = args.dir.clone().or_else(default_dir);
     let dir = dir.ok_or_else(|| Failure::invalid("specify the directory of the identity to renew"))?;
     let files = IdentityFiles::from_directory(&dir);
-    let before = describe(&files)?;
-    if before.is_temporary {
+    let old = describe(&files)?;
+    if old.is_temporary {
         return Err(Failure::invalid(certificate::CertificateError::Temporary));
     }
-    let after = match args.authority.find() {
+    let new = match args.authority.find() {
         Some(_) => {
-            let (authority, directory) = args.authority.load()?;
-            by_authority((&authority, &directory), args.valid_for, &files, &before)?
+            let (root_ca, directory) = args.authority.load()?;
+            by_authority((&root_ca, &directory), args.valid_for, &files, &old)?
         }
         None => {
-            let holder = Target {
+            let holder_target = Target {
                 endpoint: target.endpoint.clone(),
                 identity: Some(dir.clone()),
                 timeout: target.timeout,
             };
-            // This renews it if it is time to; if not, the agent says from when on it is.
-            let mut client = Client::connect(&holder).await?;
-            if describe(&files)?.serial == before.serial {
+            // Connecting renews a certificate that is due. If it is not due, the explicit request makes the agent
+            // report when it will be.
+            let mut client = Client::connect(&holder_target).await?;
+            if describe(&files)?.serial == old.serial {
                 identity::renew(&mut client, &files).await?;
             }
             describe(&files)?
         }
     };
-    let holder = before
+    let holder = old
         .identity
         .as_ref()
         .map(|identity| identity.principal.to_string());
-    let renewed = Renewed {
+    let output = Renewed {
         directory: dir,
         identity: holder.unwrap_or_default(),
-        serial: after.serial.to_string(),
-        not_after: after.not_after.to_string(),
-        replaced_serial: before.serial.to_string(),
-        replaced_not_after: before.not_after.to_string(),
+        serial: new.serial.to_string(),
+        not_after: new.not_after.to_string(),
+        replaced_serial: old.serial.to_string(),
+        replaced_not_after: old.not_after.to_string(),
     };
-    printer.answer(&renewed, |renewed| {
+    printer.answer(&output, |output| {
         format!(
             "renewed the certificate of {} in {}, valid until {}; an agent that uses this directory \
              loads it immediately",
-            renewed.identity,
-            renewed.directory.display(),
-            renewed.not_after
+            output.identity,
+            output.directory.display(),
+            output.not_after
         )
     })
 }
@@ -88,37 +89,37 @@ fn describe(files: &IdentityFiles) -> Result<CertificateFacts, Failure> {
         .map_err(|error| Failure::invalid(format_args!("{}: {error}", files.certificate.display())))
 }
 
-/// Has the authority of `directory` renew the certificate in `files`. Everything is checked before anything is replaced.
+/// Renews the certificate in `files` with the root CA. The new identity is validated before any file is replaced.
 pub(super) fn by_authority(
-    (authority, directory): (&Authority, &Path),
+    (root_ca, directory): (&Authority, &Path),
     valid_for: Duration,
     files: &IdentityFiles,
-    before: &CertificateFacts,
+    old: &CertificateFacts,
 ) -> Result<CertificateFacts, Failure> {
-    let holder = before.identity.as_ref().map(|identity| &identity.fleet);
-    if holder != Some(authority.fleet()) {
+    let fleet = old.identity.as_ref().map(|identity| &identity.fleet);
+    if fleet != Some(root_ca.fleet()) {
         return Err(Failure::invalid(format_args!(
             "{} does not belong to fleet {}; only its own fleet's root CA can renew it",
             files.certificate.display(),
-            authority.fleet()
+            root_ca.fleet()
         )));
     }
-    let request = IssueRequest::like(before, valid_for).map_err(Failure::invalid)?;
-    let revocations = lists::beside(authority, directory)?;
+    let request = IssueRequest::like(old, valid_for).map_err(Failure::invalid)?;
+    let revocations = lists::beside(root_ca, directory)?;
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
     };
-    let issued = authority.issue(&request).map_err(Failure::invalid)?;
-    let authorities = read(&files.ca)?;
-    let pem = [&authorities, &issued.certificate_pem, &issued.key_pem];
-    let after = Credentials::from_pem(pem.map(String::as_bytes), files, SystemTime::now())
+    let issued = root_ca.issue(&request).map_err(Failure::invalid)?;
+    let ca_pem = read(&files.ca)?;
+    let pem = [&ca_pem, &issued.certificate_pem, &issued.key_pem];
+    let new = Credentials::from_pem(pem.map(String::as_bytes), files, SystemTime::now())
         .map_err(Failure::invalid)?
         .facts();
     ledger::note(directory, &issued)?;
     issued.replace(files).map_err(anyhow::Error::from)?;
     lists::put(&revocations, files)?;
-    Ok(after)
+    Ok(new)
 }
 
 fn read(path: &Path) -> Result<String, Failure> {

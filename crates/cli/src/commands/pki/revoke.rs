@@ -1,4 +1,5 @@
-//! `hafleet pki revoke` and `hafleet pki publish-revocations`.
+//! `hafleet pki revoke` and `hafleet pki publish-revocations`: creates and publishes certificate revocation lists
+//! (CRLs).
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -23,10 +24,10 @@ use crate::options::Target;
 use crate::print::{Printer, named, note};
 use crate::question::Consent;
 
-/// How often a list is made anew because somebody else has published another one meanwhile.
+/// The maximum number of attempts to publish a CRL while others publish CRLs concurrently.
 const ATTEMPTS: usize = 5;
 
-/// The authority's list.
+/// The output of `pki revoke` without `--publish`.
 #[derive(Serialize)]
 struct Listed {
     file: PathBuf,
@@ -35,7 +36,7 @@ struct Listed {
     holders: Vec<RevokedHolder>,
 }
 
-/// A holder of whom all certificates are revoked that are valid from before a moment.
+/// A revocation by name, which covers all of the holder's certificates whose validity starts before `before`.
 #[derive(Serialize)]
 struct RevokedHolder {
     holder: String,
@@ -58,104 +59,107 @@ impl Listed {
     }
 }
 
-/// Makes the authority's next list, with some certificates more; with `--publish` from all that the fleet has, and for it.
+/// Creates the root CA's next CRL. With `--publish`, it also merges the fleet's CRLs and publishes the result.
 pub(super) async fn revoke(
     args: &RevokeArgs,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let (authority, directory) = args.authority.load()?;
-    let own = lists::beside(&authority, &directory)?;
-    let own: Vec<_> = own.lists().map(|list| (**list).clone()).collect();
+    let (root_ca, directory) = args.authority.load()?;
+    let local_crls = lists::beside(&root_ca, &directory)?;
+    let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
     if args.publish {
-        return revoke_in_fleet(args, (&authority, &directory), own, target, printer).await;
+        return revoke_in_fleet(args, (&root_ca, &directory), local_crls, target, printer).await;
     }
     let request = request(args, &directory, None).await?;
     tell_of_issuers(args, &directory, None).await?;
     args.consent.ask(harm(args), printer)?;
-    let list = make(&directory, &authority, &own, &request)?;
-    let listed = Listed::new(&lists::file_of(&directory), &list);
-    printer.answer(&listed, |listed| {
+    let list = make(&directory, &root_ca, &local_crls, &request)?;
+    let output = Listed::new(&lists::file_of(&directory), &list);
+    printer.answer(&output, |output| {
         format!(
             "wrote CRL {} to {}: {}\npublish it with `hafleet pki publish-revocations {}`",
-            listed.number,
-            listed.file.display(),
+            output.number,
+            output.file.display(),
             counted(&list),
-            listed.file.display()
+            output.file.display()
         )
     })
 }
 
-/// What nothing undoes.
+/// Describes the irreversible effect of the revocation, for the confirmation prompt.
 pub(super) fn harm(args: &RevokeArgs) -> String {
     let nodes = args.node.iter().map(|node| format!("node {node}"));
-    let issuers = args.issuer.iter();
-    let issuers =
-        issuers.map(|node| format!("the intermediate CA of {node} and all nodes that it has certified"));
-    let people = args.person.iter().map(ToString::to_string);
+    let intermediates = args.issuer.iter();
+    let intermediates =
+        intermediates.map(|node| format!("the intermediate CA of {node} and all nodes that it has certified"));
+    let users = args.person.iter().map(ToString::to_string);
     let serials = args.serial.iter().map(ToString::to_string);
     let files = args
         .certificate
         .iter()
         .map(|file| file.display().to_string());
-    let whom = nodes
-        .chain(issuers)
-        .chain(people)
+    let targets = nodes
+        .chain(intermediates)
+        .chain(users)
         .chain(serials)
         .chain(files);
-    let whom: Vec<_> = whom.collect();
+    let targets: Vec<_> = targets.collect();
     format!(
         "the certificates of {} will be revoked permanently, and agents will reject them",
-        named(&whom)
+        named(&targets)
     )
 }
 
-/// Adds to the lists that the fleet has, and is done when all that was asked for is on one that counts.
+/// Publishes the revocations, and replaces the fleet's intermediate CA if a node is revoked.
 async fn revoke_in_fleet(
     args: &RevokeArgs,
-    (authority, directory): (&Authority, &Path),
-    own: Vec<RevocationList>,
+    (root_ca, directory): (&Authority, &Path),
+    local_crls: Vec<RevocationList>,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut fleet = FleetLists::connect(target).await?;
     let request = request(args, directory, Some(&mut fleet)).await?;
     tell_of_issuers(args, directory, Some(&mut fleet)).await?;
-    // Whoever had a node had the key of the fleet's issuer.
-    let replaces_issuer = !args.node.is_empty() && !fleet.status().await?.issuer.is_empty();
-    let harm = match replaces_issuer {
+    // An attacker who controlled a node also had the key of the fleet's intermediate CA.
+    let replaces_intermediate = !args.node.is_empty() && !fleet.status().await?.issuer.is_empty();
+    let impact = match replaces_intermediate {
         true => format!("{}; {}", harm(args), issuer::LOSS),
         false => harm(args),
     };
-    args.consent.ask(harm, printer)?;
-    let revoked = add((authority, directory), &own, &request, &mut fleet).await?;
+    args.consent.ask(impact, printer)?;
+    let revoked = add((root_ca, directory), &local_crls, &request, &mut fleet).await?;
     let report = fleet.report(&args.person).await.with_known_users();
-    if replaces_issuer {
-        issuer::replace((authority, directory), &mut fleet, target).await?;
+    if replaces_intermediate {
+        issuer::replace((root_ca, directory), &mut fleet, target).await?;
     }
-    let (published, counted) = revoked;
-    tell(&published, &counted, &report, &mut fleet, printer).await
+    let (published, summary) = revoked;
+    tell(&published, &summary, &report, &mut fleet, printer).await
 }
 
-/// Gives the fleet a list with all that its own have, `own` and `request`. What the fleet said, and how many are on the list.
+/// Publishes a CRL that merges the fleet's CRLs, `local_crls` and `request`, and retries until the fleet's active CRL
+/// covers it.
+///
+/// Returns the fleet's response and a summary of the CRL.
 pub(super) async fn add(
-    (authority, directory): (&Authority, &Path),
-    own: &[RevocationList],
+    (root_ca, directory): (&Authority, &Path),
+    local_crls: &[RevocationList],
     request: &RevokeRequest,
     fleet: &mut FleetLists,
 ) -> Result<(v1::PublishRevocationsResponse, String), Failure> {
-    let id = authority.id().context("cannot read the root CA's certificate")?;
-    let read = |lists: Vec<Vec<u8>>| -> Result<Vec<_>, Failure> {
-        let lists = lists.iter().map(|list| authority.examine(list));
+    let id = root_ca.id().context("cannot read the root CA's certificate")?;
+    let verify = |lists: Vec<Vec<u8>>| -> Result<Vec<_>, Failure> {
+        let lists = lists.iter().map(|list| root_ca.examine(list));
         lists.collect::<Result<_, _>>().map_err(Failure::invalid)
     };
     for _ in 0..ATTEMPTS {
-        let mut earlier = read(fleet.of(&id).await?)?;
-        earlier.extend(own.iter().cloned());
-        let list = make(directory, authority, &earlier, request)?;
+        let mut previous = verify(fleet.of(&id).await?)?;
+        previous.extend(local_crls.iter().cloned());
+        let list = make(directory, root_ca, &previous, request)?;
         let published = fleet.publish(list.der().to_vec()).await?;
-        let counting = read(fleet.of(&id).await?)?;
-        if is_covered(&list, &counting) {
+        let active = verify(fleet.of(&id).await?)?;
+        if is_covered(&list, &active) {
             return Ok((published, counted(&list)));
         }
     }
@@ -170,33 +174,33 @@ pub(super) async fn add(
     ))
 }
 
-/// The next list, which is kept beside the authority.
+/// Creates the next CRL and saves it in the CA directory.
 fn make(
     directory: &Path,
-    authority: &Authority,
-    earlier: &[RevocationList],
+    root_ca: &Authority,
+    previous: &[RevocationList],
     request: &RevokeRequest,
 ) -> Result<RevocationList, Failure> {
-    let list = authority
-        .revoke(earlier, request, SystemTime::now())
+    let list = root_ca
+        .revoke(previous, request, SystemTime::now())
         .map_err(anyhow::Error::from)?;
     replace(&lists::file_of(directory), &list)?;
-    authority.examine(list.as_bytes()).map_err(Failure::invalid)
+    root_ca.examine(list.as_bytes()).map_err(Failure::invalid)
 }
 
-/// What `args` ask for. A holder is revoked by name; the certificates that are noted of them are too, one by one, for agents of
-/// versions that know no names.
+/// Builds the revocation request for `args`. Holders are revoked by name. Their certificates in the ledger are also
+/// revoked by serial number, for older agents that do not support names.
 async fn request(
     args: &RevokeArgs,
     directory: &Path,
     mut fleet: Option<&mut FleetLists>,
 ) -> Result<RevokeRequest, Failure> {
     let nodes = args.node.iter().cloned().map(Holder::Node);
-    let issuers = args.issuer.iter().cloned().map(Holder::Issuer);
-    let people = args.person.iter().cloned().map(Holder::Person);
+    let intermediates = args.issuer.iter().cloned().map(Holder::Issuer);
+    let users = args.person.iter().cloned().map(Holder::Person);
     let mut request = RevokeRequest {
         serials: args.serial.clone(),
-        holders: nodes.chain(issuers).chain(people).collect(),
+        holders: nodes.chain(intermediates).chain(users).collect(),
     };
     for holder in &request.holders {
         let issued = ledger::issued_to(directory, holder)?;
@@ -216,17 +220,17 @@ async fn request(
         request.serials.extend(issued);
     }
     for file in &args.certificate {
-        let bad = |error: &dyn std::fmt::Display| {
+        let invalid = |error: &dyn std::fmt::Display| {
             Failure::invalid(format_args!("{}: {error}", file.display()))
         };
-        let pem = std::fs::read_to_string(file).map_err(|error| bad(&error))?;
-        let facts = certificate::describe(&pem).map_err(|error| bad(&error))?;
-        request.serials.push(facts.serial);
+        let pem = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
+        let details = certificate::describe(&pem).map_err(|error| invalid(&error))?;
+        request.serials.push(details.serial);
     }
     Ok(request)
 }
 
-/// Says what a node's name does not end: with the key of its issuer somebody can still be any node.
+/// Warns if a revoked node has had its own intermediate CA, whose key can still impersonate any node.
 async fn tell_of_issuers(
     args: &RevokeArgs,
     directory: &Path,
@@ -234,12 +238,12 @@ async fn tell_of_issuers(
 ) -> Result<(), Failure> {
     for node in args.node.iter().filter(|node| !args.issuer.contains(node)) {
         let issued = ledger::issued_to(directory, &Holder::Issuer(node.clone()))?;
-        let has_issuer = !issued.is_empty()
+        let has_intermediate = !issued.is_empty()
             || match &mut fleet {
                 Some(fleet) => fleet.has_issuer(node).await?,
                 None => false,
             };
-        if has_issuer {
+        if has_intermediate {
             note(&format!(
                 "{node} has had its own intermediate CA, whose key can impersonate any node; run \
                  `hafleet pki revoke --issuer {node}` to revoke it and every node that it has \
@@ -257,7 +261,7 @@ fn unknown(
     directory: &Path,
     admissions: &[v1::Admission],
 ) -> Failure {
-    let asked = match args.publish {
+    let fleet_hint = match args.publish {
         true => ", and the fleet has no record of it either",
         false => "; --publish also checks the fleet's records",
     };
@@ -268,27 +272,27 @@ fn unknown(
     };
     let suggestion = suggestion.map_or_else(String::new, |name| format!(" Did you mean {name:?}?"));
     Failure::invalid(format_args!(
-        "{}: no record of a certificate for {holder}{asked}.{suggestion} If the name is correct, use --force",
+        "{}: no record of a certificate for {holder}{fleet_hint}.{suggestion} If the name is correct, use --force",
         directory.display()
     ))
 }
 
 fn replace(path: &Path, text: &str) -> Result<(), Failure> {
-    let written = file::write(path, text.as_bytes(), file::PRIVATE);
-    Ok(written.with_context(|| path.display().to_string())?)
+    let result = file::write(path, text.as_bytes(), file::PRIVATE);
+    Ok(result.with_context(|| path.display().to_string())?)
 }
 
-/// Gives a list to the fleet as it is, without the authority's key.
+/// Publishes an existing CRL unchanged, which does not require the root CA's key.
 pub(super) async fn publish(
     file: &Path,
     consent: Consent,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let bad = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         Failure::invalid(format_args!("{}: {error}", file.display()))
     };
-    let list = std::fs::read(file).map_err(|error| bad(&error))?;
+    let list = std::fs::read(file).map_err(|error| invalid(&error))?;
     if list.len() > MAX_LIST_LEN {
         return Err(Failure::invalid(format_args!(
             "{}: the CRL is too large: {} bytes, limit {MAX_LIST_LEN}",
@@ -297,22 +301,22 @@ pub(super) async fn publish(
         )));
     }
     let mut fleet = FleetLists::connect(target).await?;
-    let (own, _) = credentials(target.identity.as_deref())?;
-    // What cannot be read here is for the fleet to refuse.
-    if let Ok(list) = own.examine(&list)
+    let (caller, _) = credentials(target.identity.as_deref())?;
+    // If the CRL cannot be verified locally, let the fleet reject it.
+    if let Ok(list) = caller.examine(&list)
         && !is_covered(
             &list,
-            &counting(&own, &list, &mut fleet).await.unwrap_or_default(),
+            &counting(&caller, &list, &mut fleet).await.unwrap_or_default(),
         )
     {
-        let harm = format!("publishing CRL {} cannot be undone: {}", list.number(), counted(&list));
-        consent.ask(harm, printer)?;
+        let impact = format!("publishing CRL {} cannot be undone: {}", list.number(), counted(&list));
+        consent.ask(impact, printer)?;
     }
     let published = fleet.publish(list.clone()).await?;
-    let list = own.examine(&list).map_err(|error| bad(&error))?;
-    let counting = counting(&own, &list, &mut fleet).await?;
-    if !is_covered(&list, &counting) {
-        let number = counting.iter().map(RevocationList::number).max();
+    let list = caller.examine(&list).map_err(|error| invalid(&error))?;
+    let active = counting(&caller, &list, &mut fleet).await?;
+    if !is_covered(&list, &active) {
+        let number = active.iter().map(RevocationList::number).max();
         return Err(Failure::new(
             Exit::Refused,
             format_args!(
@@ -329,55 +333,55 @@ pub(super) async fn publish(
     tell(&published, &counted(&list), &report, &mut fleet, printer).await
 }
 
-/// The lists of the authority of `list` that count in the fleet.
+/// Fetches the fleet's active CRLs from the CA that signed `list`.
 async fn counting(
-    own: &Credentials,
+    caller: &Credentials,
     list: &RevocationList,
     fleet: &mut FleetLists,
 ) -> Result<Vec<RevocationList>, Failure> {
-    let counting = fleet.of(list.authority()).await?;
-    let counting = counting.iter().filter_map(|list| own.examine(list).ok());
-    Ok(counting.collect())
+    let active = fleet.of(list.authority()).await?;
+    let active = active.iter().filter_map(|list| caller.examine(list).ok());
+    Ok(active.collect())
 }
 
-fn is_covered(list: &RevocationList, counting: &[RevocationList]) -> bool {
-    counting.iter().any(|counting| counting.covers(list))
+fn is_covered(list: &RevocationList, active: &[RevocationList]) -> bool {
+    active.iter().any(|crl| crl.covers(list))
 }
 
-/// Says what counts now, and which live nodes do not know it yet.
+/// Prints the result of publishing a CRL, and warns about live nodes that have not received it.
 async fn tell(
     published: &v1::PublishRevocationsResponse,
-    counted: &str,
+    crl_summary: &str,
     report: &RevocationReport,
     fleet: &mut FleetLists,
     printer: Printer,
 ) -> Result<(), Failure> {
     let v1::PublishRevocationsResponse {
-        authority, number, ..
+        authority: ca_id, number, ..
     } = published;
-    let without = fleet.without(authority, *number).await?;
-    if !without.is_empty() {
+    let pending = fleet.without(ca_id, *number).await?;
+    if !pending.is_empty() {
         note(&format!(
             "{} did not receive CRL {number} within a few seconds; `hafleet status --output json` \
              shows each node's CRL number",
-            without.join(", ")
+            pending.join(", ")
         ));
     }
     let summary = if published.unchanged {
         format!(
-            "the fleet already has CRL {number} of CA {authority}, or a later CRL that includes it"
+            "the fleet already has CRL {number} of CA {ca_id}, or a later CRL that includes it"
         )
     } else {
-        format!("CRL {number} of CA {authority} is in effect: {counted}")
+        format!("CRL {number} of CA {ca_id} is in effect: {crl_summary}")
     };
     report.print(published, &summary, printer)
 }
 
-/// How many are on a list, in words.
+/// Summarises the contents of a CRL.
 fn counted(list: &RevocationList) -> String {
     let certificates = match list.revoked().len() {
         1 => "1 certificate is revoked".to_owned(),
-        many => format!("{many} certificates are revoked"),
+        count => format!("{count} certificates are revoked"),
     };
     let holders = list.holders().iter();
     let holders: Vec<_> = holders

@@ -1,4 +1,4 @@
-//! `hafleet pki token`: tokens with which new nodes obtain their certificates.
+//! `hafleet pki token`: manages the join tokens with which new nodes obtain their certificates.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Does one of the `token` commands.
+/// Runs a `pki token` subcommand.
 pub(super) async fn run(
     command: TokenCommand,
     target: &Target,
@@ -48,14 +48,14 @@ pub(super) async fn run(
                         )
                     })
                 }
-                // Nothing but the token, so that it can be piped to where it is used.
+                // Print only the token, so that it can be piped to another command.
                 None => printer.answer(&created, |created| created.token.clone()),
             }
         }
         TokenCommand::List => {
             let request = client.request(v1::ListJoinTokensRequest::default());
-            let listed = answer(client.admin.list_join_tokens(request).await)?;
-            printer.answer(&listed, table)
+            let response = answer(client.admin.list_join_tokens(request).await)?;
+            printer.answer(&response, table)
         }
         TokenCommand::Remove { id } => {
             let request = client.request(v1::RemoveJoinTokenRequest {
@@ -71,26 +71,26 @@ pub(super) async fn run(
 }
 
 fn write(path: &Path, token: &str) -> Result<(), Failure> {
-    let written = file::write_new(path, format!("{token}\n").as_bytes(), file::PRIVATE);
-    Ok(written.with_context(|| path.display().to_string())?)
+    let result = file::write_new(path, format!("{token}\n").as_bytes(), file::PRIVATE);
+    Ok(result.with_context(|| path.display().to_string())?)
 }
 
-fn table(listed: &v1::ListJoinTokensResponse) -> String {
-    let mut text = if listed.tokens.is_empty() {
+fn table(response: &v1::ListJoinTokensResponse) -> String {
+    let mut text = if response.tokens.is_empty() {
         "no join tokens".to_owned()
     } else {
-        let rows = listed.tokens.iter().map(row).collect();
+        let rows = response.tokens.iter().map(row).collect();
         print::table(&["id", "node", "state", "expires", "issued by", "author"], rows)
     };
-    for missing in &listed.missing {
+    for missing in &response.missing {
         text.push_str(&format!("\n\nnot queried: {missing}"));
     }
     text
 }
 
 fn row(token: &v1::JoinTokenInfo) -> Vec<(String, Tone)> {
-    let until = token.expires_at.as_ref().map_or(0, |at| at.seconds);
-    let until = jiff::Timestamp::from_second(until).unwrap_or_default();
+    let expiry = token.expires_at.as_ref().map_or(0, |at| at.seconds);
+    let expiry = jiff::Timestamp::from_second(expiry).unwrap_or_default();
     let node = match token.node_id.as_str() {
         "" => "any new node",
         node => node,
@@ -99,7 +99,7 @@ fn row(token: &v1::JoinTokenInfo) -> Vec<(String, Tone)> {
         (format!("used by {}", token.used_by), Tone::Plain)
     } else if token.cancelled {
         ("cancelled".to_owned(), Tone::Plain)
-    } else if until <= jiff::Timestamp::now() {
+    } else if expiry <= jiff::Timestamp::now() {
         ("expired".to_owned(), Tone::Plain)
     } else {
         ("valid".to_owned(), Tone::Good)
@@ -108,7 +108,7 @@ fn row(token: &v1::JoinTokenInfo) -> Vec<(String, Tone)> {
         plain(&token.id),
         plain(node),
         state,
-        plain(until.to_string()),
+        plain(expiry.to_string()),
         plain(&token.issuer),
         plain(&token.author),
     ]

@@ -1,4 +1,4 @@
-//! The options of `check`, `query` and `wait`.
+//! Arguments of `check`, `query` and `wait`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::options::{duration, long_duration};
 #[derive(Debug, Args)]
 #[command(after_help = STATUS_OF_CHECKS)]
 pub(crate) struct CheckArgs {
-    /// What to check.
+    /// The check to run.
     #[command(subcommand)]
     pub(crate) check: CheckCommand,
-    /// Whom to ask, and how strictly.
+    /// Data sources and tolerances.
     #[command(flatten)]
     pub(crate) question: QuestionArgs,
 }
@@ -25,7 +25,7 @@ pub(crate) struct CheckArgs {
 const STATUS_OF_CHECKS: &str = "\
 Exit status (Nagios convention): 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.";
 
-/// The checks.
+/// The commands of `check`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CheckCommand {
     /// Check whether a backend can tolerate a rolling restart
@@ -110,7 +110,7 @@ pub(crate) struct QueryArgs {
     /// Polling options for `--wait`.
     #[command(flatten)]
     pub(crate) poll: PollArgs,
-    /// Whom to ask, and how strictly.
+    /// Data sources and tolerances.
     #[command(flatten)]
     pub(crate) question: QuestionArgs,
 }
@@ -125,7 +125,7 @@ pub(crate) struct WaitArgs {
     /// Polling options.
     #[command(flatten)]
     pub(crate) poll: PollArgs,
-    /// Whom to ask, and how strictly.
+    /// Data sources and tolerances.
     #[command(flatten)]
     pub(crate) question: QuestionArgs,
 }
@@ -141,7 +141,7 @@ pub(crate) struct PollArgs {
     pub(crate) successes: u32,
 }
 
-/// Whom to ask, and how strictly.
+/// The data sources and tolerances shared by checks and queries.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct QuestionArgs {
     /// Number of unresponsive load balancers to tolerate before the result is unknown

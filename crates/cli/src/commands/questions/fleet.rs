@@ -1,4 +1,4 @@
-//! Whoever answers: a fleet's agents, or plain HAProxies whose statistics are read here.
+//! Runs checks and queries against a fleet's agents or against standalone HAProxies.
 
 use hafleet_api::query::{self, Terms};
 use hafleet_api::v1;
@@ -13,72 +13,71 @@ use crate::client::{Client, answer};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 
-/// Somebody to ask.
+/// A client for checks and queries.
 pub(crate) enum Asker {
-    /// Any agent of a fleet.
+    /// Sends requests to any agent, which queries the whole fleet.
     Fleet {
         client: Box<Client>,
         query: Box<QueryClient<Channel>>,
         terms: Terms,
     },
-    /// Plain HAProxies.
+    /// Reads the statistics of standalone HAProxies and evaluates them locally.
     Plain(Box<QuestionArgs>),
 }
 
 impl Asker {
-    /// Connects to the fleet, unless plain HAProxies are to be asked.
-    pub(super) async fn new(question: &QuestionArgs, target: &Target) -> Result<Self, Failure> {
-        for given in &question.stats {
-            given.source()?;
+    /// Connects to the fleet, unless `--stats` names standalone HAProxies.
+    pub(super) async fn new(args: &QuestionArgs, target: &Target) -> Result<Self, Failure> {
+        for stats_arg in &args.stats {
+            stats_arg.source()?;
         }
-        if !question.stats.is_empty() {
-            return Ok(Self::Plain(Box::new(question.clone())));
+        if !args.stats.is_empty() {
+            return Ok(Self::Plain(Box::new(args.clone())));
         }
-        let terms = Terms {
-            allow_missing: question.allow_missing,
-            node_timeout: question.node_timeout,
-            max_age: question.max_age,
+        let options = Terms {
+            allow_missing: args.allow_missing,
+            node_timeout: args.node_timeout,
+            max_age: args.max_age,
         };
-        Self::of_fleet(terms, target).await
+        Self::of_fleet(options, target).await
     }
 
-    /// Connects to the fleet.
-    pub(crate) async fn of_fleet(terms: Terms, target: &Target) -> Result<Self, Failure> {
-        Ok(Self::by(Client::connect(target).await?, terms))
+    pub(crate) async fn of_fleet(options: Terms, target: &Target) -> Result<Self, Failure> {
+        Ok(Self::by(Client::connect(target).await?, options))
     }
 
-    /// By a connection that there is.
-    pub(crate) fn by(client: Client, terms: Terms) -> Self {
+    /// Wraps an existing connection.
+    pub(crate) fn by(client: Client, options: Terms) -> Self {
         Self::Fleet {
             query: Box::new(query::client(client.channel.clone())),
             client: Box::new(client),
-            terms,
+            terms: options,
         }
     }
 
-    /// Has a check answered.
+    /// Runs `check` across all load balancers.
     pub(crate) async fn check(&mut self, check: &Check) -> Result<Answer, Failure> {
         match self {
             Self::Fleet {
                 client,
                 query,
-                terms,
+                terms: options,
             } => {
                 let request = client.request(v1::CheckRequest {
                     check: Some(check.clone()),
-                    terms: Some((*terms).into()),
+                    terms: Some((*options).into()),
                 });
                 answer(query.check(request).await)
             }
-            Self::Plain(question) => {
+            Self::Plain(args) => {
                 plain::allow(check)?;
-                let asked = plain::ask(&check.wanted(Timestamp::now()), question).await;
-                Ok(check.answer(&asked, question.allow_missing))
+                let responses = plain::ask(&check.wanted(Timestamp::now()), args).await;
+                Ok(check.answer(&responses, args.allow_missing))
             }
         }
     }
 
-    /// Has an expression evaluated.
+    /// Evaluates `expression` across all load balancers.
     pub(crate) async fn evaluate(
         &mut self,
         expression: &Expression,
@@ -87,19 +86,19 @@ impl Asker {
             Self::Fleet {
                 client,
                 query,
-                terms,
+                terms: options,
             } => {
                 let request = client.request(v1::EvaluateRequest {
                     expression: expression.source().to_owned(),
-                    terms: Some((*terms).into()),
+                    terms: Some((*options).into()),
                 });
                 let evaluation = answer(query.evaluate(request).await)?;
                 let evaluation = Evaluation::try_from(evaluation);
                 evaluation.map_err(|error: BadAnswer| Failure::new(Exit::Failed, error))
             }
-            Self::Plain(question) => {
-                let asked = plain::ask(&expression.wanted(), question).await;
-                Ok(expression.answer(&asked, question.allow_missing))
+            Self::Plain(args) => {
+                let responses = plain::ask(&expression.wanted(), args).await;
+                Ok(expression.answer(&responses, args.allow_missing))
             }
         }
     }

@@ -1,5 +1,5 @@
-//! `hafleet check` and `hafleet query`: questions over all load balancers, to a fleet's agents or to plain
-//! HAProxies.
+//! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers, through a
+//! fleet's agents or from the statistics of standalone HAProxies.
 
 pub(crate) mod args;
 pub(crate) mod fleet;
@@ -26,12 +26,11 @@ use crate::progress::Progress;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// What a command that asks ends with.
-fn ended(standing: Standing) -> ExitCode {
-    ExitCode::from(standing.exit_status())
+fn ended(status: Standing) -> ExitCode {
+    ExitCode::from(status.exit_status())
 }
 
-/// Nobody can say, since the question could not even be asked.
+/// Prints `failure` and returns the exit status for UNKNOWN.
 fn not_asked(printer: Printer, failure: &Failure) -> ExitCode {
     printer.failure(failure);
     ended(Standing::Unknown)
@@ -39,42 +38,42 @@ fn not_asked(printer: Printer, failure: &Failure) -> ExitCode {
 
 /// Runs `check`.
 pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) -> ExitCode {
-    let part = part_of_health(&args.check);
+    let health_filter = part_of_health(&args.check);
     let is_dns = matches!(args.check, CheckCommand::Dns);
     let check = question(args.check);
-    let answered = async {
-        let mut asker = Asker::new(&args.question, target).await?;
-        let mut answer = asker.check(&check).await?;
-        if let Some((name, prefix)) = part {
-            answer = answer.about(name, prefix);
+    let run = async {
+        let mut querier = Asker::new(&args.question, target).await?;
+        let mut result = querier.check(&check).await?;
+        if let Some((name, prefix)) = health_filter {
+            result = result.about(name, prefix);
         }
-        if let (true, Asker::Fleet { client, .. }) = (is_dns, &mut asker) {
-            super::dns::add_last_read(client, &mut answer).await;
+        if let (true, Asker::Fleet { client, .. }) = (is_dns, &mut querier) {
+            super::dns::add_last_read(client, &mut result).await;
         }
-        Ok::<_, Failure>(answer)
+        Ok::<_, Failure>(result)
     };
-    let answer = answered.await.unwrap_or_else(|failure| {
-        let name = part.map_or(check.name(), |(name, _)| name);
+    let result = run.await.unwrap_or_else(|failure| {
+        let name = health_filter.map_or(check.name(), |(name, _)| name);
         Answer::unknown(name, failure.to_string())
     });
-    let printed = printer.answer(&shown(&answer), |_| {
-        let lines = answer.lines();
+    let printed = printer.answer(&shown(&result), |_| {
+        let lines = result.lines();
         let lines = lines
             .lines()
             .map(|line| match line.starts_with("  hafleet ") {
-                // In one line, to be copied.
+                // Commands are not wrapped, so that they can be copied.
                 true => line.to_owned(),
                 false => print::wrapped(line, 2),
             });
         lines.collect::<Vec<_>>().join("\n")
     });
     match printed {
-        Ok(()) => ended(answer.standing()),
+        Ok(()) => ended(result.standing()),
         Err(failure) => not_asked(printer, &failure),
     }
 }
 
-/// The check's name and how the ids of its problems begin, where it is about a part of the fleet's health.
+/// Returns the name and the problem ID prefix of a check that reports a subset of the health check's problems.
 fn part_of_health(command: &CheckCommand) -> Option<(&'static str, &'static str)> {
     match command {
         CheckCommand::Dns => Some(("dns", "dns-")),
@@ -83,7 +82,7 @@ fn part_of_health(command: &CheckCommand) -> Option<(&'static str, &'static str)
     }
 }
 
-/// What is asked of the fleet.
+/// Converts a `check` subcommand into its API request.
 pub(crate) fn question(command: CheckCommand) -> Check {
     match command {
         CheckCommand::RollingRestart {
@@ -126,10 +125,10 @@ pub(crate) fn question(command: CheckCommand) -> Check {
     }
 }
 
-/// An answer for programs.
-fn shown(answer: &Answer) -> Value {
-    let mut value = json!(answer);
-    value["exit_status"] = answer.standing().exit_status().into();
+/// Returns the JSON output of a check, including its exit status.
+fn shown(result: &Answer) -> Value {
+    let mut value = json!(result);
+    value["exit_status"] = result.standing().exit_status().into();
     value
 }
 
@@ -144,68 +143,68 @@ pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -
     };
     let value = match evaluation.outcome {
         Ok(value) => value,
-        Err(words) => {
+        Err(reason) => {
             let missing = evaluation.missing.iter();
             let missing =
                 missing.map(|missing| format!("\n{}: {}", missing.node_id, missing.reason));
-            let words = format!("unknown: {words}{}", missing.collect::<String>());
-            return not_asked(printer, &Failure::invalid(words));
+            let message = format!("unknown: {reason}{}", missing.collect::<String>());
+            return not_asked(printer, &Failure::invalid(message));
         }
     };
     for missing in &evaluation.missing {
         print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
     }
-    let standing = match (args.exit_code, &value) {
+    let status = match (args.exit_code, &value) {
         (true, Value::Bool(false)) => Standing::Critical,
         _ => Standing::Ok,
     };
     match printer.answer(&value, plain_value) {
-        Ok(()) => ended(standing),
+        Ok(()) => ended(status),
         Err(failure) => not_asked(printer, &failure),
     }
 }
 
 async fn evaluated(args: &QueryArgs, target: &Target) -> Result<Evaluation, Failure> {
     let expression = compiled(&args.expression, args.exit_code)?;
-    let mut asker = Asker::new(&args.question, target).await?;
-    asker.evaluate(&expression).await
+    let mut querier = Asker::new(&args.question, target).await?;
+    querier.evaluate(&expression).await
 }
 
-/// Reads and checks an expression before anybody is asked.
-fn compiled(text: &str, has_to_be_bool: bool) -> Result<Expression, Failure> {
+/// Compiles and type-checks an expression before any request is sent.
+fn compiled(text: &str, must_be_bool: bool) -> Result<Expression, Failure> {
     let expression = Expression::compile(text).map_err(Failure::invalid)?;
-    if has_to_be_bool && !expression.is_bool() {
-        let words = "the expression must be boolean; add a comparison";
-        return Err(Failure::invalid(words));
+    if must_be_bool && !expression.is_bool() {
+        let message = "the expression must be boolean; add a comparison";
+        return Err(Failure::invalid(message));
     }
     Ok(expression)
 }
 
-/// A value for people: text as it is, a list of plain values line by line, anything else as JSON.
+/// Formats a scalar without quotes, a list of scalars one per line, and anything else as JSON.
 fn plain_value(value: &Value) -> String {
-    let word = |value: &Value| match value {
+    let scalar = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
         Value::Array(_) | Value::Object(_) => None,
         other => Some(other.to_string()),
     };
-    if let Some(word) = word(value) {
-        return word;
+    if let Some(text) = scalar(value) {
+        return text;
     }
-    let words: Option<Vec<_>> = value
+    let lines: Option<Vec<_>> = value
         .as_array()
-        .and_then(|values| values.iter().map(word).collect());
-    match words {
-        Some(words) => words.join("\n"),
+        .and_then(|values| values.iter().map(scalar).collect());
+    match lines {
+        Some(lines) => lines.join("\n"),
         None => serde_json::to_string_pretty(value).unwrap_or_default(),
     }
 }
 
-/// How a wait stands.
+/// The progress of `query --wait`.
 #[derive(Debug, Default)]
 struct Wait {
     in_a_row: u32,
     asked: u32,
-    /// Why the last answer was none.
+    /// The reason why the last result was unknown.
     unknown: Option<String>,
 }
 
@@ -219,75 +218,75 @@ impl Wait {
                 let is_true = value == Value::Bool(true);
                 self.in_a_row = if is_true { self.in_a_row + 1 } else { 0 };
             }
-            Err(words) => {
+            Err(reason) => {
                 self.in_a_row = 0;
-                self.unknown = Some(words);
+                self.unknown = Some(reason);
             }
         }
     }
 
     fn words(&self, successes: u32) -> String {
         match (&self.unknown, self.in_a_row) {
-            (Some(words), _) => format!("unknown: {words}"),
+            (Some(reason), _) => format!("unknown: {reason}"),
             (None, 0) => "not true yet".to_owned(),
-            (None, in_a_row) => format!("{in_a_row} of {successes} consecutive checks were true"),
+            (None, count) => format!("{count} of {successes} consecutive checks were true"),
         }
     }
 }
 
 /// Runs `query --wait`.
-async fn wait(args: &QueryArgs, limit: Duration, target: &Target, printer: Printer) -> ExitCode {
+async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
     let expression = match compiled(&args.expression, true) {
         Ok(expression) => expression,
         Err(failure) => return not_asked(printer, &failure),
     };
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     let mut progress = Progress::begin(format!("waiting for {}", args.expression));
-    let mut asker = None;
-    let mut wait = Wait::default();
-    while wait.in_a_row < args.poll.successes {
-        if wait.asked > 0 && Instant::now() + args.poll.interval > deadline {
+    let mut querier = None;
+    let mut state = Wait::default();
+    while state.in_a_row < args.poll.successes {
+        if state.asked > 0 && Instant::now() + args.poll.interval > deadline {
             break;
         }
-        if wait.asked > 0 {
+        if state.asked > 0 {
             tokio::time::sleep(args.poll.interval).await;
         }
-        let outcome = ask(&mut asker, &expression, &args.question, target);
+        let outcome = ask(&mut querier, &expression, &args.question, target);
         match tokio::time::timeout_at(deadline, outcome).await {
-            Ok(outcome) => wait.take(outcome),
-            Err(_) if wait.asked > 0 => break,
-            Err(_) => wait.take(Err(Failure::invalid("timed out waiting for a response"))),
+            Ok(outcome) => state.take(outcome),
+            Err(_) if state.asked > 0 => break,
+            Err(_) => state.take(Err(Failure::invalid("timed out waiting for a response"))),
         }
-        progress.say(wait.words(args.poll.successes));
+        progress.say(state.words(args.poll.successes));
     }
-    let (standing, status) = match (&wait.unknown, wait.in_a_row >= args.poll.successes) {
+    let (outcome, exit_status) = match (&state.unknown, state.in_a_row >= args.poll.successes) {
         (_, true) => ("true", 0),
         (None, false) => ("timed out", 1),
         (Some(_), false) => ("unknown", 3),
     };
-    progress.end(&format!("{standing}: {}", wait.words(args.poll.successes)));
-    let told = json!({"outcome": standing, "asked": wait.asked, "reason": wait.unknown});
+    progress.end(&format!("{outcome}: {}", state.words(args.poll.successes)));
+    let output = json!({"outcome": outcome, "asked": state.asked, "reason": state.unknown});
     if !printer.is_for_people()
-        && let Err(failure) = printer.answer(&told, |_| String::new())
+        && let Err(failure) = printer.answer(&output, |_| String::new())
     {
         return not_asked(printer, &failure);
     }
-    ExitCode::from(status)
+    ExitCode::from(exit_status)
 }
 
-/// Asks once, over the connection of last time while it is good.
+/// Evaluates `expression` once, reusing the previous connection unless it failed.
 async fn ask(
-    asker: &mut Option<Asker>,
+    querier: &mut Option<Asker>,
     expression: &Expression,
-    question: &QuestionArgs,
+    args: &QuestionArgs,
     target: &Target,
 ) -> Result<Evaluation, Failure> {
-    let mut asking = match asker.take() {
-        Some(asking) => asking,
-        None => Asker::new(question, target).await?,
+    let mut connection = match querier.take() {
+        Some(connection) => connection,
+        None => Asker::new(args, target).await?,
     };
-    let evaluation = asking.evaluate(expression).await?;
-    *asker = Some(asking);
+    let evaluation = connection.evaluate(expression).await?;
+    *querier = Some(connection);
     Ok(evaluation)
 }
 
@@ -304,21 +303,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_true_has_to_be_so_in_a_row() {
-        let mut wait = Wait::default();
-        let mut after = |outcome| {
-            wait.take(evaluation(outcome));
-            (wait.in_a_row, wait.unknown.is_some())
+    fn successes_must_be_consecutive() {
+        let mut state = Wait::default();
+        let mut record = |outcome| {
+            state.take(evaluation(outcome));
+            (state.in_a_row, state.unknown.is_some())
         };
-        assert_eq!(after(Ok(json!(true))), (1, false));
-        assert_eq!(after(Ok(json!(true))), (2, false));
-        assert_eq!(after(Err("lb2 is gone")), (0, true));
-        assert_eq!(after(Ok(json!(true))), (1, false));
-        assert_eq!(after(Ok(json!(false))), (0, false));
+        assert_eq!(record(Ok(json!(true))), (1, false));
+        assert_eq!(record(Ok(json!(true))), (2, false));
+        assert_eq!(record(Err("lb2 is gone")), (0, true));
+        assert_eq!(record(Ok(json!(true))), (1, false));
+        assert_eq!(record(Ok(json!(false))), (0, false));
     }
 
     #[test]
-    fn values_are_shown_plainly() {
+    fn scalars_and_lists_are_printed_without_json_syntax() {
         assert_eq!(plain_value(&json!("a")), "a");
         assert_eq!(plain_value(&json!(7)), "7");
         assert_eq!(plain_value(&json!(["a", 1, true])), "a\n1\ntrue");

@@ -1,48 +1,48 @@
-//! User and password of a statistics page, out of the file that curl and others read (`~/.netrc`, or `$NETRC`).
+//! Reads the credentials of a statistics page from a netrc file (`~/.netrc` or `$NETRC`), as curl does.
 
-/// What `text` has for `host`: the first entry of its name, or else the default.
+/// Returns the user and password from the first entry for `host` in `text`, or otherwise from the default entry.
 pub(super) fn login(text: &str, host: &str) -> Option<(String, String)> {
-    let mut words = text.split_whitespace().peekable();
-    let mut found: Option<(Option<String>, Option<String>)> = None;
-    let mut fallback: Option<(Option<String>, Option<String>)> = None;
-    let mut place: Option<bool> = None;
-    while let Some(word) = words.next() {
-        let mut entry = match place {
-            Some(true) => found.as_mut(),
-            Some(false) => fallback.as_mut(),
+    let mut tokens = text.split_whitespace().peekable();
+    let mut host_entry: Option<(Option<String>, Option<String>)> = None;
+    let mut default_entry: Option<(Option<String>, Option<String>)> = None;
+    let mut in_host_entry: Option<bool> = None;
+    while let Some(token) = tokens.next() {
+        let mut entry = match in_host_entry {
+            Some(true) => host_entry.as_mut(),
+            Some(false) => default_entry.as_mut(),
             None => None,
         };
-        match word {
+        match token {
             "machine" => {
-                let is_it = words.next() == Some(host) && found.is_none();
-                place = is_it.then_some(true);
-                if is_it {
-                    found = Some((None, None));
+                let is_match = tokens.next() == Some(host) && host_entry.is_none();
+                in_host_entry = is_match.then_some(true);
+                if is_match {
+                    host_entry = Some((None, None));
                 }
             }
             "default" => {
-                place = Some(false);
-                fallback = Some((None, None));
+                in_host_entry = Some(false);
+                default_entry = Some((None, None));
             }
             "login" => {
-                let value = words.next().map(str::to_owned);
+                let value = tokens.next().map(str::to_owned);
                 if let Some(entry) = &mut entry {
                     entry.0 = value;
                 }
             }
             "password" => {
-                let value = words.next().map(str::to_owned);
+                let value = tokens.next().map(str::to_owned);
                 if let Some(entry) = &mut entry {
                     entry.1 = value;
                 }
             }
             "account" => {
-                words.next();
+                tokens.next();
             }
             _ => {}
         }
     }
-    let (user, password) = found.or(fallback)?;
+    let (user, password) = host_entry.or(default_entry)?;
     Some((user?, password.unwrap_or_default()))
 }
 
@@ -51,12 +51,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_entry_of_the_host_is_taken_and_else_the_default() {
+    fn host_entry_takes_precedence_over_default() {
         let text = "machine a login u1 password p1\nmachine b\n  login u2\n  password p2\ndefault login u3 password p3\n";
-        let of = |host: &str| login(text, host);
-        assert_eq!(of("a"), Some(("u1".into(), "p1".into())));
-        assert_eq!(of("b"), Some(("u2".into(), "p2".into())));
-        assert_eq!(of("c"), Some(("u3".into(), "p3".into())));
+        let lookup = |host: &str| login(text, host);
+        assert_eq!(lookup("a"), Some(("u1".into(), "p1".into())));
+        assert_eq!(lookup("b"), Some(("u2".into(), "p2".into())));
+        assert_eq!(lookup("c"), Some(("u3".into(), "p3".into())));
         assert_eq!(login("machine a login u password p", "c"), None);
         assert_eq!(login("machine", "a"), None);
     }

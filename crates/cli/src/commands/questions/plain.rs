@@ -1,4 +1,4 @@
-//! Questions to HAProxies that no agent manages: their statistics are read here, and so are the answers made.
+//! Collects the data for checks and queries from HAProxies that no agent manages.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use super::source::{Place, Source};
 use super::transport::{self, Secure};
 use crate::failure::Failure;
 
-/// Refuses what statistics do not tell.
+/// Rejects checks that cannot be evaluated from statistics alone.
 pub(super) fn allow(check: &Check) -> Result<(), Failure> {
     match check {
         Check::Converged(_) => Err(Failure::invalid(
@@ -27,50 +27,50 @@ pub(super) fn allow(check: &Check) -> Result<(), Failure> {
     }
 }
 
-/// Asks all sources for their part, all at once.
-pub(super) async fn ask(wanted: &Wanted, question: &QuestionArgs) -> Asked {
-    let secure = Secure::new(question.stats_ca.as_deref());
-    let sources = question.stats.iter();
-    let sources: Vec<_> = sources.filter_map(|given| given.source().ok()).collect();
+/// Reads the required data from all sources concurrently.
+pub(super) async fn ask(selection: &Wanted, args: &QuestionArgs) -> Asked {
+    let trust = Secure::new(args.stats_ca.as_deref());
+    let sources = args.stats.iter();
+    let sources: Vec<_> = sources.filter_map(|stats_arg| stats_arg.source().ok()).collect();
     let parts = sources.iter().map(|source| {
-        let reading = read(source, wanted, &secure);
-        tokio::time::timeout(question.node_timeout, reading)
+        let reading = read(source, selection, &trust);
+        tokio::time::timeout(args.node_timeout, reading)
     });
-    let mut asked = Asked::default();
+    let mut responses = Asked::default();
     for (source, part) in sources.iter().zip(join_all(parts).await) {
-        let late = || {
+        let timed_out = || {
             Err(format!(
                 "no response within {} ms",
-                question.node_timeout.as_millis()
+                args.node_timeout.as_millis()
             ))
         };
-        match part.unwrap_or_else(|_| late()) {
-            Ok(reading) => asked.parts.push(wanted.part(&reading)),
-            Err(reason) => asked.missing.push(Missing {
+        match part.unwrap_or_else(|_| timed_out()) {
+            Ok(reading) => responses.parts.push(selection.part(&reading)),
+            Err(reason) => responses.missing.push(Missing {
                 node_id: source.name.clone(),
                 reason,
             }),
         }
     }
-    asked.no_older_than(question.max_age)
+    responses.no_older_than(args.max_age)
 }
 
-async fn read(source: &Source, wanted: &Wanted, secure: &Secure) -> Result<Reading, String> {
+async fn read(source: &Source, selection: &Wanted, trust: &Secure) -> Result<Reading, String> {
     let mut age = Duration::ZERO;
     let mut info = String::new();
     let page = match &source.place {
-        Place::Http(page) => transport::page(page, secure).await?,
+        Place::Http(page) => transport::page(page, trust).await?,
         Place::File(path) => {
-            let (text, since) = transport::file(path).await?;
-            age = SystemTime::now().duration_since(since).unwrap_or_default();
+            let (text, modified) = transport::file(path).await?;
+            age = SystemTime::now().duration_since(modified).unwrap_or_default();
             text
         }
         Place::Unix(_) | Place::Tcp(_) => {
-            if wanted.needs_info() {
+            if selection.needs_info() {
                 info = transport::command(&source.place, "show info").await?;
             }
-            let mask: u8 = wanted.kinds().into_iter().map(RowKind::mask).sum();
-            // A page of frontends alone tells at least whether anybody is there.
+            let mask: u8 = selection.kinds().into_iter().map(RowKind::mask).sum();
+            // If no rows are needed, request the frontends to verify that HAProxy responds.
             let command = format!("show stat -1 {} -1", if mask == 0 { 1 } else { mask });
             transport::command(&source.place, &command).await?
         }

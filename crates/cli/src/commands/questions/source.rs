@@ -1,4 +1,4 @@
-//! Where a plain HAProxy's statistics are: `[NAME=]URL`.
+//! Parses `--stats [NAME=]URL`, the location of a standalone HAProxy's statistics.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,37 +6,35 @@ use std::str::FromStr;
 
 use crate::failure::Failure;
 
-/// One load balancer that no agent manages.
+/// A load balancer that no agent manages.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Source {
-    /// What it is called in answers; never with a password.
+    /// The name shown in results. It never contains a password.
     pub(crate) name: String,
-    /// Where its statistics are.
     pub(crate) place: Place,
 }
 
-/// Where statistics are.
+/// The location from which statistics are read.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// A statistics page.
     Http(Page),
-    /// A stats socket of this machine.
+    /// A stats socket on this machine.
     Unix(PathBuf),
-    /// A stats socket on TCP, HOST:PORT.
+    /// A stats socket over TCP, as `HOST:PORT`.
     Tcp(String),
-    /// A page that somebody saved.
+    /// A saved statistics page.
     File(PathBuf),
 }
 
-/// A statistics page over HTTP.
+/// The URL of an HTTP statistics page.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Page {
     pub(crate) is_tls: bool,
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// With the `;csv` that asks for comma-separated values.
+    /// The path, including the `;csv` suffix that selects CSV output.
     pub(crate) path: String,
-    /// User and password, if the URL has them.
+    /// The user and password from the URL.
     pub(crate) login: Option<(String, String)>,
 }
 
@@ -46,7 +44,7 @@ impl fmt::Debug for Source {
     }
 }
 
-/// Not a place of statistics.
+/// An invalid `--stats` value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SourceError(String);
 
@@ -63,16 +61,16 @@ impl fmt::Display for SourceError {
     }
 }
 
-/// What somebody gave as a [`Source`]. It is read whatever it is, and refused later: a refusal by the reader of the command line
-/// would show all of it, with a password.
+/// A `--stats` argument whose parse error is deferred. If clap rejected the value, it would print all of it, including
+/// any password.
 #[derive(Debug, Clone)]
 pub(crate) struct Given(Result<Source, SourceError>);
 
 impl Given {
-    /// The source.
+    /// Returns the parsed source.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the argument is invalid.
     pub(crate) fn source(&self) -> Result<&Source, Failure> {
         let source = self.0.as_ref();
         source.map_err(|error| Failure::invalid(format_args!("--stats: {error}")))
@@ -95,22 +93,22 @@ impl FromStr for Source {
             Some((name, url)) if is_name(name) => (Some(name), url),
             _ => (None, text),
         };
-        let place = place(url)?;
-        let shown = match &place {
+        let location = place(url)?;
+        let default_name = match &location {
             Place::Http(page) => format!("{}:{}", bracketed(&page.host), page.port),
             Place::Unix(path) | Place::File(path) => path.display().to_string(),
             Place::Tcp(address) => address.clone(),
         };
         Ok(Self {
-            name: name.map_or(shown, str::to_owned),
-            place,
+            name: name.map_or(default_name, str::to_owned),
+            place: location,
         })
     }
 }
 
 fn is_name(text: &str) -> bool {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    !text.is_empty() && text.chars().all(is_part)
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    !text.is_empty() && text.chars().all(is_name_char)
 }
 
 fn bracketed(host: &str) -> String {
@@ -145,7 +143,7 @@ fn place(url: &str) -> Result<Place, SourceError> {
     let path = url.strip_prefix("file:").unwrap_or(url);
     let path = path.strip_prefix("//").unwrap_or(path);
     if path.is_empty() || path.contains("://") {
-        // The rest may hold a password.
+        // Report only the scheme, because the rest may contain a password.
         let scheme = path.split("://").next().unwrap_or_default();
         return Err(SourceError(format!("unsupported scheme {scheme:?}")));
     }
@@ -158,25 +156,25 @@ fn place(url: &str) -> Result<Place, SourceError> {
 
 fn is_socket(path: &Path) -> bool {
     use std::os::unix::fs::FileTypeExt as _;
-    std::fs::metadata(path).is_ok_and(|found| found.file_type().is_socket())
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
 fn page(rest: &str, is_tls: bool) -> Result<Page, SourceError> {
-    let behind_login = behind_login(rest);
-    let (authority, path) = match rest[behind_login..].find('/') {
-        Some(at) => rest.split_at(behind_login + at),
+    let host_start = behind_login(rest);
+    let (authority, path) = match rest[host_start..].find('/') {
+        Some(index) => rest.split_at(host_start + index),
         None => (rest, "/"),
     };
-    let (login, address) = match authority.rsplit_once('@') {
-        Some((login, address)) => (Some(login), address),
+    let (userinfo, address) = match authority.rsplit_once('@') {
+        Some((userinfo, address)) => (Some(userinfo), address),
         None => (None, authority),
     };
-    let login = login.map(|login| {
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let credentials = userinfo.map(|credentials| {
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         (decoded(user), decoded(password))
     });
-    let usual = if is_tls { 443 } else { 80 };
-    let wrong = || SourceError(format!("invalid address {address:?}"));
+    let default_port = if is_tls { 443 } else { 80 };
+    let invalid = || SourceError(format!("invalid address {address:?}"));
     let (host, port) = match address
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))
@@ -187,9 +185,9 @@ fn page(rest: &str, is_tls: bool) -> Result<Page, SourceError> {
             None => (address, None),
         },
     };
-    let port = port.map_or(Ok(usual), |port| port.parse().map_err(|_| wrong()))?;
+    let port = port.map_or(Ok(default_port), |port| port.parse().map_err(|_| invalid()))?;
     if host.is_empty() || !path.bytes().all(|b| b.is_ascii_graphic()) {
-        return Err(wrong());
+        return Err(invalid());
     }
     let path = if path.contains(";csv") {
         path.to_owned()
@@ -201,39 +199,41 @@ fn page(rest: &str, is_tls: bool) -> Result<Page, SourceError> {
         host: host.to_owned(),
         port,
         path,
-        login,
+        login: credentials,
     })
 }
 
-/// Where the address begins. People write passwords as they are, with `/` in them: what comes before the first `/` is then a
-/// user and no port.
+/// Returns the offset of the host if the password contains an unescaped `/`, and otherwise 0.
+///
+/// Users often do not percent-encode passwords. The text before the first `/` then looks like `HOST:PORT` with an
+/// invalid port.
 fn behind_login(rest: &str) -> usize {
     let first = rest.split('/').next().unwrap_or_default();
     let port = first.rsplit_once(':').map(|(_, port)| port);
     let is_address = port.is_none_or(|port| port.parse::<u16>().is_ok());
     match rest.rfind('@') {
-        Some(at) if !first.contains('@') && !is_address => at + 1,
+        Some(index) if !first.contains('@') && !is_address => index + 1,
         _ => 0,
     }
 }
 
-/// Percent-encoded text (RFC 3986, section 2.1); what is none is left as it is.
+/// Decodes percent-encoding (RFC 3986, section 2.1). Invalid escapes are left unchanged.
 fn decoded(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let code = behind
+    while let Some((first, tail)) = rest.split_first() {
+        let code = tail
             .get(..2)
             .and_then(|code| std::str::from_utf8(code).ok());
         let code = code.and_then(|code| u8::from_str_radix(code, 16).ok());
         match (first, code) {
             (b'%', Some(byte)) => {
                 bytes.push(byte);
-                rest = behind.get(2..).unwrap_or_default();
+                rest = tail.get(2..).unwrap_or_default();
             }
             _ => {
                 bytes.push(*first);
-                rest = behind;
+                rest = tail;
             }
         }
     }
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_told_apart() {
+    fn each_location_kind_is_parsed() {
         let Place::Http(page) = read("http://ada:p%40ss@lb1:8404/stats").place else {
             panic!("expected an HTTP location");
         };
@@ -273,15 +273,15 @@ mod tests {
     }
 
     #[test]
-    fn names_never_hold_a_password() {
+    fn names_and_errors_omit_passwords() {
         assert_eq!(read("http://ada:secret@lb1:8404/stats").name, "lb1:8404");
         let Place::Http(page) = read("http://ada:s3/cr@t@lb1:8404/stats").place else {
             panic!("expected an HTTP location");
         };
         assert_eq!(page.login, Some(("ada".to_owned(), "s3/cr@t".to_owned())));
-        let shown = "http://ada:s3cret@lb1:port/stats".parse::<Given>().unwrap();
-        let shown = shown.source().unwrap_err().to_string();
-        assert!(!shown.contains("s3cret"), "{shown}");
+        let arg = "http://ada:s3cret@lb1:port/stats".parse::<Given>().unwrap();
+        let error = arg.source().unwrap_err().to_string();
+        assert!(!error.contains("s3cret"), "{error}");
         assert_eq!(read("edge=http://ada:secret@lb1/stats").name, "edge");
         assert!(!format!("{:?}", read("http://ada:secret@lb1/")).contains("secret"));
         for text in [
@@ -289,13 +289,13 @@ mod tests {
             "http://ada:secret@lb1:x/",
             "http://ada:secret@/",
         ] {
-            let words = text.parse::<Source>().unwrap_err().to_string();
-            assert!(!words.contains("secret"), "{words}");
+            let error = text.parse::<Source>().unwrap_err().to_string();
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 
     #[test]
-    fn what_is_no_place_is_refused() {
+    fn invalid_locations_are_rejected() {
         for text in ["", "tcp://host", "http://:80/", "x://y"] {
             assert!(text.parse::<Source>().is_err(), "{text}");
         }

@@ -1,4 +1,4 @@
-//! The ways to a plain HAProxy's statistics: its page over HTTP, its stats socket, and files.
+//! Reads a standalone HAProxy's statistics over HTTP, from its stats socket or from a file.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -19,25 +19,26 @@ use super::netrc;
 use super::source::{Page, Place};
 use crate::client::home;
 
-/// The most bytes of a page: about 500 bytes a server, so this is for 100,000.
+/// The maximum size of the statistics: enough for 100,000 servers at about 500 bytes each.
 const MAX_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Whom to trust on https.
+/// The trust store for HTTPS statistics pages.
 pub(crate) struct Secure(Result<WebTrust, String>);
 
 impl Secure {
-    /// The authority in `file`, or those that the machine trusts. What is wrong with them is told where they are needed.
+    /// Loads the CA in `file`, or the system trust store. A load error is reported only when an HTTPS connection needs
+    /// the store.
     pub(crate) fn new(file: Option<&Path>) -> Self {
         Self(WebTrust::load(file).map_err(|error| error.to_string()))
     }
 }
 
-/// Reads a page over HTTP.
-pub(crate) async fn page(page: &Page, secure: &Secure) -> Result<String, String> {
+/// Fetches a statistics page over HTTP or HTTPS.
+pub(crate) async fn page(page: &Page, https_trust: &Secure) -> Result<String, String> {
     let stream = TcpStream::connect((page.host.as_str(), page.port)).await;
     let stream = stream.map_err(|error| format!("cannot connect: {error}"))?;
     if page.is_tls {
-        let trust = secure.0.as_ref().map_err(String::clone)?;
+        let trust = https_trust.0.as_ref().map_err(String::clone)?;
         let stream = trust.connect(stream, &page.host).await;
         return get(page, stream.map_err(|error| error.to_string())?).await;
     }
@@ -48,13 +49,13 @@ async fn get(
     page: &Page,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<String, String> {
-    let broken = |error: hyper::Error| format!("HTTP request failed: {error}");
+    let http_error = |error: hyper::Error| format!("HTTP request failed: {error}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(broken)?;
+        .map_err(http_error)?;
     let connection = tokio::spawn(connection);
-    let answer = async {
-        let response = sender.send_request(request(page)?).await.map_err(broken)?;
+    let result = async {
+        let response = sender.send_request(request(page)?).await.map_err(http_error)?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::UNAUTHORIZED => {
@@ -68,9 +69,9 @@ async fn get(
         let body = body.map_err(|error| format!("cannot read the response body: {error}"))?;
         Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
     };
-    let answer = answer.await;
+    let result = result.await;
     connection.abort();
-    answer
+    result
 }
 
 fn request(page: &Page) -> Result<Request<Empty<Bytes>>, String> {
@@ -83,8 +84,8 @@ fn request(page: &Page) -> Result<Request<Empty<Bytes>>, String> {
         .header(HOST, host)
         .header(USER_AGENT, "hafleet");
     if let Some((user, password)) = login(page) {
-        let words = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
-        let mut value = HeaderValue::from_str(&words).map_err(|error| error.to_string())?;
+        let authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+        let mut value = HeaderValue::from_str(&authorization).map_err(|error| error.to_string())?;
         value.set_sensitive(true);
         request = request.header(AUTHORIZATION, value);
     }
@@ -93,7 +94,7 @@ fn request(page: &Page) -> Result<Request<Empty<Bytes>>, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The URL's own user and password, or the environment's, or those of the netrc file.
+/// Returns the credentials from the URL, the environment or the netrc file, in that order.
 fn login(page: &Page) -> Option<(String, String)> {
     let environment = || {
         let user = std::env::var("HAFLEET_STATS_USER").ok()?;
@@ -110,7 +111,7 @@ fn login(page: &Page) -> Option<(String, String)> {
     page.login.clone().or_else(environment).or_else(file)
 }
 
-/// The HOST:PORT that somebody has given where a path would stand.
+/// Returns the leading `HOST:PORT` of a path that is probably a URL without a scheme.
 fn address(path: &Path) -> Option<&str> {
     let text = path.to_str()?;
     let (host, port) = text.split('/').next()?.rsplit_once(':')?;
@@ -118,16 +119,16 @@ fn address(path: &Path) -> Option<&str> {
     (is_host && port.parse::<u16>().is_ok()).then(|| &text[..host.len() + 1 + port.len()])
 }
 
-/// Runs a command over a stats socket.
-pub(super) async fn command(place: &Place, command: &str) -> Result<String, String> {
-    let unreached = |error: std::io::Error| format!("cannot connect: {error}");
-    match place {
+/// Runs a Runtime API command over a stats socket.
+pub(super) async fn command(location: &Place, command: &str) -> Result<String, String> {
+    let connect_error = |error: std::io::Error| format!("cannot connect: {error}");
+    match location {
         Place::Unix(path) => {
-            exchange(UnixStream::connect(path).await.map_err(unreached)?, command).await
+            exchange(UnixStream::connect(path).await.map_err(connect_error)?, command).await
         }
         Place::Tcp(address) => {
             exchange(
-                TcpStream::connect(address).await.map_err(unreached)?,
+                TcpStream::connect(address).await.map_err(connect_error)?,
                 command,
             )
             .await
@@ -140,17 +141,17 @@ async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     command: &str,
 ) -> Result<String, String> {
-    let broken = |error: std::io::Error| format!("stats socket error: {error}");
+    let io_error = |error: std::io::Error| format!("stats socket error: {error}");
     stream
         .write_all(format!("{command}\n").as_bytes())
         .await
-        .map_err(broken)?;
+        .map_err(io_error)?;
     let mut reply = Vec::new();
     stream
         .take(MAX_BYTES)
         .read_to_end(&mut reply)
         .await
-        .map_err(broken)?;
+        .map_err(io_error)?;
     // An empty line ends each reply (Management Guide, section 9.3).
     if !reply.ends_with(b"\n\n") {
         return Err(format!(
@@ -161,28 +162,28 @@ async fn exchange(
     Ok(text.trim_end_matches('\n').to_owned())
 }
 
-/// Reads a file, and when it was written; what a pipe has, such as `/dev/stdin`, is new.
+/// Returns a file's contents and modification time. A pipe such as `/dev/stdin` counts as just modified.
 pub(super) async fn file(path: &Path) -> Result<(String, SystemTime), String> {
-    let failed = |error: std::io::Error| {
-        let remedy = match error.kind() {
+    let read_error = |error: std::io::Error| {
+        let hint = match error.kind() {
             std::io::ErrorKind::NotFound => address(path),
             _ => None,
         };
-        let remedy = remedy.map(|address| {
+        let hint = hint.map(|address| {
             format!("; if this is a load balancer, use the URL of its statistics page: http://{address}/…")
         });
-        format!("cannot read the file: {error}{}", remedy.unwrap_or_default())
+        format!("cannot read the file: {error}{}", hint.unwrap_or_default())
     };
     let mut text = String::new();
-    let file = tokio::fs::File::open(path).await.map_err(failed)?;
-    let written = file
+    let file = tokio::fs::File::open(path).await.map_err(read_error)?;
+    let modified = file
         .metadata()
         .await
-        .and_then(|found| found.modified())
-        .map_err(failed)?;
+        .and_then(|metadata| metadata.modified())
+        .map_err(read_error)?;
     file.take(MAX_BYTES)
         .read_to_string(&mut text)
         .await
-        .map_err(failed)?;
-    Ok((text, written))
+        .map_err(read_error)?;
+    Ok((text, modified))
 }
