@@ -58,7 +58,7 @@ impl fmt::Display for Stopped {
                 f.write_str(&words.join("\n"))
             }
             Self::Refused(failure) | Self::Broken(failure) => failure.fmt(f),
-            Self::Asked => f.write_str("stopped, as was asked"),
+            Self::Asked => f.write_str("interrupted"),
         }
     }
 }
@@ -124,13 +124,13 @@ impl Roll<'_> {
         };
         let waited = self
             .wait(
-                "waiting for sessions to end",
+                "waiting for sessions to close",
                 batch,
                 timeout,
                 true,
                 |seen, server| match seen.sending(server).join(", ") {
                     sending if !sending.is_empty() => {
-                        Some(format!("{sending} still send it traffic"))
+                        Some(format!("still receiving traffic from {sending}"))
                     }
                     _ => sessions(seen, server),
                 },
@@ -150,7 +150,7 @@ impl Roll<'_> {
                 rest.max(LAST_REQUESTS),
                 true,
                 |seen, server| match seen.open(server).join(", ") {
-                    open if !open.is_empty() => Some(format!("{open} may still send it traffic")),
+                    open if !open.is_empty() => Some(format!("not yet in maintenance on {open}")),
                     _ => sessions(seen, server),
                 },
             )
@@ -167,7 +167,7 @@ impl Roll<'_> {
         if let Some(server) = open.next() {
             let lbs = seen.open(server).join(", ");
             let words = format!(
-                "{server} is to be in maintenance, but after {timeout:?} {lbs} may still send it traffic"
+                "{server} is still not in maintenance on {lbs} after {timeout:?}, and may receive traffic"
             );
             let failure = Failure::new(Exit::Unreachable, words);
             return Ok(Some(Stopped::Broken(failure)));
@@ -283,8 +283,8 @@ impl Roll<'_> {
                     seen.failing(server).as_slice(),
                 ) {
                     ([], []) => None,
-                    ([], lbs) => Some(format!("its checks do not pass on {}", lbs.join(", "))),
-                    (lbs, _) => Some(format!("it is still in maintenance on {}", lbs.join(", "))),
+                    ([], lbs) => Some(format!("health checks are failing on {}", lbs.join(", "))),
+                    (lbs, _) => Some(format!("still in maintenance on {}", lbs.join(", "))),
                 },
             )
             .await;
@@ -306,15 +306,15 @@ impl Roll<'_> {
         let timeout = self.journal.record.plan.up_timeout;
         let waited = self
             .wait(
-                "waiting for every load balancer",
+                "waiting until up on all load balancers",
                 servers,
                 timeout,
                 false,
                 |seen, server| {
                     let up = seen.up(server).join(", ");
                     (seen.has(server) && !seen.is_up(server)).then(|| match up.as_str() {
-                        "" => "no load balancer sees it up".to_owned(),
-                        up => format!("only {up} see it up"),
+                        "" => "not up on any load balancer".to_owned(),
+                        up => format!("up only on {up}"),
                     })
                 },
             )
@@ -366,7 +366,7 @@ impl Roll<'_> {
         let timeout = self.journal.record.plan.up_timeout;
         let waited = self
             .wait(
-                "waiting for a server in its place",
+                "waiting for a replacement server",
                 replaced,
                 timeout,
                 true,
@@ -374,7 +374,7 @@ impl Roll<'_> {
                     let new = seen.names().iter().filter(|name| !before.has(name));
                     let up = new.filter(|name| seen.is_up(name)).count();
                     let is_whole = up >= replaced.len();
-                    (!is_whole).then(|| "no other server is up in its place".to_owned())
+                    (!is_whole).then(|| "no replacement server is up".to_owned())
                 },
             )
             .await;
@@ -417,7 +417,7 @@ impl Roll<'_> {
                     .filter_map(|server| Some((server.clone(), missing(&seen, server)?)))
                     .collect(),
                 Ok(Err(failure)) => every(servers, &failure.to_string()),
-                Err(_) => every(servers, "no answer came in that time"),
+                Err(_) => every(servers, "timed out waiting for a response"),
             };
             if late.is_empty() {
                 return Waited::All;

@@ -74,11 +74,11 @@ pub(super) async fn run(
         status = child.wait() => judge(status),
         () = tokio::time::sleep(limit) => {
             end(&mut child).await;
-            Err(format!("the command took longer than {limit:?}, and was ended"))
+            Err(format!("the command timed out after {limit:?} and was terminated"))
         }
         _ = kill.wait_for(|kill| *kill) => {
             end(&mut child).await;
-            Err("the command was ended, as was asked".to_owned())
+            Err("the command was terminated by an interrupt".to_owned())
         }
     };
     for reader in readers.into_iter().flatten() {
@@ -89,7 +89,7 @@ pub(super) async fn run(
 
 fn start(subject: &Subject, words: &[String]) -> Result<Child, String> {
     let words = subject.fill(words);
-    let (program, arguments) = words.split_first().ok_or("there is no command")?;
+    let (program, arguments) = words.split_first().ok_or("no command specified")?;
     let mut command = Command::new(program);
     command
         .args(arguments)
@@ -105,14 +105,14 @@ fn start(subject: &Subject, words: &[String]) -> Result<Child, String> {
         .kill_on_drop(true);
     command
         .spawn()
-        .map_err(|error| format!("{program} cannot be run: {error}"))
+        .map_err(|error| format!("cannot run {program}: {error}"))
 }
 
 fn judge(status: std::io::Result<ExitStatus>) -> Result<(), String> {
     match status {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("the command ended with {status}")),
-        Err(error) => Err(format!("the command's end was not seen: {error}")),
+        Ok(status) => Err(format!("the command failed with {status}")),
+        Err(error) => Err(format!("cannot wait for the command: {error}")),
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
         assert!(
             ended
                 .unwrap_err()
-                .contains("/nonexistent/program cannot be run")
+                .contains("cannot run /nonexistent/program")
         );
     }
 
@@ -226,7 +226,7 @@ mod tests {
         let begun = Instant::now();
         let script = "echo begun; sleep 1000 & sleep 1000";
         let (ended, lines) = shell(script, Duration::from_millis(300)).await;
-        assert!(ended.unwrap_err().contains("took longer"), "{lines:?}");
+        assert!(ended.unwrap_err().contains("timed out"), "{lines:?}");
         assert_eq!(lines, ["stdout:begun"]);
         assert!(begun.elapsed() < Duration::from_secs(60));
     }

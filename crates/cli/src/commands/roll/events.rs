@@ -66,29 +66,29 @@ impl Event<'_> {
                 done,
             } => match done.len() {
                 0 => format!("{backend}: {}", todo.join(", ")),
-                done => format!("{backend}: {done} done before; {}", todo.join(", ")),
+                done => format!("{backend}: {done} already done; remaining: {}", todo.join(", ")),
             },
-            Self::LeftAlone { server, reason } => format!("{server}: left alone: {reason}"),
+            Self::LeftAlone { server, reason } => format!("{server}: skipped: {reason}"),
             Self::Safe { servers, summary } => format!("{}: {summary}", servers.join(", ")),
-            Self::Draining { server } => format!("{server}: drains"),
+            Self::Draining { server } => format!("{server}: draining"),
             Self::Drained {
                 server,
                 sessions: 0,
-            } => format!("{server}: out of service, no session left"),
+            } => format!("{server}: out of service, no sessions left"),
             Self::Drained { server, sessions } => {
                 format!(
-                    "{server}: out of service, {sessions} sessions left when their time was over"
+                    "{server}: out of service, {sessions} sessions still open after the drain timeout"
                 )
             }
-            Self::Running { server, command } => format!("{server}: runs {}", command.join(" ")),
+            Self::Running { server, command } => format!("{server}: running {}", command.join(" ")),
             Self::Output { server, line, .. } => format!("{server}| {line}"),
-            Self::Ran { server, seconds } => format!("{server}: done after {seconds:.1} s"),
+            Self::Ran { server, seconds } => format!("{server}: command finished in {seconds:.1} s"),
             Self::Up { server } => format!("{server}: up on all load balancers"),
             Self::Replaced { server } => {
-                format!("{server}: done, and no server of this backend any more")
+                format!("{server}: done, and no longer in this backend")
             }
             Self::Failed { server, reason } => format!("{server}: failed: {reason}"),
-            Self::PutBack { server } => format!("{server}: back in service, nothing was run"),
+            Self::PutBack { server } => format!("{server}: back in service; the command was not run"),
             Self::Done {
                 backend,
                 done,
@@ -96,7 +96,7 @@ impl Event<'_> {
             } => {
                 let left = match left_alone.len() {
                     0 => String::new(),
-                    _ => format!("; left alone: {}", left_alone.join(", ")),
+                    _ => format!("; skipped: {}", left_alone.join(", ")),
                 };
                 format!("{backend}: {} servers done{left}", done.len())
             }

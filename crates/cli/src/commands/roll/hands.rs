@@ -80,7 +80,7 @@ impl<'a> Hands<'a> {
             .outcome
             .map_err(|words| Failure::new(Exit::Refused, format!("{words}{missing}")))?;
         Sighting::read(value).ok_or_else(|| {
-            let words = "the agent answers in a form that this command does not know; is it of another version?";
+            let words = "the agent's response has an unexpected format; check that the agent and the CLI have the same version";
             Failure::new(Exit::Failed, words)
         })
     }

@@ -26,11 +26,11 @@ impl Interrupt {
                     _ = terminated.recv() => {}
                 }
                 if asked.send_replace(true) {
-                    note("ending the commands that run; their servers stay out of service");
+                    note("terminating the running commands; their servers stay out of service");
                     kill.send_replace(true);
                 } else {
                     note(
-                        "stopping after the servers that are out of service; once more ends their commands",
+                        "stopping after the current batch; interrupt again to terminate its commands",
                     );
                 }
             }

@@ -78,7 +78,7 @@ impl Journal {
         made.map_err(failed(&directory))?;
         let lock = File::open(&directory).map_err(failed(&directory))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            let words = format!("another roll of {backend} is at work on this machine");
+            let words = format!("another roll of {backend} is running on this machine");
             Failure::new(Exit::Refused, words)
         })?;
         let found = read(&directory.join(FILE))?;
@@ -86,7 +86,7 @@ impl Journal {
             (Some(found), Earlier::Refuse) => return Err(unfinished(backend, &found)),
             (None, Earlier::Resume) => {
                 let words = format!(
-                    "there is no roll of {backend} to resume: none was begun by this user on this machine, or it came to its end"
+                    "no roll of {backend} to resume: this user has no incomplete roll on this machine"
                 );
                 return Err(Failure::invalid(words));
             }
@@ -133,7 +133,8 @@ fn unfinished(backend: &str, found: &Record) -> Failure {
         out => format!("; it left {} out of service", out.join(", ")),
     };
     let words = format!(
-        "a roll of {backend} that began at {} has not come to its end: {} done{out}. Go on with --resume, or begin with the first server with --anew",
+        "the roll of {backend} that started at {} is incomplete: {} done{out}. Continue it with \
+         --resume, or start over with --anew",
         found.begun,
         found.done.len()
     );
@@ -149,12 +150,12 @@ fn read(path: &Path) -> Result<Option<Record>, Failure> {
     let wrong = |problem: String| {
         let path = path.display();
         Failure::invalid(format!(
-            "{path}: {problem}; remove it, and the roll cannot be resumed"
+            "{path}: {problem}; the roll cannot be resumed, so remove this file"
         ))
     };
     let record: Record = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
     if record.version != VERSION {
-        return Err(wrong(format!("version {} is unknown", record.version)));
+        return Err(wrong(format!("unknown version {}", record.version)));
     }
     Ok(Some(record))
 }
@@ -171,7 +172,7 @@ fn state_home() -> Result<PathBuf, Failure> {
     let state = state.or_else(|| Some(home()?.join(".local/state")));
     let state = state.ok_or_else(|| {
         Failure::invalid(
-            "there is no place to note what is done: set XDG_STATE_HOME or HOME to a directory",
+            "no directory for the roll's journal; set XDG_STATE_HOME or HOME",
         )
     })?;
     Ok(state.join("hafleet"))

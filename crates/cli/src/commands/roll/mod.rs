@@ -132,7 +132,7 @@ impl Roll<'_> {
         let is_missing = |server: &&String| !seen.has(server) && !record.done.contains(server);
         if let Some(missing) = args.servers.iter().find(is_missing) {
             return Err(Failure::invalid(format!(
-                "backend {} has no server {missing}; there are {}",
+                "backend {} has no server {missing}; its servers are {}",
                 self.backend,
                 seen.names().join(", ")
             )));
@@ -160,7 +160,7 @@ impl Roll<'_> {
             return Ok(answer.summary);
         }
         let words = format!(
-            "it is not safe to take {at_a_time} out of service: {}",
+            "it is not safe to take {at_a_time} more out of service: {}",
             answer.lines()
         );
         Err(Failure::new(Exit::Refused, words))
@@ -177,9 +177,9 @@ impl Roll<'_> {
             let found = by_hand.iter().find(|found| found.server == *server);
             let provenance = found.and_then(|found| found.provenance.as_ref());
             let reason = match provenance {
-                Some(who) if who.comment.is_empty() => format!("taken out by {}", who.author),
-                Some(who) => format!("taken out by {}: {}", who.author, who.comment),
-                None => "it drains or is in maintenance".to_owned(),
+                Some(who) if who.comment.is_empty() => format!("taken out of service by {}", who.author),
+                Some(who) => format!("taken out of service by {}: {}", who.author, who.comment),
+                None => "already draining or in maintenance".to_owned(),
             };
             self.events.tell(&Event::LeftAlone {
                 server,
@@ -206,7 +206,7 @@ impl Roll<'_> {
     fn stop(self, stopped: &Stopped, todo: &[String]) -> Result<(), Failure> {
         let (out, done) = (&self.journal.record.out, &self.journal.record.done);
         if out.is_empty() && done.is_empty() {
-            let words = format!("{stopped}\nnothing was done");
+            let words = format!("{stopped}\nno server was changed");
             self.journal.close()?;
             return Err(Failure::new(stopped.exit(), words));
         }
@@ -222,12 +222,13 @@ impl Roll<'_> {
             let list = out.join(", ");
             let example = out.first().map_or("", String::as_str);
             words.push(format!(
-                "still out of service: {list}; `hafleet server ready {}/{example}` brings it back as it is",
+                "still out of service: {list}; to restore a server without running the command: \
+                 `hafleet server ready {}/{example}`",
                 self.backend
             ));
         }
         words.push(format!(
-            "go on with `hafleet backend roll {} --resume`, or begin with the first server with --anew",
+            "continue with `hafleet backend roll {} --resume`, or start over with --anew",
             self.backend
         ));
         Err(Failure::new(stopped.exit(), words.join("\n")))

@@ -41,7 +41,7 @@ impl FromStr for AtATime {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || {
-            format!("{text:?} is no number of servers: write one such as 2, or a share such as 25%")
+            format!("invalid number of servers {text:?}: expected a number such as 2, or a percentage such as 25%")
         };
         if text.ends_with('%') {
             let share: Share = text.parse().map_err(|_| wrong())?;
@@ -116,7 +116,7 @@ impl Plan {
         };
         if plan.command.is_empty() {
             return Err(Failure::invalid(
-                "no command: write it after --, such as `hafleet backend roll app -- ssh {server} deploy.sh`",
+                "no command specified; put it after --, as in `hafleet backend roll app -- ssh {server} deploy.sh`",
             ));
         }
         plan.min_up(1)?;
@@ -161,7 +161,7 @@ mod tests {
             assert_eq!(
                 (plan.at_a_time(active), needed),
                 (at_a_time, stay),
-                "of {active}"
+                "with {active} active servers"
             );
         }
     }

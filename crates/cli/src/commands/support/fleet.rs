@@ -36,7 +36,7 @@ pub(super) async fn ask(
     let status = answer(client.admin.get_status(request).await)?;
     contents.add(
         "status.json",
-        "the fleet as the asked agent sees it",
+        "the fleet's status, as seen by the connected agent",
         Ok::<_, Failure>(&status),
     );
 
@@ -56,7 +56,7 @@ pub(super) async fn ask(
     }
     contents.add(
         "nodes.json",
-        "each node with its last reloads",
+        "each node's details and recent reloads",
         Ok::<_, Failure>(nodes),
     );
 
@@ -65,7 +65,7 @@ pub(super) async fn ask(
         this_node_only: false,
     });
     let audit = answer(client.admin.list_audit(request).await);
-    contents.add("audit.json", "what was changed and denied last", audit);
+    contents.add("audit.json", "recent changes and denied requests", audit);
 
     changes(client, secrets, contents).await;
     haproxies(client, contents).await;
@@ -81,7 +81,7 @@ async fn changes(client: &mut Client, secrets: &mut Secrets, contents: &mut Cont
         .flat_map(|history| &history.revisions)
         .collect();
     let revisions: Vec<_> = revisions.iter().map(|info| info.revision.clone()).collect();
-    contents.add("history.json", "the last revisions of the spec", history);
+    contents.add("history.json", "recent revisions of the spec", history);
     let mut traces = Vec::new();
     for (number, revision) in revisions.into_iter().enumerate() {
         let request = client.request(v1::GetSpecRequest {
@@ -92,7 +92,7 @@ async fn changes(client: &mut Client, secrets: &mut Secrets, contents: &mut Cont
         let spec = spec.map_err(|failure| failure.to_string());
         let spec = spec.and_then(|answer| secrets.spec(&answer.spec));
         if number == 0 {
-            contents.add("spec.yaml", "the spec", spec);
+            contents.add("spec.yaml", "the current spec", spec);
         }
         if number < TRACES {
             let request = client.request(v1::GetTraceRequest {
@@ -104,7 +104,7 @@ async fn changes(client: &mut Client, secrets: &mut Secrets, contents: &mut Cont
     }
     contents.add(
         "traces.json",
-        "how long the last changes took",
+        "timings of recent changes",
         Ok::<_, Failure>(traces),
     );
 }
@@ -120,12 +120,12 @@ async fn haproxies(client: &Client, contents: &mut Contents) {
     for (name, what, question) in [
         (
             "info.json",
-            "`show info` of each HAProxy",
+            "`show info` from each HAProxy",
             Expression::compile(INFO),
         ),
         (
             "haproxies.json",
-            "backends and servers as each HAProxy sees them",
+            "backend and server states on each HAProxy",
             Overview::question(),
         ),
     ] {
@@ -160,7 +160,7 @@ async fn haproxies(client: &Client, contents: &mut Contents) {
     }
     contents.add(
         "check.txt",
-        "what `hafleet check` says",
+        "the results of `hafleet check`",
         Ok::<Value, Failure>(lines.join("\n\n").into()),
     );
 }

@@ -28,19 +28,19 @@ pub(super) async fn look(
 ) {
     contents.add(
         "versions.txt",
-        "of hafleet, HAProxy, kernel and distribution",
+        "versions of hafleet, HAProxy, the kernel and the distribution",
         Ok::<_, String>(versions(config).await),
     );
     if !path.exists() {
         let reason = format!(
-            "there is no {}: run this on a load balancer for its log and files",
+            "{} does not exist; run this command on a load balancer to include its log and files",
             path.display()
         );
-        return contents.lack("this machine's agent", reason);
+        return contents.lack("the local agent", reason);
     }
     let file = read(path).and_then(|text| secrets.agent_file(&text, config.is_some()));
-    contents.add("agent.toml", "the agent's file", file);
-    contents.add("log.txt", "the agent's log of the last 6 hours", log());
+    contents.add("agent.toml", "the agent configuration", file);
+    contents.add("log.txt", "the agent's log for the last 6 hours", log());
     if let Some(config) = config.filter(|config| !config.witness) {
         let own = || {
             config
@@ -50,7 +50,7 @@ pub(super) async fn look(
         };
         let running = config.haproxy.config_file.clone().unwrap_or_else(own);
         let running = read(&running).map(|text| secrets.haproxy(&text));
-        contents.add("haproxy.cfg", "what this machine's HAProxy runs", running);
+        contents.add("haproxy.cfg", "the local HAProxy configuration", running);
     }
 }
 
@@ -80,7 +80,7 @@ async fn versions(config: Option<&Config>) -> String {
         "hafleet       {}\nHAProxy       {haproxy}\nkernel        {}\ndistribution  {}",
         env!("CARGO_PKG_VERSION"),
         kernel.join(" "),
-        distribution.unwrap_or("not known").trim_matches('"'),
+        distribution.unwrap_or("unknown").trim_matches('"'),
     )
 }
 
@@ -101,7 +101,7 @@ fn log() -> Result<String, String> {
     if output.stdout.is_empty() {
         let said = String::from_utf8_lossy(&output.stderr);
         return Err(format!(
-            "the journal shows you nothing of {}: be root, or add the log if it is elsewhere\n{said}",
+            "no journal entries of {} are visible; run as root, or attach the log if it is stored elsewhere\n{said}",
             systemd::AGENT
         )
         .trim()
@@ -121,11 +121,11 @@ pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
     ];
     let unit = unit.map(|name| format!("{name}={}", systemd::property(systemd::AGENT, name)));
     let apart = Apart::read(config);
-    let apart = apart.map(|apart| format!("\nit looks after HAProxy alone: {}", apart.reason));
+    let apart = apart.map(|apart| format!("\nthe agent is managing HAProxy without the fleet: {}", apart.reason));
     let agent = format!("{}{}", unit.join("\n"), apart.unwrap_or_default());
     contents.add(
         "agent.txt",
-        "how the agent's service is",
+        "the state of the agent's service",
         Ok::<_, String>(agent),
     );
     if config.witness {
@@ -134,12 +134,12 @@ pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
     for (name, what, words) in [
         (
             "info.txt",
-            "`show info` of this machine's HAProxy",
+            "`show info` from the local HAProxy",
             ["show", "info"],
         ),
         (
             "stat.csv",
-            "`show stat` of this machine's HAProxy",
+            "`show stat` from the local HAProxy",
             ["show", "stat"],
         ),
     ] {
@@ -150,7 +150,7 @@ pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
 /// What the newest HAProxy answers that has a socket in `directory`.
 async fn ask(directory: &Path, words: &[&str]) -> Result<String, String> {
     let command = runtime::Command::new(words).map_err(|error| error.to_string())?;
-    let mut reason = format!("{} has no socket of an HAProxy", directory.display());
+    let mut reason = format!("no HAProxy socket in {}", directory.display());
     for path in sockets(directory) {
         let socket = RuntimeSocket::new(&path).with_deadline(DEADLINE);
         match socket.ask(&command).await {

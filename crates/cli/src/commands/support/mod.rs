@@ -27,8 +27,8 @@ use crate::options::Target;
 use crate::print::{self, Printer, plain};
 use crate::progress::Progress;
 
-const ADVICE: &str = "Passwords, keys, tokens and the values of headers were left out. Names, addresses and comments were not: look at it \
-     before you send it.";
+const ADVICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
+     not: review the bundle before you share it.";
 
 /// Files of which no more is left than may be told. In others secrets may be repeated.
 const CLEAN: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
@@ -83,7 +83,7 @@ impl Contents {
     fn table(&self) -> String {
         let rows = self.entries.iter();
         let rows = rows.map(|entry| vec![plain(entry.name), plain(entry.what)]);
-        print::table(&["file", "what it is"], rows.collect())
+        print::table(&["file", "description"], rows.collect())
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn run(
         target.endpoint.push(config.address().to_string());
     }
     let (mut contents, mut secrets) = (Contents::default(), Secrets::default());
-    let progress = Progress::begin("asking the fleet");
+    let progress = Progress::begin("collecting diagnostics");
     let fleet = match identity::administrator(&target).await {
         Ok(mut client) => fleet::ask(&mut client, &mut secrets, &mut contents).await,
         Err(failure) => Err(failure),
@@ -128,18 +128,18 @@ pub(crate) async fn run(
     let name = format!("hafleet-support{name}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let path = args.out.clone();
     let path = path.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    let archive = packed(&contents, &scrubber, &name, now).context("the archive")?;
+    let archive = packed(&contents, &scrubber, &name, now).context("cannot create the archive")?;
     let written = file::write_new(&path, &archive, file::PRIVATE);
     written.with_context(|| path.display().to_string())?;
 
     for missing in &contents.missing {
-        print::note(&format!("without {}: {}", missing.what, missing.reason));
+        print::note(&format!("not included: {}: {}", missing.what, missing.reason));
     }
     let mut answer = serde_json::to_value(&contents).map_err(anyhow::Error::from)?;
     answer["file"] = path.display().to_string().into();
     printer.answer(&answer, |_| {
         let (file, table) = (path.display(), contents.table());
-        format!("{file} has\n\n{table}\n\n{}", print::wrapped(ADVICE, 0))
+        format!("wrote {file}\n\n{table}\n\n{}", print::wrapped(ADVICE, 0))
     })
 }
 
@@ -159,7 +159,7 @@ fn packed(
         archive.append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
     };
     let missing = contents.missing.iter();
-    let missing = missing.map(|missing| format!("without {}: {}\n", missing.what, missing.reason));
+    let missing = missing.map(|missing| format!("not included: {}: {}\n", missing.what, missing.reason));
     let rows = contents.entries.iter();
     let rows = rows.map(|entry| format!("{:<16}{}\n", entry.name, entry.what));
     let (rows, missing) = (rows.collect::<String>(), missing.collect::<String>());

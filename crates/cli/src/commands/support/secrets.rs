@@ -13,7 +13,7 @@ use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
 
 /// What stands in the place of something.
-const LEFT_OUT: &str = "(left out)";
+const LEFT_OUT: &str = "(redacted)";
 
 /// Mappings of a spec with texts of somebody's choice: passwords, headers, variables.
 const CHOSEN: [&str; 9] = [
@@ -141,7 +141,7 @@ impl Secrets {
     /// # Errors
     /// When it is none.
     pub(super) fn spec(&mut self, text: &str) -> Result<String, String> {
-        let loaded = spec::load(text).map_err(|_| "this version cannot read it".to_owned())?;
+        let loaded = spec::load(text).map_err(|_| "this version of hafleet cannot parse the spec".to_owned())?;
         let mut value = serde_json::to_value(&loaded.spec).map_err(|error| error.to_string())?;
         self.clear(&mut value);
         serde_saphyr::to_string(&value).map_err(|error| error.to_string())
@@ -259,7 +259,7 @@ impl Secrets {
     pub(super) fn agent_file(&mut self, text: &str, is_valid: bool) -> Result<String, String> {
         let file: DocumentMut = text
             .parse()
-            .map_err(|_| "it is no TOML; `hafleet agent --check` says where".to_owned())?;
+            .map_err(|_| "invalid TOML; run `hafleet agent --check` for details".to_owned())?;
         let mut lines = Vec::new();
         self.section("", file.as_table(), is_valid, &mut lines);
         Ok(lines.join("\n"))

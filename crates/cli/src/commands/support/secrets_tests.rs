@@ -67,18 +67,18 @@ fn no_secret_of_a_spec_is_left_and_the_rest_is() {
     for kept in [
         "tune.bufsize 32768",
         "intranet.example.com",
-        "ada: (left out)",
-        "Authorization: (left out)",
-        "http-request set-header (left out)",
-        "acl is_friend (left out)",
-        "stats auth (left out)",
-        "https://(left out)@example.com/new?(left out)",
-        "/health?(left out)",
+        "ada: (redacted)",
+        "Authorization: (redacted)",
+        "http-request set-header (redacted)",
+        "acl is_friend (redacted)",
+        "stats auth (redacted)",
+        "https://(redacted)@example.com/new?(redacted)",
+        "/health?(redacted)",
         "192.0.2.1",
         "userlist people",
-        "user bob (left out)",
-        "server redis1 192.0.2.7:6379 (left out)",
-        "some-new-directive (left out)",
+        "user bob (redacted)",
+        "server redis1 192.0.2.7:6379 (redacted)",
+        "some-new-directive (redacted)",
     ] {
         assert!(told.contains(kept), "{kept:?} is missing in\n{told}");
     }
@@ -144,7 +144,7 @@ fn every_mapping_of_a_spec_was_thought_of() {
     };
     let unknown: Vec<_> = found.iter().filter(|name| !known(name)).collect();
     assert!(found.len() > 5, "{found:?}");
-    assert!(unknown.is_empty(), "is {unknown:?} secret?");
+    assert!(unknown.is_empty(), "classify {unknown:?} as secret or non-secret");
 }
 
 #[test]
@@ -154,8 +154,9 @@ fn an_agents_file_names_files_and_no_secrets() {
     let told = Secrets::default().agent_file(text, true).unwrap();
     assert_eq!(
         told,
-        "fleet = \"shop\"\nhaproxy.reload_command = [\"(left out)\",\"(left out)\"]\n\
-         docker.endpoint = \"https://(left out)@192.0.2.1:2376\"\nhttp.tokens = [\"/etc/token\"]"
+        "fleet = \"shop\"\nhaproxy.reload_command = \
+         [\"(redacted)\",\"(redacted)\"]\ndocker.endpoint = \
+         \"https://(redacted)@192.0.2.1:2376\"\nhttp.tokens = [\"/etc/token\"]"
     );
     let wrong = "fleet = \"shop\"\n[etcd]\npassword = \"geheim\"\npin = 4711\n";
     let told = Secrets::default().agent_file(wrong, false).unwrap();

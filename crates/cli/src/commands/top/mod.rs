@@ -44,13 +44,13 @@ pub(crate) async fn run(args: &TopArgs, target: &Target, printer: Printer) -> Re
     }
     if !print::is_shown() || !std::io::stdin().is_terminal() {
         return Err(Failure::invalid(
-            "top needs a terminal; `--output json` prints what it would show, a line a look",
+            "top needs a terminal; use `--output json` to print one line per refresh",
         ));
     }
     if print::is_dumb() {
         return Err(Failure::invalid(
-            "top needs a terminal whose cursor can be moved, and TERM=dumb says that this one's cannot: set TERM to what it is, such \
-             as xterm-256color; `--output json` prints what it would show, a line a look",
+            "top needs a terminal with cursor control, but TERM=dumb; set TERM to your terminal \
+             type, such as xterm-256color, or use `--output json` to print one line per refresh",
         ));
     }
     let terminal = ratatui::try_init().map_err(anyhow::Error::from)?;
@@ -77,7 +77,7 @@ impl<'a> Looks<'a> {
 
     async fn look(&mut self) -> Result<Snapshot, String> {
         let looked = tokio::time::timeout(LOOK, self.look_once()).await;
-        looked.unwrap_or_else(|_| Err(format!("no answer within {LOOK:?}")))
+        looked.unwrap_or_else(|_| Err(format!("no response within {LOOK:?}")))
     }
 
     async fn look_once(&mut self) -> Result<Snapshot, String> {
@@ -173,7 +173,7 @@ async fn show(
                         Effect::None => {}
                         Effect::Quit => return Ok(()),
                         Effect::Do(action) => {
-                            model.message = "asking".to_owned();
+                            model.message = "sending request".to_owned();
                             tokio::spawn(ask(action, target.clone(), told.clone()));
                         }
                     }
@@ -220,7 +220,7 @@ fn keyboard() -> mpsc::Receiver<Event> {
 async fn ask(action: Action, target: Target, told: mpsc::Sender<String>) {
     let words = match asked(&action, &target).await {
         Ok(written) if written.unchanged => {
-            format!("{}: it was so already", action.subject)
+            format!("{}: no change was needed", action.subject)
         }
         Ok(written) => format!(
             "{}: stored by {} of {} nodes",
@@ -271,7 +271,7 @@ async fn asked(action: &Action, target: &Target) -> Result<v1::WriteOverrideResp
             answer(client.admin.set_server_state(request).await)
         }
         (Subject::Backend(name), _) => Err(Failure::invalid(format!(
-            "{name}: a backend as a whole cannot be drained"
+            "{name}: a backend cannot be drained"
         ))),
     }
 }

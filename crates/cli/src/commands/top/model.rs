@@ -34,10 +34,10 @@ impl Action {
     /// The question before it is done.
     pub(super) fn question(&self) -> String {
         match (self.is_drain, &self.subject) {
-            (true, Subject::Node(node)) => format!("drain node {node}: take it out of DNS?"),
-            (false, Subject::Node(node)) => format!("take the drain of node {node} back?"),
+            (true, Subject::Node(node)) => format!("drain node {node} and withdraw it from DNS?"),
+            (false, Subject::Node(node)) => format!("undrain node {node}?"),
             (true, subject) => format!("drain {subject} on all nodes?"),
-            (false, subject) => format!("ready {subject} on all nodes?"),
+            (false, subject) => format!("return {subject} to service on all nodes?"),
         }
     }
 }
@@ -167,7 +167,7 @@ impl Model {
                 match code {
                     KeyCode::Char('y' | 'Y') => Effect::Do(action),
                     _ => {
-                        self.message = "nothing was asked".to_owned();
+                        self.message = "cancelled".to_owned();
                         Effect::None
                     }
                 }
@@ -247,7 +247,7 @@ impl Model {
                     servers.filter(|one| one.backend == backend && one.name == server);
                 let told = servers.next().map(|server| {
                     let check = match server.detail.as_str() {
-                        "" => "nothing checks it",
+                        "" => "no health check",
                         detail => detail,
                     };
                     let (states, since) =
@@ -272,13 +272,13 @@ impl Model {
         let mut serving = servers.filter(|one| one.backend == *backend && serves(one));
         let is_last = serving.next()?.name == *server && serving.next().is_none();
         (action.is_drain && is_last)
-            .then(|| format!("clients lose the last server of {backend} that serves"))
+            .then(|| format!("clients will lose the last available server of {backend}"))
     }
 
     fn ask(&mut self, is_drain: bool) {
         match self.subject() {
             Some(Subject::Backend(_)) => {
-                "a backend as a whole cannot be drained: choose a server (Enter)"
+                "a backend cannot be drained; press Enter to select one of its servers"
                     .clone_into(&mut self.message);
             }
             Some(subject) => self.mode = Mode::Confirm(Action { is_drain, subject }),

@@ -50,13 +50,13 @@ fn names(model: &Model) -> Vec<String> {
 #[test]
 fn all_that_is_known_is_on_the_screen() {
     let mut model = Model::default();
-    assert_shows(&model, &["asking the fleet"]);
+    assert_shows(&model, &["loading"]);
     model.see(Ok(snapshot()), 1.0);
     assert_shows(
         &model,
         &[
             "2 nodes, 14 connections, 60/s",
-            "no answer: n3",
+            "no response: n3",
             "app/s1",
             "DOWN on 1, UP on 1",
             "L4CON",
@@ -66,7 +66,7 @@ fn all_that_is_known_is_on_the_screen() {
     press(&mut model, "2");
     assert_shows(&model, &["BACKEND↓", "1 of 2"]);
     press(&mut model, "1");
-    assert_shows(&model, &["leads", "serves", "3.2.1", "n3", "no answer"]);
+    assert_shows(&model, &["leader", "serving", "3.2.1", "n3", "no response"]);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn nothing_is_asked_without_a_yes() {
     assert_eq!(press(&mut model, "↓d"), Effect::None);
     assert_shows(&model, &["drain app/s2 on all nodes? y/n"]);
     assert_eq!(press(&mut model, "n"), Effect::None);
-    assert_shows(&model, &["nothing was asked"]);
+    assert_shows(&model, &["cancelled"]);
     let action = |is_drain, subject| Effect::Do(Action { is_drain, subject });
     let server = Subject::Server {
         backend: "app".into(),
@@ -115,7 +115,7 @@ fn nothing_is_asked_without_a_yes() {
 
 #[test]
 fn who_drains_the_last_server_that_serves_is_told() {
-    let loss = "clients lose the last server of app that serves";
+    let loss = "clients will lose the last available server of app";
     let mut model = seen();
     press(&mut model, "d");
     assert!(!drawn(&model, 100, 12).contains(loss));
@@ -145,9 +145,9 @@ fn the_chosen_row_stays_chosen_when_rows_move_or_go() {
 fn a_fleet_that_goes_is_shown_as_last_seen() {
     let mut model = seen();
     model.see(Err("nobody answers\nat all".into()), 1.0);
-    assert_shows(&model, &["as last seen: nobody answers", "app/s1"]);
+    assert_shows(&model, &["stale data: nobody answers", "app/s1"]);
     model.see(Ok(snapshot()), 1.0);
-    assert!(!drawn(&model, 100, 12).contains("as last seen"));
+    assert!(!drawn(&model, 100, 12).contains("stale data"));
 }
 
 #[test]

@@ -63,15 +63,15 @@ fn summary(model: &Model) -> Vec<Span<'_>> {
     };
     if let Some(trouble) = &model.trouble {
         let words = trouble.lines().next().unwrap_or_default();
-        wrong(format!("as last seen: {}", within_line(words)));
+        wrong(format!("stale data: {}", within_line(words)));
     }
     let Some(snapshot) = &model.snapshot else {
-        spans.push(Span::raw("asking the fleet"));
+        spans.push(Span::raw("loading"));
         return spans;
     };
     if !snapshot.missing.is_empty() {
         let missing: Vec<_> = snapshot.missing.iter().map(|node| &*node.node_id).collect();
-        wrong(format!("no answer: {}", missing.join(", ")));
+        wrong(format!("no response: {}", missing.join(", ")));
     }
     let traffic = || snapshot.nodes.iter().map(|node| node.traffic);
     let sessions: u64 = traffic().map(|traffic| traffic.sessions).sum();

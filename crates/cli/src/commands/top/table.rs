@@ -178,7 +178,7 @@ pub(super) fn rows(
         View::Nodes => {
             let silent = snapshot.missing.iter().map(|missing| Row {
                 subject: Subject::Node(missing.node_id.clone()),
-                cells: vec![words(&missing.node_id), words("no answer")],
+                cells: vec![words(&missing.node_id), words("no response")],
                 tone: Tone::Bad,
             });
             let nodes = snapshot.nodes.iter().map(|node| {
@@ -243,8 +243,8 @@ fn per_second(rate: Option<f64>) -> Cell {
 fn node_row(node: &Node, error_rate: Option<f64>, subject: Subject) -> Row {
     let Traffic { sessions, rate, .. } = node.traffic;
     let (state, tone) = match (&*node.problem, node.drained, node.leader) {
-        ("", false, true) => ("leads", Tone::Good),
-        ("", false, false) => ("serves", Tone::Good),
+        ("", false, true) => ("leader", Tone::Good),
+        ("", false, false) => ("serving", Tone::Good),
         ("", true, _) => ("drained", Tone::Warning),
         (problem, ..) => (problem, Tone::Bad),
     };

@@ -28,8 +28,8 @@ pub(crate) async fn run(
     let printer = args.format.map_or(printer, Printer::new);
     if args.eip.is_some() || args.health_check_url.is_some() {
         return Err(Failure::invalid(
-            "--eip and --health-check-url move an address to another load balancer, which `update` does not do: a fleet \
-             of agents moves Elastic IPs to those that are well (docs: Elastic IPs)",
+            "`update` does not support --eip and --health-check-url; for Elastic IP failover, run a \
+             fleet of agents (docs: Elastic IPs)",
         ));
     }
     let connect_ec2 = crate::FEATURES
@@ -87,8 +87,8 @@ async fn once(args: &UpdateArgs, update: &Update) -> Result<Outcome, Failure> {
 fn key(args: &UpdateArgs) -> Option<StaticKey> {
     let (id, secret) = args.access_key.clone().zip(args.secret_key.clone())?;
     note(
-        "hafleet: the secret key on the command line can be read by everyone on this machine while the command runs; \
-         use AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, a profile, or better the role of the instance",
+        "hafleet: all local users can see the secret key on the command line; use an instance role \
+         (preferred), a profile, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     );
     Some(StaticKey {
         id,
@@ -115,9 +115,9 @@ fn print(outcome: &Outcome, printer: Printer) -> Result<(), Failure> {
     }
     let what = match outcome.process {
         Process::Kept if !outcome.changed => return Ok(()),
-        Process::Kept => "HAProxy has it already".to_owned(),
-        Process::Started { pid } => format!("HAProxy started as process {pid}"),
-        Process::Reloaded { pid } => format!("HAProxy reloaded as process {pid}"),
+        Process::Kept => "HAProxy is already up to date".to_owned(),
+        Process::Started { pid } => format!("HAProxy started (PID {pid})"),
+        Process::Reloaded { pid } => format!("HAProxy reloaded (PID {pid})"),
     };
     let config = outcome.config.display();
     line(&format!(
