@@ -1,4 +1,4 @@
-//! The command line of `roll`.
+//! Arguments of `hafleet backend roll`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use hafleet_query::Share;
 use super::plan::AtATime;
 use crate::options::{duration, long_duration};
 
-/// Options of `roll`.
+/// Options of `backend roll`.
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(crate) struct RollArgs {

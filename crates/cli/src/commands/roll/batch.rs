@@ -1,4 +1,4 @@
-//! The servers that are out of service at once, from drain to up.
+//! Processes one batch of servers: drain, maintenance, command, health checks and return to service.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,21 +14,20 @@ use super::events::Event;
 use super::sighting::Sighting;
 use crate::failure::{Exit, Failure};
 
-/// Between two looks at the servers.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
-/// How long requests have to end that came just before maintenance, at least.
+/// The minimum time for requests that arrived just before maintenance to complete.
 const LAST_REQUESTS: Duration = Duration::from_secs(5);
 
-/// Why a roll stops before its end.
+/// The reason why a roll stops early.
 pub(super) enum Stopped {
-    /// Servers failed, each with why.
+    /// The servers that failed, each with the reason.
     Failed(Vec<(String, String)>),
-    /// The backend would not stand more.
+    /// Taking more servers out of service would be unsafe.
     Refused(Failure),
-    /// Somebody wanted it to.
+    /// The user interrupted the roll.
     Asked,
-    /// The fleet did not do what was asked.
+    /// A request to the fleet failed or did not take effect.
     Broken(Failure),
 }
 
@@ -51,11 +50,11 @@ impl fmt::Display for Stopped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed(failed) => {
-                let words: Vec<_> = failed
+                let lines: Vec<_> = failed
                     .iter()
                     .map(|(server, reason)| format!("{server}: {reason}"))
                     .collect();
-                f.write_str(&words.join("\n"))
+                f.write_str(&lines.join("\n"))
             }
             Self::Refused(failure) | Self::Broken(failure) => failure.fmt(f),
             Self::Asked => f.write_str("interrupted"),
@@ -63,47 +62,49 @@ impl fmt::Display for Stopped {
     }
 }
 
-/// How a wait for servers ended.
+/// The result of waiting for a condition on several servers.
 enum Waited {
-    /// All are as they should be.
+    /// All servers meet the condition.
     All,
-    /// The time is over, and of these servers this is not so.
+    /// The servers that did not meet the condition in time, each with the reason.
     Late(Vec<(String, String)>),
-    /// Somebody wants it to stop.
     Asked,
 }
 
 impl Roll<'_> {
-    /// Takes `batch` out of service, runs the command for each, and brings them back. `before` is how all was before it.
+    /// Takes `batch` out of service, runs the command for each server, and returns them to service. `before` is the
+    /// backend's state before the batch.
     pub(super) async fn batch(
         &mut self,
         batch: &[String],
         before: &Sighting,
     ) -> Result<(), Stopped> {
-        let mut taken = Vec::new();
+        let mut newly_drained = Vec::new();
         for server in batch {
-            // Noted before it is done: better a server that is readied in vain than one that is forgotten.
+            // Write the journal first: restoring a server unnecessarily is harmless, but forgetting a drained server is
+            // not.
             let is_new = !self.journal.record.out.contains(server);
             if is_new {
                 self.journal
                     .note(|record| record.out.push(server.clone()))?;
-                taken.push(server.clone());
+                newly_drained.push(server.clone());
             }
-            // One that an earlier part left in maintenance stays there: nobody is sent to it again.
+            // A server that an earlier run left in maintenance stays there, because draining would admit sticky
+            // sessions again.
             if is_new || !before.open(server).is_empty() {
                 self.set(server, ServerState::Drain).await?;
                 self.events.tell(&Event::Draining { server })?;
             }
         }
-        if let Some(stopped) = self.closed(batch).await? {
-            self.put_back(&taken).await?;
-            return Err(stopped);
+        if let Some(stop_reason) = self.closed(batch).await? {
+            self.put_back(&newly_drained).await?;
+            return Err(stop_reason);
         }
         let mut failed = Vec::new();
-        let ran = self.commands(batch, &mut failed).await?;
-        let sound = self.sound(&ran, &mut failed).await?;
-        self.ready(&sound, &mut failed).await?;
-        let replaced = self.replaced(&ran).await?;
+        let succeeded = self.commands(batch, &mut failed).await?;
+        let healthy = self.sound(&succeeded, &mut failed).await?;
+        self.ready(&healthy, &mut failed).await?;
+        let replaced = self.replaced(&succeeded).await?;
         for (server, reason) in &failed {
             self.events.tell(&Event::Failed { server, reason })?;
         }
@@ -113,73 +114,76 @@ impl Roll<'_> {
         self.successors(&replaced, before).await
     }
 
-    /// Waits until nobody sends the servers anything, and their sessions are over or out of time; or tells why it cannot
-    /// go on. While they drain, clients that stick to them still come; in maintenance those get another server.
+    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Returns the
+    /// reason if the roll must stop.
+    ///
+    /// A draining server still receives sticky sessions. In maintenance, those clients move to another server.
     async fn closed(&mut self, batch: &[String]) -> Result<Option<Stopped>, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
-        let sessions = |seen: &Sighting, server: &str| match seen.sessions(server) {
+        let sessions = |snapshot: &Sighting, server: &str| match snapshot.sessions(server) {
             0 => None,
             sessions => Some(format!("{sessions} sessions")),
         };
-        let waited = self
+        let outcome = self
             .wait(
                 "waiting for sessions to close",
                 batch,
                 timeout,
                 true,
-                |seen, server| match seen.sending(server).join(", ") {
+                |snapshot, server| match snapshot.sending(server).join(", ") {
                     sending if !sending.is_empty() => {
                         Some(format!("still receiving traffic from {sending}"))
                     }
-                    _ => sessions(seen, server),
+                    _ => sessions(snapshot, server),
                 },
             )
             .await;
-        if matches!(waited, Waited::Asked) {
+        if matches!(outcome, Waited::Asked) {
             return Ok(Some(Stopped::Asked));
         }
         for server in batch {
             self.set(server, ServerState::Maint).await?;
         }
-        let rest = deadline.saturating_duration_since(Instant::now());
-        let waited = self
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let outcome = self
             .wait(
                 "waiting for maintenance",
                 batch,
-                rest.max(LAST_REQUESTS),
+                remaining.max(LAST_REQUESTS),
                 true,
-                |seen, server| match seen.open(server).join(", ") {
-                    open if !open.is_empty() => Some(format!("not yet in maintenance on {open}")),
-                    _ => sessions(seen, server),
+                |snapshot, server| match snapshot.open(server).join(", ") {
+                    reachable if !reachable.is_empty() => Some(format!("not yet in maintenance on {reachable}")),
+                    _ => sessions(snapshot, server),
                 },
             )
             .await;
-        if matches!(waited, Waited::Asked) {
+        if matches!(outcome, Waited::Asked) {
             return Ok(Some(Stopped::Asked));
         }
-        // Its time may be over while a load balancer does not answer, or does not do what it was told.
-        let seen = match self.hands.see().await {
-            Ok(seen) => seen,
+        // The wait may have timed out because a load balancer did not respond or did not apply the override.
+        let snapshot = match self.hands.see().await {
+            Ok(snapshot) => snapshot,
             Err(failure) => return Ok(Some(Stopped::Broken(failure))),
         };
-        let mut open = batch.iter().filter(|server| !seen.open(server).is_empty());
-        if let Some(server) = open.next() {
-            let lbs = seen.open(server).join(", ");
-            let words = format!(
+        let mut reachable = batch.iter().filter(|server| !snapshot.open(server).is_empty());
+        if let Some(server) = reachable.next() {
+            let lbs = snapshot.open(server).join(", ");
+            let message = format!(
                 "{server} is still not in maintenance on {lbs} after {timeout:?}, and may receive traffic"
             );
-            let failure = Failure::new(Exit::Unreachable, words);
+            let failure = Failure::new(Exit::Unreachable, message);
             return Ok(Some(Stopped::Broken(failure)));
         }
         for server in batch {
-            let sessions = seen.sessions(server);
+            let sessions = snapshot.sessions(server);
             self.events.tell(&Event::Drained { server, sessions })?;
         }
         Ok(None)
     }
 
-    /// Brings servers back of which nothing was run. What an earlier part left out of service stays there.
+    /// Returns servers to service whose command has not run. Callers exclude servers that an earlier run left out of
+    /// service.
     async fn put_back(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
             self.set(server, ServerState::Ready).await?;
@@ -190,27 +194,27 @@ impl Roll<'_> {
         Ok(())
     }
 
-    /// Runs the command for all of `batch` at once, and returns those for which it did its work.
+    /// Runs the command concurrently for all servers in `batch`, and returns those for which it succeeded.
     async fn commands(
         &mut self,
         batch: &[String],
         failed: &mut Vec<(String, String)>,
     ) -> Result<Vec<String>, Failure> {
-        let seen = self.hands.see().await?;
+        let snapshot = self.hands.see().await?;
         let plan = self.journal.record.plan.clone();
-        let subjects: Vec<_> = batch
+        let targets: Vec<_> = batch
             .iter()
-            .map(|server| self.subject(server, &seen))
+            .map(|server| self.subject(server, &snapshot))
             .collect();
-        for subject in &subjects {
+        for target in &targets {
             self.events.tell(&Event::Running {
-                server: &subject.server,
-                command: &subject.fill(&plan.command),
+                server: &target.server,
+                command: &target.fill(&plan.command),
             })?;
         }
         let (output, mut lines) = mpsc::channel::<command::Line>(64);
         let events = self.events;
-        let printing = tokio::spawn(async move {
+        let printer_task = tokio::spawn(async move {
             while let Some(line) = lines.recv().await {
                 events.tell(&Event::Output {
                     server: &line.server,
@@ -220,34 +224,34 @@ impl Roll<'_> {
             }
             Ok::<(), Failure>(())
         });
-        let runs = subjects.iter().map(|subject| {
+        let runs = targets.iter().map(|target| {
             let (output, kill) = (output.clone(), self.interrupt.kills());
-            let begun = Instant::now();
-            let limit = plan.command_timeout;
-            let words = &plan.command;
+            let start = Instant::now();
+            let timeout = plan.command_timeout;
+            let argv = &plan.command;
             async move {
-                let ended = command::run(subject, words, limit, output, kill).await;
-                (ended, begun.elapsed().as_secs_f64())
+                let result = command::run(target, argv, timeout, output, kill).await;
+                (result, start.elapsed().as_secs_f64())
             }
         });
-        let ends = join_all(runs).await;
+        let results = join_all(runs).await;
         drop(output);
-        let _ = printing.await;
-        let mut ran = Vec::new();
-        for (server, (ended, seconds)) in batch.iter().zip(ends) {
-            match ended {
+        let _ = printer_task.await;
+        let mut succeeded = Vec::new();
+        for (server, (result, seconds)) in batch.iter().zip(results) {
+            match result {
                 Ok(()) => {
                     self.events.tell(&Event::Ran { server, seconds })?;
-                    ran.push(server.clone());
+                    succeeded.push(server.clone());
                 }
                 Err(reason) => failed.push((server.clone(), reason)),
             }
         }
-        Ok(ran)
+        Ok(succeeded)
     }
 
-    fn subject(&self, server: &str, seen: &Sighting) -> Subject {
-        let (address, port) = seen.address(server);
+    fn subject(&self, server: &str, snapshot: &Sighting) -> Subject {
+        let (address, port) = snapshot.address(server);
         Subject {
             server: server.to_owned(),
             address,
@@ -256,8 +260,8 @@ impl Roll<'_> {
         }
     }
 
-    /// Leaves servers in maintenance for as long as they may take to settle, and then lets them drain, since nothing is
-    /// checked in maintenance. Returns those whose checks pass, and those that are gone.
+    /// Keeps `servers` in maintenance for the settle time, and then sets them to drain, because maintenance disables
+    /// health checks. Returns the servers whose checks pass or that no longer exist.
     async fn sound(
         &mut self,
         servers: &[String],
@@ -272,15 +276,15 @@ impl Roll<'_> {
         for server in servers {
             self.set_if_there(server, ServerState::Drain).await?;
         }
-        let waited = self
+        let outcome = self
             .wait(
                 "waiting for health checks to pass",
                 servers,
                 timeout,
                 false,
-                |seen, server| match (
-                    seen.unchecked(server).as_slice(),
-                    seen.failing(server).as_slice(),
+                |snapshot, server| match (
+                    snapshot.unchecked(server).as_slice(),
+                    snapshot.failing(server).as_slice(),
                 ) {
                     ([], []) => None,
                     ([], lbs) => Some(format!("health checks are failing on {}", lbs.join(", "))),
@@ -288,10 +292,11 @@ impl Roll<'_> {
                 },
             )
             .await;
-        Ok(split(servers, waited, failed))
+        Ok(split(servers, outcome, failed))
     }
 
-    /// Makes servers ready, and waits until every load balancer sees them up. One that does not come up drains again.
+    /// Sets `servers` to ready, and waits until every load balancer reports them up. Servers that do not come up are
+    /// drained again.
     async fn ready(
         &mut self,
         servers: &[String],
@@ -304,33 +309,33 @@ impl Roll<'_> {
             self.set_if_there(server, ServerState::Ready).await?;
         }
         let timeout = self.journal.record.plan.up_timeout;
-        let waited = self
+        let outcome = self
             .wait(
                 "waiting until up on all load balancers",
                 servers,
                 timeout,
                 false,
-                |seen, server| {
-                    let up = seen.up(server).join(", ");
-                    (seen.has(server) && !seen.is_up(server)).then(|| match up.as_str() {
+                |snapshot, server| {
+                    let up = snapshot.up(server).join(", ");
+                    (snapshot.has(server) && !snapshot.is_up(server)).then(|| match up.as_str() {
                         "" => "not up on any load balancer".to_owned(),
                         up => format!("up only on {up}"),
                     })
                 },
             )
             .await;
-        let mut late = Vec::new();
-        let seen = self.hands.see().await?;
-        for server in split(servers, waited, &mut late) {
-            if seen.has(&server) {
+        let mut pending = Vec::new();
+        let snapshot = self.hands.see().await?;
+        for server in split(servers, outcome, &mut pending) {
+            if snapshot.has(&server) {
                 self.done(&server)?;
                 self.events.tell(&Event::Up { server: &server })?;
             }
         }
-        for (server, _) in &late {
+        for (server, _) in &pending {
             self.set_if_there(server, ServerState::Drain).await?;
         }
-        failed.append(&mut late);
+        failed.append(&mut pending);
         Ok(())
     }
 
@@ -341,7 +346,8 @@ impl Roll<'_> {
         })
     }
 
-    /// Those of `servers` that no load balancer has any more: their command, or what it set off, replaced them.
+    /// Marks as done, and returns, those of `servers` that no load balancer has any more, because the command replaced
+    /// them.
     pub(super) async fn replaced(&mut self, servers: &[String]) -> Result<Vec<String>, Failure> {
         if servers
             .iter()
@@ -349,10 +355,10 @@ impl Roll<'_> {
         {
             return Ok(Vec::new());
         }
-        let seen = self.hands.see().await?;
+        let snapshot = self.hands.see().await?;
         let mut replaced = Vec::new();
-        for server in servers.iter().filter(|server| !seen.has(server)) {
-            // What is asked of it would hold for another one of its name.
+        for server in servers.iter().filter(|server| !snapshot.has(server)) {
+            // Clear the override, which would otherwise apply to a new server with the same name.
             self.set_if_there(server, ServerState::Ready).await?;
             self.done(server)?;
             self.events.tell(&Event::Replaced { server })?;
@@ -361,101 +367,102 @@ impl Roll<'_> {
         Ok(replaced)
     }
 
-    /// Waits until as many new servers are up as were replaced, so that the next batch is judged by a backend that is whole.
+    /// Waits until as many new servers are up as were replaced, so that the next safety check sees the backend at full
+    /// strength.
     async fn successors(&mut self, replaced: &[String], before: &Sighting) -> Result<(), Stopped> {
         let timeout = self.journal.record.plan.up_timeout;
-        let waited = self
+        let outcome = self
             .wait(
                 "waiting for a replacement server",
                 replaced,
                 timeout,
                 true,
-                |seen, _| {
-                    let new = seen.names().iter().filter(|name| !before.has(name));
-                    let up = new.filter(|name| seen.is_up(name)).count();
-                    let is_whole = up >= replaced.len();
-                    (!is_whole).then(|| "no replacement server is up".to_owned())
+                |snapshot, _| {
+                    let new = snapshot.names().iter().filter(|name| !before.has(name));
+                    let up = new.filter(|name| snapshot.is_up(name)).count();
+                    let is_complete = up >= replaced.len();
+                    (!is_complete).then(|| "no replacement server is up".to_owned())
                 },
             )
             .await;
-        match waited {
+        match outcome {
             Waited::All => Ok(()),
             Waited::Asked => Err(Stopped::Asked),
-            Waited::Late(late) => Err(Stopped::Failed(late)),
+            Waited::Late(pending) => Err(Stopped::Failed(pending)),
         }
     }
 
-    /// Asks for a state, unless the server is gone.
+    /// Sets a server's state, and ignores the error if the server no longer exists.
     async fn set_if_there(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {
         let Err(failure) = self.set(server, state).await else {
             return Ok(());
         };
         match self.hands.see().await {
-            Ok(seen) if !seen.has(server) => Ok(()),
+            Ok(snapshot) if !snapshot.has(server) => Ok(()),
             _ => Err(failure),
         }
     }
 
-    /// Looks until `missing` says nothing of any of `servers`.
+    /// Polls until `pending_reason` returns `None` for all `servers`.
     async fn wait(
         &mut self,
-        what: &str,
+        label: &str,
         servers: &[String],
         timeout: Duration,
-        may_be_stopped: bool,
-        missing: impl Fn(&Sighting, &str) -> Option<String>,
+        is_interruptible: bool,
+        pending_reason: impl Fn(&Sighting, &str) -> Option<String>,
     ) -> Waited {
         let deadline = Instant::now() + timeout;
         if servers.is_empty() {
             return Waited::All;
         }
-        let mut progress = self.events.wait(format!("{}: {what}", servers.join(", ")));
+        let mut progress = self.events.wait(format!("{}: {label}", servers.join(", ")));
         loop {
-            let late: Vec<_> = match tokio::time::timeout_at(deadline, self.hands.see()).await {
-                Ok(Ok(seen)) => servers
+            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.hands.see()).await {
+                Ok(Ok(snapshot)) => servers
                     .iter()
-                    .filter_map(|server| Some((server.clone(), missing(&seen, server)?)))
+                    .filter_map(|server| Some((server.clone(), pending_reason(&snapshot, server)?)))
                     .collect(),
                 Ok(Err(failure)) => every(servers, &failure.to_string()),
                 Err(_) => every(servers, "timed out waiting for a response"),
             };
-            if late.is_empty() {
+            if pending.is_empty() {
                 return Waited::All;
             }
-            if may_be_stopped && self.interrupt.is_asked() {
+            if is_interruptible && self.interrupt.is_asked() {
                 return Waited::Asked;
             }
             if Instant::now() + LOOK_AGAIN >= deadline {
-                return Waited::Late(late);
+                return Waited::Late(pending);
             }
-            let words = late
+            let reasons = pending
                 .iter()
-                .map(|(server, words)| format!("{server}: {words}"));
-            progress.say(words.collect::<Vec<_>>().join("; "));
+                .map(|(server, reason)| format!("{server}: {reason}"));
+            progress.say(reasons.collect::<Vec<_>>().join("; "));
             tokio::time::sleep(LOOK_AGAIN).await;
         }
     }
 }
 
-fn every(servers: &[String], words: &str) -> Vec<(String, String)> {
+fn every(servers: &[String], reason: &str) -> Vec<(String, String)> {
     let pairs = servers
         .iter()
-        .map(|server| (server.clone(), words.to_owned()));
+        .map(|server| (server.clone(), reason.to_owned()));
     pairs.collect()
 }
 
-/// Those of `servers` for which a wait ended well; the others go to `failed`.
-fn split(servers: &[String], waited: Waited, failed: &mut Vec<(String, String)>) -> Vec<String> {
-    let late = match waited {
+/// Returns the servers that met a wait's condition, and appends the others to `failed`.
+fn split(servers: &[String], outcome: Waited, failed: &mut Vec<(String, String)>) -> Vec<String> {
+    let pending = match outcome {
         Waited::All | Waited::Asked => Vec::new(),
-        Waited::Late(late) => late,
+        Waited::Late(pending) => pending,
     };
-    let is_late = |server: &&String| late.iter().any(|(name, _)| name == *server);
-    let good = servers
+    let is_pending = |server: &&String| pending.iter().any(|(name, _)| name == *server);
+    let succeeded = servers
         .iter()
-        .filter(|server| !is_late(server))
+        .filter(|server| !is_pending(server))
         .cloned()
         .collect();
-    failed.extend(late);
-    good
+    failed.extend(pending);
+    succeeded
 }

@@ -1,4 +1,4 @@
-//! The command that is run for a server: its words and its environment, its output line by line, and its end in time.
+//! Runs the user's command for one server: substitutes placeholders, streams the output and enforces the timeout.
 
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -9,12 +9,12 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-/// How long output may still come from those whom a command has left behind.
+/// The time to wait for output from background processes after the command has exited.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-/// How long a command has to end when it is told to.
+/// The time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// For whom a command runs.
+/// The server for which a command runs.
 #[derive(Debug, Clone)]
 pub(super) struct Subject {
     pub(super) server: String,
@@ -24,23 +24,23 @@ pub(super) struct Subject {
 }
 
 impl Subject {
-    /// `words` with its placeholders replaced.
-    pub(super) fn fill(&self, words: &[String]) -> Vec<String> {
+    /// Substitutes the placeholders in `argv`.
+    pub(super) fn fill(&self, argv: &[String]) -> Vec<String> {
         let values = [
             ("{server}", &self.server),
             ("{address}", &self.address),
             ("{port}", &self.port),
             ("{backend}", &self.backend),
         ];
-        let fill = |word: &String| {
-            let fill = |word: String, (name, value): &(&str, &String)| word.replace(name, value);
-            values.iter().fold(word.clone(), fill)
+        let expand_arg = |arg: &String| {
+            let substitute = |arg: String, (name, value): &(&str, &String)| arg.replace(name, value);
+            values.iter().fold(arg.clone(), substitute)
         };
-        words.iter().map(fill).collect()
+        argv.iter().map(expand_arg).collect()
     }
 }
 
-/// A line that a command printed.
+/// A line of a command's output.
 #[derive(Debug)]
 pub(super) struct Line {
     pub(super) server: String,
@@ -48,33 +48,33 @@ pub(super) struct Line {
     pub(super) text: String,
 }
 
-/// Runs a command to its end, which comes after `limit` at the latest, or when `kill` says so.
+/// Runs a command until it exits, `timeout` elapses or `kill` becomes true.
 ///
 /// # Errors
-/// Why it has not done what it should, in words.
+/// Returns the reason if the command could not start, failed or was terminated.
 pub(super) async fn run(
-    subject: &Subject,
-    words: &[String],
-    limit: Duration,
+    target: &Subject,
+    argv: &[String],
+    timeout: Duration,
     output: mpsc::Sender<Line>,
     mut kill: watch::Receiver<bool>,
 ) -> Result<(), String> {
-    let mut child = start(subject, words)?;
+    let mut child = start(target, argv)?;
     let readers = [
         child
             .stdout
             .take()
-            .map(|pipe| read(pipe, "stdout", subject, &output)),
+            .map(|pipe| read(pipe, "stdout", target, &output)),
         child
             .stderr
             .take()
-            .map(|pipe| read(pipe, "stderr", subject, &output)),
+            .map(|pipe| read(pipe, "stderr", target, &output)),
     ];
-    let ended = tokio::select! {
+    let result = tokio::select! {
         status = child.wait() => judge(status),
-        () = tokio::time::sleep(limit) => {
+        () = tokio::time::sleep(timeout) => {
             end(&mut child).await;
-            Err(format!("the command timed out after {limit:?} and was terminated"))
+            Err(format!("the command timed out after {timeout:?} and was terminated"))
         }
         _ = kill.wait_for(|kill| *kill) => {
             end(&mut child).await;
@@ -84,23 +84,24 @@ pub(super) async fn run(
     for reader in readers.into_iter().flatten() {
         finish(reader).await;
     }
-    ended
+    result
 }
 
-fn start(subject: &Subject, words: &[String]) -> Result<Child, String> {
-    let words = subject.fill(words);
-    let (program, arguments) = words.split_first().ok_or("no command specified")?;
+fn start(target: &Subject, argv: &[String]) -> Result<Child, String> {
+    let argv = target.fill(argv);
+    let (program, arguments) = argv.split_first().ok_or("no command specified")?;
     let mut command = Command::new(program);
     command
         .args(arguments)
-        .env("HAFLEET_SERVER", &subject.server)
-        .env("HAFLEET_ADDRESS", &subject.address)
-        .env("HAFLEET_PORT", &subject.port)
-        .env("HAFLEET_BACKEND", &subject.backend)
+        .env("HAFLEET_SERVER", &target.server)
+        .env("HAFLEET_ADDRESS", &target.address)
+        .env("HAFLEET_PORT", &target.port)
+        .env("HAFLEET_BACKEND", &target.backend)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // Of its own, so that Ctrl-C is ours to pass on and all that it started ends with it.
+        // A separate process group shields the command from Ctrl-C, and lets the roll terminate it together with its
+        // children.
         .process_group(0)
         .kill_on_drop(true);
     command
@@ -116,18 +117,18 @@ fn judge(status: std::io::Result<ExitStatus>) -> Result<(), String> {
     }
 }
 
-/// Tells a command and all that it started to end, and ends them when they do not.
+/// Sends SIGTERM to the command's process group, and SIGKILL after the grace period.
 async fn end(child: &mut Child) {
     let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    let tell = |signal| {
+    let send = |signal| {
         if let Some(group) = group {
-            // It may have ended meanwhile.
+            // The process group may already have exited.
             let _ = rustix::process::kill_process_group(group, signal);
         }
     };
-    tell(Signal::TERM);
+    send(Signal::TERM);
     if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
-        tell(Signal::KILL);
+        send(Signal::KILL);
         let _ = child.wait().await;
     }
 }
@@ -135,16 +136,16 @@ async fn end(child: &mut Child) {
 fn read(
     pipe: impl AsyncRead + Unpin + Send + 'static,
     stream: &'static str,
-    subject: &Subject,
+    target: &Subject,
     output: &mpsc::Sender<Line>,
 ) -> JoinHandle<()> {
-    let (server, output) = (subject.server.clone(), output.clone());
+    let (server, output) = (target.server.clone(), output.clone());
     tokio::spawn(async move {
         let (mut pipe, mut bytes) = (BufReader::new(pipe), Vec::new());
         while pipe
             .read_until(b'\n', &mut bytes)
             .await
-            .is_ok_and(|read| read > 0)
+            .is_ok_and(|count| count > 0)
         {
             let text = String::from_utf8_lossy(&bytes);
             let line = Line {
@@ -160,7 +161,7 @@ fn read(
     })
 }
 
-/// Waits for what is still on its way; a daemon that the command has started may hold the pipe for ever.
+/// Waits briefly for remaining output. A daemon that the command started may keep the pipe open indefinitely.
 async fn finish(mut reader: JoinHandle<()>) {
     if tokio::time::timeout(LAST_WORDS, &mut reader).await.is_err() {
         reader.abort();
@@ -182,60 +183,60 @@ mod tests {
         }
     }
 
-    async fn shell(script: &str, limit: Duration) -> (Result<(), String>, Vec<String>) {
+    async fn shell(script: &str, timeout: Duration) -> (Result<(), String>, Vec<String>) {
         let (output, mut lines) = mpsc::channel(16);
         let (_kill, killed) = watch::channel(false);
-        let words = ["sh".to_owned(), "-c".to_owned(), script.to_owned()];
-        let ended = run(&subject(), &words, limit, output, killed).await;
+        let argv = ["sh".to_owned(), "-c".to_owned(), script.to_owned()];
+        let result = run(&subject(), &argv, timeout, output, killed).await;
         let mut texts = Vec::new();
         while let Some(line) = lines.recv().await {
             texts.push(format!("{}:{}", line.stream, line.text));
         }
         texts.sort_unstable();
-        (ended, texts)
+        (result, texts)
     }
 
     #[test]
-    fn placeholders_are_replaced_and_other_braces_are_not() {
-        let words = ["ssh".to_owned(), "{server}:{port} ${x} {other}".to_owned()];
-        assert_eq!(subject().fill(&words), ["ssh", "s1:8080 ${x} {other}"]);
+    fn only_known_placeholders_are_substituted() {
+        let argv = ["ssh".to_owned(), "{server}:{port} ${x} {other}".to_owned()];
+        assert_eq!(subject().fill(&argv), ["ssh", "s1:8080 ${x} {other}"]);
     }
 
     #[tokio::test]
-    async fn a_command_has_its_server_in_the_environment_and_tells_how_it_ended() {
+    async fn command_gets_server_environment_and_reports_failure() {
         let minute = Duration::from_secs(60);
         let script = "echo $HAFLEET_SERVER $HAFLEET_ADDRESS; echo {backend} >&2";
-        let (ended, lines) = shell(script, minute).await;
-        assert_eq!(ended, Ok(()));
+        let (result, lines) = shell(script, minute).await;
+        assert_eq!(result, Ok(()));
         assert_eq!(lines, ["stderr:app", "stdout:s1 10.0.0.5"]);
-        let (ended, _) = shell("exit 7", minute).await;
-        assert!(ended.unwrap_err().contains("exit status: 7"));
+        let (result, _) = shell("exit 7", minute).await;
+        assert!(result.unwrap_err().contains("exit status: 7"));
         let (output, _lines) = mpsc::channel(1);
         let (_kill, killed) = watch::channel(false);
-        let words = ["/nonexistent/program".to_owned()];
-        let ended = run(&subject(), &words, minute, output, killed).await;
+        let argv = ["/nonexistent/program".to_owned()];
+        let result = run(&subject(), &argv, minute, output, killed).await;
         assert!(
-            ended
+            result
                 .unwrap_err()
                 .contains("cannot run /nonexistent/program")
         );
     }
 
     #[tokio::test]
-    async fn a_command_that_takes_too_long_ends_with_all_that_it_started() {
-        let begun = Instant::now();
+    async fn timeout_terminates_command_and_children() {
+        let started = Instant::now();
         let script = "echo begun; sleep 1000 & sleep 1000";
-        let (ended, lines) = shell(script, Duration::from_millis(300)).await;
-        assert!(ended.unwrap_err().contains("timed out"), "{lines:?}");
+        let (result, lines) = shell(script, Duration::from_millis(300)).await;
+        assert!(result.unwrap_err().contains("timed out"), "{lines:?}");
         assert_eq!(lines, ["stdout:begun"]);
-        assert!(begun.elapsed() < Duration::from_secs(60));
+        assert!(started.elapsed() < Duration::from_secs(60));
     }
 
     #[tokio::test]
-    async fn a_daemon_that_holds_the_output_holds_nobody_up() {
-        let begun = Instant::now();
-        let (ended, lines) = shell("echo $$; sleep 30 &", Duration::from_secs(60)).await;
-        assert_eq!((ended, lines.len()), (Ok(()), 1));
-        assert!(begun.elapsed() < Duration::from_secs(25));
+    async fn daemon_holding_stdout_does_not_block() {
+        let started = Instant::now();
+        let (result, lines) = shell("echo $$; sleep 30 &", Duration::from_secs(60)).await;
+        assert_eq!((result, lines.len()), (Ok(()), 1));
+        assert!(started.elapsed() < Duration::from_secs(25));
     }
 }

@@ -1,4 +1,4 @@
-//! What a roll tells while it goes on: lines for people, one JSON object a line or one YAML document each for programs.
+//! Reports the progress of a roll, with one text line, JSON line or YAML document per event.
 
 use serde::Serialize;
 
@@ -7,49 +7,49 @@ use crate::options::Format;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// Something that happened.
+/// A step in the progress of a roll. Variant and field names are part of the JSON output.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event<'a> {
-    /// It begins, or goes on.
+    /// The roll has started or resumed.
     Begun {
         backend: &'a str,
         todo: &'a [String],
         done: &'a [String],
     },
-    /// Somebody else has taken it out of service, so it is not touched.
+    /// The server is skipped, because it was already out of service.
     LeftAlone { server: &'a str, reason: &'a str },
-    /// These may be taken out of service now.
+    /// The safety check allows these servers to be taken out of service.
     Safe {
         servers: &'a [String],
         summary: &'a str,
     },
-    /// It gets no new clients.
+    /// The server receives no new clients.
     Draining { server: &'a str },
-    /// No load balancer sends it any request.
+    /// The server is in maintenance on all load balancers.
     Drained { server: &'a str, sessions: u64 },
-    /// Its command runs.
+    /// The server's command has started.
     Running {
         server: &'a str,
         command: &'a [String],
     },
-    /// A line of its command.
+    /// The server's command printed a line.
     Output {
         server: &'a str,
         stream: &'static str,
         line: &'a str,
     },
-    /// Its command has ended well.
+    /// The server's command succeeded.
     Ran { server: &'a str, seconds: f64 },
-    /// It is back in service, and every load balancer sees it up.
+    /// The server is back in service, and up on all load balancers.
     Up { server: &'a str },
-    /// Its command took it out of the backend.
+    /// The command removed the server from the backend.
     Replaced { server: &'a str },
-    /// It failed, and stays out of service.
+    /// The server failed, and stays out of service.
     Failed { server: &'a str, reason: &'a str },
-    /// It is back in service without its command.
+    /// The server was returned to service before its command ran.
     PutBack { server: &'a str },
-    /// All is done.
+    /// The roll is complete.
     Done {
         backend: &'a str,
         done: &'a [String],
@@ -94,17 +94,17 @@ impl Event<'_> {
                 done,
                 left_alone,
             } => {
-                let left = match left_alone.len() {
+                let skipped = match left_alone.len() {
                     0 => String::new(),
                     _ => format!("; skipped: {}", left_alone.join(", ")),
                 };
-                format!("{backend}: {} servers done{left}", done.len())
+                format!("{backend}: {} servers done{skipped}", done.len())
             }
         }
     }
 }
 
-/// Where events go.
+/// Prints events in the selected output format.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Events {
     printer: Printer,
@@ -115,7 +115,7 @@ impl Events {
         Self { printer }
     }
 
-    /// Tells of an event. A reader that has gone ends nothing: servers are out of service.
+    /// Prints `event`. A closed pipe is not an error, because stopping would leave servers out of service.
     pub(super) fn tell(self, event: &Event<'_>) -> Result<(), Failure> {
         match self.printer.format() {
             Format::Table => print::line(&event.words()),
@@ -130,8 +130,8 @@ impl Events {
         }
     }
 
-    /// What people see while they wait.
-    pub(super) fn wait(self, words: String) -> Progress {
-        Progress::begin(words)
+    /// Starts a progress indicator.
+    pub(super) fn wait(self, label: String) -> Progress {
+        Progress::begin(label)
     }
 }

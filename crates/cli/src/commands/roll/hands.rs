@@ -1,5 +1,5 @@
-//! What a roll asks of the fleet: what is seen, what is safe, and the states of servers. An agent that goes away in the
-//! middle is no reason to stop: another endpoint is asked.
+//! The fleet operations of a roll: reading server states, running safety checks and setting overrides. If an agent
+//! fails during the roll, the client reconnects to another endpoint.
 
 use std::time::Duration;
 
@@ -14,12 +14,11 @@ use crate::commands::questions::fleet::Asker;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 
-/// How long nobody may be there to write something down.
+/// The time for which a write is retried while the fleet is unreachable.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Between two attempts.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
 
-/// The way to the fleet.
+/// A reconnecting fleet client for one backend.
 pub(super) struct Hands<'a> {
     target: &'a Target,
     backend: &'a str,
@@ -35,26 +34,25 @@ impl<'a> Hands<'a> {
         allow_missing: u32,
         target: &'a Target,
     ) -> Result<Self, Failure> {
-        let terms = Terms {
+        let options = Terms {
             allow_missing,
             ..Terms::default()
         };
         Ok(Self {
             target,
             backend,
-            terms,
+            terms: options,
             question: sighting::question(backend)?,
             asker: None,
             comment: String::new(),
         })
     }
 
-    /// What the others are told of why a server is out of service.
+    /// Sets the comment that tells other operators why a server is out of service.
     pub(super) fn explain(&mut self, comment: String) {
         self.comment = comment;
     }
 
-    /// The fleet's name.
     pub(super) async fn fleet(&self) -> Result<String, Failure> {
         let mut client = Client::connect(self.target).await?;
         let request = client.request(v1::GetStatusRequest {});
@@ -63,37 +61,37 @@ impl<'a> Hands<'a> {
 
     async fn asker(&mut self) -> Result<Asker, Failure> {
         match self.asker.take() {
-            Some(asker) => Ok(asker),
+            Some(querier) => Ok(querier),
             None => Asker::of_fleet(self.terms, self.target).await,
         }
     }
 
-    /// The backend's servers as all load balancers see them now.
+    /// Queries the current state of the backend's servers on all load balancers.
     pub(super) async fn see(&mut self) -> Result<Sighting, Failure> {
-        let mut asker = self.asker().await?;
-        let evaluation = asker.evaluate(&self.question).await?;
-        self.asker = Some(asker);
+        let mut querier = self.asker().await?;
+        let evaluation = querier.evaluate(&self.question).await?;
+        self.asker = Some(querier);
         let missing = evaluation.missing.iter();
         let missing = missing.map(|missing| format!("\n{}: {}", missing.node_id, missing.reason));
         let missing: String = missing.collect();
         let value = evaluation
             .outcome
-            .map_err(|words| Failure::new(Exit::Refused, format!("{words}{missing}")))?;
+            .map_err(|reason| Failure::new(Exit::Refused, format!("{reason}{missing}")))?;
         Sighting::read(value).ok_or_else(|| {
-            let words = "the agent's response has an unexpected format; check that the agent and the CLI have the same version";
-            Failure::new(Exit::Failed, words)
+            let message = "the agent's response has an unexpected format; check that the agent and the CLI have the same version";
+            Failure::new(Exit::Failed, message)
         })
     }
 
-    /// Whether `check` says yes.
+    /// Runs `check` across all load balancers.
     pub(super) async fn ask(&mut self, check: &Check) -> Result<Answer, Failure> {
-        let mut asker = self.asker().await?;
-        let answer = asker.check(check).await?;
-        self.asker = Some(asker);
-        Ok(answer)
+        let mut querier = self.asker().await?;
+        let result = querier.check(check).await?;
+        self.asker = Some(querier);
+        Ok(result)
     }
 
-    /// What is asked of the backend's servers by hand: server, who, why.
+    /// Fetches the overrides of the backend's servers.
     pub(super) async fn by_hand(&self) -> Result<Vec<v1::ServerOverride>, Failure> {
         let mut client = Client::connect(self.target).await?;
         let request = client.request(v1::ListOverridesRequest {});
@@ -102,7 +100,8 @@ impl<'a> Hands<'a> {
         Ok(servers)
     }
 
-    /// Asks for a state of a server, until a majority has stored that.
+    /// Sets a server's state, and retries while the fleet is unreachable. Succeeds only if a quorum stores the
+    /// override.
     pub(super) async fn set(&self, server: &str, state: ServerState) -> Result<(), Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -110,7 +109,7 @@ impl<'a> Hands<'a> {
                 Err(failure) if failure.exit == Exit::Unreachable && Instant::now() < deadline => {
                     tokio::time::sleep(TRY_AGAIN).await;
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -125,10 +124,10 @@ impl<'a> Hands<'a> {
             comment: self.comment.clone(),
             force_without_majority: false,
         });
-        let written = answer(client.admin.set_server_state(request).await)?;
-        if written.committed {
+        let response = answer(client.admin.set_server_state(request).await)?;
+        if response.committed {
             return Ok(());
         }
-        Failure::not_committed(written.stored_by.len(), written.known_nodes, false)
+        Failure::not_committed(response.stored_by.len(), response.known_nodes, false)
     }
 }

@@ -1,4 +1,5 @@
-//! Ctrl-C and SIGTERM: the first asks to stop where it is safe, the second to end the commands too.
+//! Handles Ctrl-C and SIGTERM. The first signal stops the roll at the next safe point, and the second also terminates
+//! running commands.
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -6,7 +7,7 @@ use tokio::sync::watch;
 use crate::failure::Failure;
 use crate::print::note;
 
-/// Whether somebody wants it to stop, and how soon.
+/// The stop requests received through signals.
 #[derive(Debug, Clone)]
 pub(super) struct Interrupt {
     is_asked: watch::Receiver<bool>,
@@ -14,20 +15,20 @@ pub(super) struct Interrupt {
 }
 
 impl Interrupt {
-    /// Takes over both signals of this process.
+    /// Installs handlers for SIGINT and SIGTERM.
     pub(super) fn listen() -> Result<Self, Failure> {
         let mut interrupted = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
         let mut terminated = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
-        let ((asked, is_asked), (kill, kills)) = (watch::channel(false), watch::channel(false));
+        let ((stop_sender, stop), (kill_sender, kill_receiver)) = (watch::channel(false), watch::channel(false));
         tokio::spawn(async move {
             loop {
                 tokio::select! {
                     _ = interrupted.recv() => {}
                     _ = terminated.recv() => {}
                 }
-                if asked.send_replace(true) {
+                if stop_sender.send_replace(true) {
                     note("terminating the running commands; their servers stay out of service");
-                    kill.send_replace(true);
+                    kill_sender.send_replace(true);
                 } else {
                     note(
                         "stopping after the current batch; interrupt again to terminate its commands",
@@ -35,15 +36,14 @@ impl Interrupt {
                 }
             }
         });
-        Ok(Self { is_asked, kills })
+        Ok(Self { is_asked: stop, kills: kill_receiver })
     }
 
-    /// Whether it should stop.
     pub(super) fn is_asked(&self) -> bool {
         *self.is_asked.borrow()
     }
 
-    /// What ends the commands.
+    /// Returns a receiver that becomes true when running commands must be terminated.
     pub(super) fn kills(&self) -> watch::Receiver<bool> {
         self.kills.clone()
     }

@@ -1,4 +1,4 @@
-//! What a roll has done so far, kept on disk so that it can be resumed: `rolls/FLEET/BACKEND/roll.json` in
+//! Persists the progress of a roll so that it can be resumed. The journal is `rolls/FLEET/BACKEND/roll.json` in
 //! `$XDG_STATE_HOME/hafleet`, or in `~/.local/state/hafleet`.
 
 use std::fs::{self, File};
@@ -14,28 +14,27 @@ use super::plan::Plan;
 use crate::client::home;
 use crate::failure::{Exit, Failure};
 
-/// The form of the file.
+/// The version of the file format.
 const VERSION: u32 = 1;
 
-/// What is written.
+/// The contents of the journal file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u32,
-    /// When it began.
+    /// The start time of the roll.
     pub(super) begun: String,
-    /// How it is done.
     pub(super) plan: Plan,
-    /// The servers that it is for, as they were when it began; none in the records of earlier versions. Those that come while it
-    /// goes on are not among them: a command may replace its server.
+    /// The servers to roll, fixed at the start. Empty in the journals of earlier versions. Servers added during the
+    /// roll are excluded, because a command may replace its server.
     #[serde(default)]
     pub(super) servers: Vec<String>,
-    /// Servers that are done.
+    /// The servers that have been rolled.
     pub(super) done: Vec<String>,
-    /// Servers that it has taken out of service.
+    /// The servers that this roll has taken out of service and not yet restored.
     pub(super) out: Vec<String>,
 }
 
-/// The journal of one backend's roll. While it is open nobody else on this machine can open it.
+/// The journal of one backend's roll. It holds an exclusive lock while it is open.
 #[derive(Debug)]
 pub(super) struct Journal {
     directory: PathBuf,
@@ -43,65 +42,65 @@ pub(super) struct Journal {
     pub(super) record: Record,
 }
 
-/// What is to become of a roll that has not come to its end.
+/// The action to take if an incomplete roll exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Earlier {
-    /// There must be none.
+    /// Fail if an incomplete roll exists.
     Refuse,
-    /// It goes on.
+    /// Continue the incomplete roll.
     Resume,
-    /// It is forgotten, but for the servers that it left out of service.
+    /// Start over, keeping only the list of servers that are still out of service.
     Forget,
 }
 
 impl Journal {
-    /// Opens the journal; `plan` makes the plan out of that of the earlier roll, if that goes on.
+    /// Opens and locks the journal. `plan` builds the plan, and receives the previous plan when a roll is resumed.
     pub(super) fn open(
         (fleet, backend): (&str, &str),
-        earlier: Earlier,
+        mode: Earlier,
         plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {
         let directory = state_home()?
             .join("rolls")
             .join(part(fleet))
             .join(part(backend));
-        Self::open_in(directory, backend, earlier, plan)
+        Self::open_in(directory, backend, mode, plan)
     }
 
     fn open_in(
         directory: PathBuf,
         backend: &str,
-        earlier: Earlier,
+        mode: Earlier,
         plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {
-        let made = file::make_private_directory(&directory);
-        made.map_err(failed(&directory))?;
+        let result = file::make_private_directory(&directory);
+        result.map_err(failed(&directory))?;
         let lock = File::open(&directory).map_err(failed(&directory))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            let words = format!("another roll of {backend} is running on this machine");
-            Failure::new(Exit::Refused, words)
+            let message = format!("another roll of {backend} is running on this machine");
+            Failure::new(Exit::Refused, message)
         })?;
-        let found = read(&directory.join(FILE))?;
-        let record = match (found, earlier) {
-            (Some(found), Earlier::Refuse) => return Err(unfinished(backend, &found)),
+        let previous = read(&directory.join(FILE))?;
+        let record = match (previous, mode) {
+            (Some(previous), Earlier::Refuse) => return Err(unfinished(backend, &previous)),
             (None, Earlier::Resume) => {
-                let words = format!(
+                let message = format!(
                     "no roll of {backend} to resume: this user has no incomplete roll on this machine"
                 );
-                return Err(Failure::invalid(words));
+                return Err(Failure::invalid(message));
             }
-            (Some(found), Earlier::Resume) => Record {
-                plan: plan(Some(&found.plan))?,
-                ..found
+            (Some(previous), Earlier::Resume) => Record {
+                plan: plan(Some(&previous.plan))?,
+                ..previous
             },
-            (found, Earlier::Refuse | Earlier::Forget) => Record {
+            (previous, Earlier::Refuse | Earlier::Forget) => Record {
                 version: VERSION,
                 begun: format!("{:.0}", Timestamp::now()),
                 plan: plan(None)?,
                 servers: Vec::new(),
                 done: Vec::new(),
-                // They are out of service still, and nobody else brings them back.
-                out: found.map(|found| found.out).unwrap_or_default(),
+                // These servers are still out of service, and only this roll will restore them.
+                out: previous.map(|previous| previous.out).unwrap_or_default(),
             },
         };
         Ok(Self {
@@ -111,7 +110,7 @@ impl Journal {
         })
     }
 
-    /// Changes what is written, on disk before it returns.
+    /// Applies `change` to the record, and writes it to disk before returning.
     pub(super) fn note(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), Failure> {
         change(&mut self.record);
         let text = serde_json::to_vec_pretty(&self.record).map_err(anyhow::Error::from)?;
@@ -119,7 +118,7 @@ impl Journal {
         file::write(&path, &text, file::PRIVATE).map_err(failed(&path))
     }
 
-    /// Nothing is left to resume.
+    /// Deletes the journal, because nothing is left to resume.
     pub(super) fn close(self) -> Result<(), Failure> {
         file::remove_all(&self.directory).map_err(failed(&self.directory))
     }
@@ -127,18 +126,18 @@ impl Journal {
 
 const FILE: &str = "roll.json";
 
-fn unfinished(backend: &str, found: &Record) -> Failure {
-    let out = match found.out.as_slice() {
+fn unfinished(backend: &str, previous: &Record) -> Failure {
+    let out = match previous.out.as_slice() {
         [] => String::new(),
         out => format!("; it left {} out of service", out.join(", ")),
     };
-    let words = format!(
+    let message = format!(
         "the roll of {backend} that started at {} is incomplete: {} done{out}. Continue it with \
          --resume, or start over with --anew",
-        found.begun,
-        found.done.len()
+        previous.begun,
+        previous.done.len()
     );
-    Failure::new(Exit::Refused, words)
+    Failure::new(Exit::Refused, message)
 }
 
 fn read(path: &Path) -> Result<Option<Record>, Failure> {
@@ -147,15 +146,15 @@ fn read(path: &Path) -> Result<Option<Record>, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(path)(error)),
     };
-    let wrong = |problem: String| {
+    let invalid = |problem: String| {
         let path = path.display();
         Failure::invalid(format!(
             "{path}: {problem}; the roll cannot be resumed, so remove this file"
         ))
     };
-    let record: Record = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
+    let record: Record = serde_json::from_slice(&text).map_err(|error| invalid(error.to_string()))?;
     if record.version != VERSION {
-        return Err(wrong(format!("unknown version {}", record.version)));
+        return Err(invalid(format!("unknown version {}", record.version)));
     }
     Ok(Some(record))
 }
@@ -166,9 +165,9 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {
 }
 
 fn state_home() -> Result<PathBuf, Failure> {
-    let named = |name| std::env::var_os(name).map(PathBuf::from);
+    let env_path = |name| std::env::var_os(name).map(PathBuf::from);
     let is_absolute = |path: &PathBuf| path.is_absolute();
-    let state = named("XDG_STATE_HOME").filter(is_absolute);
+    let state = env_path("XDG_STATE_HOME").filter(is_absolute);
     let state = state.or_else(|| Some(home()?.join(".local/state")));
     let state = state.ok_or_else(|| {
         Failure::invalid(
@@ -178,48 +177,48 @@ fn state_home() -> Result<PathBuf, Failure> {
     Ok(state.join("hafleet"))
 }
 
-/// A name as a part of a path.
+/// Percent-encodes `name` for use as a path component.
 fn part(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    let part = |c: char| match is_plain(c) {
+    let encode = |c: char| match is_plain(c) {
         true => c.to_string(),
         false => format!("%{:x}", u32::from(c)),
     };
-    name.chars().map(part).collect()
+    name.chars().map(encode).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn open(home: &Path, earlier: Earlier) -> Result<Journal, Failure> {
-        Journal::open_in(home.join("app"), "app", earlier, |found| {
-            Ok(found.cloned().unwrap_or_default())
+    fn open(home: &Path, mode: Earlier) -> Result<Journal, Failure> {
+        Journal::open_in(home.join("app"), "app", mode, |previous| {
+            Ok(previous.cloned().unwrap_or_default())
         })
     }
 
     #[test]
-    fn what_was_done_is_found_again_and_never_forgotten_by_itself() {
+    fn progress_persists_until_journal_is_removed() {
         let home = tempfile::tempdir().unwrap();
-        let words = open(home.path(), Earlier::Resume).unwrap_err().to_string();
-        assert!(words.contains("no roll of app to resume"), "{words}");
+        let message = open(home.path(), Earlier::Resume).unwrap_err().to_string();
+        assert!(message.contains("no roll of app to resume"), "{message}");
         let mut journal = open(home.path(), Earlier::Refuse).unwrap();
         journal
             .note(|record| record.done.push("s1".into()))
             .unwrap();
         journal.note(|record| record.out.push("s2".into())).unwrap();
-        let words = open(home.path(), Earlier::Resume).unwrap_err().to_string();
-        assert!(words.contains("another roll of app"), "{words}");
+        let message = open(home.path(), Earlier::Resume).unwrap_err().to_string();
+        assert!(message.contains("another roll of app"), "{message}");
         drop(journal);
-        let words = open(home.path(), Earlier::Refuse).unwrap_err().to_string();
+        let message = open(home.path(), Earlier::Refuse).unwrap_err().to_string();
         assert!(
-            words.contains("1 done; it left s2 out of service"),
-            "{words}"
+            message.contains("1 done; it left s2 out of service"),
+            "{message}"
         );
-        let anew = open(home.path(), Earlier::Forget).unwrap();
-        assert!(anew.record.done.is_empty());
-        assert_eq!(anew.record.out, ["s2"]);
-        drop(anew);
+        let restarted = open(home.path(), Earlier::Forget).unwrap();
+        assert!(restarted.record.done.is_empty());
+        assert_eq!(restarted.record.out, ["s2"]);
+        drop(restarted);
         let journal = open(home.path(), Earlier::Resume).unwrap();
         assert_eq!(journal.record.done, ["s1"]);
         journal.close().unwrap();
@@ -230,18 +229,18 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_none_is_refused_by_name() {
+    fn corrupt_journal_error_names_the_file() {
         let home = tempfile::tempdir().unwrap();
         fs::create_dir(home.path().join("app")).unwrap();
         for text in ["", "{}", "[1"] {
             fs::write(home.path().join("app").join(FILE), text).unwrap();
-            let words = open(home.path(), Earlier::Resume).unwrap_err().to_string();
-            assert!(words.contains("app/roll.json"), "{words}");
+            let message = open(home.path(), Earlier::Resume).unwrap_err().to_string();
+            assert!(message.contains("app/roll.json"), "{message}");
         }
     }
 
     #[test]
-    fn names_are_parts_of_a_path() {
+    fn names_are_encoded_as_path_components() {
         assert_eq!(part("app-1_b"), "app-1_b");
         assert_eq!(part("../x"), "%2e%2e%2fx");
     }

@@ -1,9 +1,11 @@
-//! `hafleet backend roll`: a command for each server of a backend, some at a time, with nobody sent there meanwhile.
+//! `hafleet backend roll`: runs a command for each server of a backend, in batches, while those servers receive no
+//! traffic.
 //!
-//! One batch after the other: whether the backend stands it is asked of all load balancers, the servers drain and go into
-//! maintenance, their commands run, their checks pass again, they are made ready, and every load balancer sees them up.
-//! [`journal`] has on disk what is done, so that whatever ends this command, it can be resumed. [`sighting`] judges what is
-//! seen, and decides nothing; [`hands`] asks the fleet.
+//! For each batch, the roll checks that the backend can spare the servers, drains them, puts them into maintenance,
+//! runs their commands, waits for their health checks to pass, and returns them to service on all load balancers.
+//!
+//! [`journal`] persists the progress, so that a roll can be resumed after any interruption. [`fleet_client`]
+//! communicates with the fleet, and [`snapshot`] interprets the server states.
 
 pub(crate) mod args;
 mod batch;
@@ -30,7 +32,7 @@ use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::Printer;
 
-/// A roll that is under way.
+/// A roll in progress.
 struct Roll<'a> {
     backend: &'a str,
     hands: Hands<'a>,
@@ -39,22 +41,22 @@ struct Roll<'a> {
     interrupt: Interrupt,
 }
 
-/// Runs `roll`.
+/// Runs `backend roll`.
 pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let earlier = match (args.resume, args.anew) {
+    let mode = match (args.resume, args.anew) {
         (true, _) => Earlier::Resume,
         (_, true) => Earlier::Forget,
         (false, false) => Earlier::Refuse,
     };
-    let mut hands = Hands::new(&args.backend, args.allow_missing, target)?;
-    let fleet = hands.fleet().await?;
-    let journal = Journal::open((&fleet, &args.backend), earlier, |earlier| {
-        Plan::of(args, earlier)
+    let mut client = Hands::new(&args.backend, args.allow_missing, target)?;
+    let fleet = client.fleet().await?;
+    let journal = Journal::open((&fleet, &args.backend), mode, |previous| {
+        Plan::of(args, previous)
     })?;
-    hands.explain(format!("roll: {}", journal.record.plan.command.join(" ")));
+    client.explain(format!("roll: {}", journal.record.plan.command.join(" ")));
     let roll = Roll {
         backend: &args.backend,
-        hands,
+        hands: client,
         journal,
         events: Events::new(printer),
         interrupt: Interrupt::listen()?,
@@ -64,174 +66,176 @@ pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> R
 
 impl Roll<'_> {
     async fn run(mut self, args: &RollArgs) -> Result<(), Failure> {
-        let seen = self.hands.see().await?;
-        if seen.names().is_empty() {
-            // Its own words name the backends that there are.
-            self.safe(1, &seen).await?;
+        let snapshot = self.hands.see().await?;
+        if snapshot.names().is_empty() {
+            // If the backend does not exist, the check fails with an error that lists the existing backends.
+            self.safe(1, &snapshot).await?;
             return Err(Failure::invalid(format!(
                 "backend {} has no servers",
                 self.backend
             )));
         }
-        self.choose(args, &seen)?;
-        let left_alone = self.taken_by_others(&seen).await?;
+        self.choose(args, &snapshot)?;
+        let skipped = self.taken_by_others(&snapshot).await?;
         let out = self.journal.record.out.clone();
         self.replaced(&out).await?;
-        let todo = self.todo(&seen, &left_alone);
+        let remaining = self.todo(&snapshot, &skipped);
         self.events.tell(&Event::Begun {
             backend: self.backend,
-            todo: &todo,
+            todo: &remaining,
             done: &self.journal.record.done,
         })?;
         loop {
-            let seen = self.hands.see().await?;
-            let todo = self.todo(&seen, &left_alone);
-            if todo.is_empty() {
+            let snapshot = self.hands.see().await?;
+            let remaining = self.todo(&snapshot, &skipped);
+            if remaining.is_empty() {
                 break;
             }
-            let size = self.journal.record.plan.at_a_time(seen.active());
-            // Servers that serve nobody cost nothing, and may be what is to be repaired: they come alone, and first.
+            let size = self.journal.record.plan.at_a_time(snapshot.active());
+            // Servers that receive no traffic go first, in their own batches: rolling them costs no capacity, and may
+            // repair them.
             let (idle, serving): (Vec<_>, Vec<_>) =
-                todo.into_iter().partition(|server| seen.is_out(server));
+                remaining.into_iter().partition(|server| snapshot.is_out(server));
             let next = if idle.is_empty() { serving } else { idle };
             let size = usize::try_from(size).unwrap_or(usize::MAX);
             let batch: Vec<_> = next.into_iter().take(size).collect();
-            if let Err(stopped) = self.step(&batch, &seen).await {
-                let seen = self.hands.see().await.unwrap_or(seen);
-                let todo = self.todo(&seen, &left_alone);
-                return self.stop(&stopped, &todo);
+            if let Err(reason) = self.step(&batch, &snapshot).await {
+                let snapshot = self.hands.see().await.unwrap_or(snapshot);
+                let remaining = self.todo(&snapshot, &skipped);
+                return self.stop(&reason, &remaining);
             }
         }
         self.events.tell(&Event::Done {
             backend: self.backend,
             done: &self.journal.record.done,
-            left_alone: &left_alone,
+            left_alone: &skipped,
         })?;
         self.journal.close()
     }
 
-    /// One batch, unless it was told to stop or the backend would not stand it.
-    async fn step(&mut self, batch: &[String], seen: &Sighting) -> Result<(), Stopped> {
+    /// Runs one batch, unless the roll was interrupted or the safety check fails.
+    async fn step(&mut self, batch: &[String], snapshot: &Sighting) -> Result<(), Stopped> {
         if self.interrupt.is_asked() {
             return Err(Stopped::Asked);
         }
-        let serving = batch.iter().filter(|server| !seen.is_out(server)).count();
-        if let Ok(more @ 1..) = u32::try_from(serving) {
-            let summary = self.safe(more, seen).await.map_err(Stopped::Refused)?;
+        let serving = batch.iter().filter(|server| !snapshot.is_out(server)).count();
+        if let Ok(count @ 1..) = u32::try_from(serving) {
+            let summary = self.safe(count, snapshot).await.map_err(Stopped::Refused)?;
             self.events.tell(&Event::Safe {
                 servers: batch,
                 summary: &summary,
             })?;
         }
-        self.batch(batch, seen).await
+        self.batch(batch, snapshot).await
     }
 
-    /// Notes which servers it is for: those that were named, or all that there are.
-    fn choose(&mut self, args: &RollArgs, seen: &Sighting) -> Result<(), Failure> {
+    /// Records the servers to roll: those named with `--server`, or otherwise all.
+    fn choose(&mut self, args: &RollArgs, snapshot: &Sighting) -> Result<(), Failure> {
         let record = &mut self.journal.record;
-        let is_missing = |server: &&String| !seen.has(server) && !record.done.contains(server);
+        let is_missing = |server: &&String| !snapshot.has(server) && !record.done.contains(server);
         if let Some(missing) = args.servers.iter().find(is_missing) {
             return Err(Failure::invalid(format!(
                 "backend {} has no server {missing}; its servers are {}",
                 self.backend,
-                seen.names().join(", ")
+                snapshot.names().join(", ")
             )));
         }
         if !args.servers.is_empty() {
-            // What an earlier part left out of service is brought back all the same.
+            // Also include the servers that an earlier run left out of service, so that they are restored.
             let out = record.out.iter().filter(|out| !args.servers.contains(out));
             record.servers = args.servers.iter().chain(out).cloned().collect();
         } else if record.servers.is_empty() {
-            record.servers = seen.names().to_vec();
+            record.servers = snapshot.names().to_vec();
         }
         Ok(())
     }
 
-    /// Asks whether the backend stands that so many more servers are out of service.
-    async fn safe(&mut self, at_a_time: u32, seen: &Sighting) -> Result<String, Failure> {
-        let min_up = self.journal.record.plan.min_up(seen.active())?;
+    /// Checks that the backend can spare `at_a_time` more servers, and returns the check's summary.
+    async fn safe(&mut self, at_a_time: u32, snapshot: &Sighting) -> Result<String, Failure> {
+        let min_up = self.journal.record.plan.min_up(snapshot.active())?;
         let check = Check::RollingRestart(RollingRestartCheck {
             backend: self.backend.to_owned(),
             at_a_time,
             min_up_millionths: min_up.millionths(),
         });
-        let answer = self.hands.ask(&check).await?;
-        if answer.standing() == Standing::Ok {
-            return Ok(answer.summary);
+        let result = self.hands.ask(&check).await?;
+        if result.standing() == Standing::Ok {
+            return Ok(result.summary);
         }
-        let words = format!(
+        let message = format!(
             "it is not safe to take {at_a_time} more out of service: {}",
-            answer.lines()
+            result.lines()
         );
-        Err(Failure::new(Exit::Refused, words))
+        Err(Failure::new(Exit::Refused, message))
     }
 
-    /// Servers that are out of service, and not because of an earlier part of this roll.
-    async fn taken_by_others(&self, seen: &Sighting) -> Result<Vec<String>, Failure> {
-        let by_hand = self.hands.by_hand().await?;
-        let mut others = Vec::new();
+    /// Reports and returns the servers that are out of service for reasons other than this roll.
+    async fn taken_by_others(&self, snapshot: &Sighting) -> Result<Vec<String>, Failure> {
+        let overrides = self.hands.by_hand().await?;
+        let mut skipped = Vec::new();
         for server in &self.journal.record.servers {
-            if self.journal.record.out.contains(server) || !seen.is_taken_out(server) {
+            if self.journal.record.out.contains(server) || !snapshot.is_taken_out(server) {
                 continue;
             }
-            let found = by_hand.iter().find(|found| found.server == *server);
-            let provenance = found.and_then(|found| found.provenance.as_ref());
+            let entry = overrides.iter().find(|entry| entry.server == *server);
+            let provenance = entry.and_then(|entry| entry.provenance.as_ref());
             let reason = match provenance {
-                Some(who) if who.comment.is_empty() => format!("taken out of service by {}", who.author),
-                Some(who) => format!("taken out of service by {}: {}", who.author, who.comment),
+                Some(provenance) if provenance.comment.is_empty() => format!("taken out of service by {}", provenance.author),
+                Some(provenance) => format!("taken out of service by {}: {}", provenance.author, provenance.comment),
                 None => "already draining or in maintenance".to_owned(),
             };
             self.events.tell(&Event::LeftAlone {
                 server,
                 reason: &reason,
             })?;
-            others.push(server.clone());
+            skipped.push(server.clone());
         }
-        Ok(others)
+        Ok(skipped)
     }
 
-    /// What is left to do: what an earlier part left out of service first, then what is down.
-    fn todo(&self, seen: &Sighting, left_alone: &[String]) -> Vec<String> {
+    /// Returns the servers left to roll. Those that an earlier run left out of service come first, then those that
+    /// receive no traffic.
+    fn todo(&self, snapshot: &Sighting, skipped: &[String]) -> Vec<String> {
         let record = &self.journal.record;
-        let is_todo = |server: &&String| {
-            let is_meant = record.servers.contains(server) && !record.done.contains(server);
-            is_meant && !left_alone.contains(server)
+        let is_remaining = |server: &&String| {
+            let is_pending = record.servers.contains(server) && !record.done.contains(server);
+            is_pending && !skipped.contains(server)
         };
-        let mut todo: Vec<_> = seen.names().iter().filter(is_todo).cloned().collect();
-        todo.sort_by_key(|server| (!record.out.contains(server), !seen.is_out(server)));
-        todo
+        let mut remaining: Vec<_> = snapshot.names().iter().filter(is_remaining).cloned().collect();
+        remaining.sort_by_key(|server| (!record.out.contains(server), !snapshot.is_out(server)));
+        remaining
     }
 
-    /// Why it has not come to its end, and how it goes on.
-    fn stop(self, stopped: &Stopped, todo: &[String]) -> Result<(), Failure> {
+    /// Returns the error for a roll that stopped early, with its progress and how to resume it.
+    fn stop(self, reason: &Stopped, remaining: &[String]) -> Result<(), Failure> {
         let (out, done) = (&self.journal.record.out, &self.journal.record.done);
         if out.is_empty() && done.is_empty() {
-            let words = format!("{stopped}\nno server was changed");
+            let message = format!("{reason}\nno server was changed");
             self.journal.close()?;
-            return Err(Failure::new(stopped.exit(), words));
+            return Err(Failure::new(reason.exit(), message));
         }
-        let untouched: Vec<_> = todo.iter().filter(|server| !out.contains(server)).collect();
-        let mut words = vec![stopped.to_string()];
-        words.push(format!(
+        let untouched: Vec<_> = remaining.iter().filter(|server| !out.contains(server)).collect();
+        let mut lines = vec![reason.to_string()];
+        lines.push(format!(
             "{} of {} servers are done, {} untouched",
             done.len(),
-            done.len() + todo.len(),
+            done.len() + remaining.len(),
             untouched.len()
         ));
         if !out.is_empty() {
             let list = out.join(", ");
             let example = out.first().map_or("", String::as_str);
-            words.push(format!(
+            lines.push(format!(
                 "still out of service: {list}; to restore a server without running the command: \
                  `hafleet server ready {}/{example}`",
                 self.backend
             ));
         }
-        words.push(format!(
+        lines.push(format!(
             "continue with `hafleet backend roll {} --resume`, or start over with --anew",
             self.backend
         ));
-        Err(Failure::new(stopped.exit(), words.join("\n")))
+        Err(Failure::new(reason.exit(), lines.join("\n")))
     }
 
     async fn set(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! How a roll is done.
+//! The settings of a roll and their defaults.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,15 +10,14 @@ use serde::{Deserialize, Serialize};
 use super::args::RollArgs;
 use crate::failure::Failure;
 
-/// How many servers are out of service at once.
+/// The batch size: the number of servers that are out of service concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum AtATime {
-    /// So many.
+    /// A fixed number of servers.
     Count(u32),
-    /// A share of the active ones, rounded down, and one in any case.
+    /// A percentage of the active servers, rounded down to no less than one server.
     Share {
-        /// In millionths.
         millionths: u32,
     },
 }
@@ -40,18 +39,18 @@ impl FromStr for AtATime {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
+        let invalid = || {
             format!("invalid number of servers {text:?}: expected a number such as 2, or a percentage such as 25%")
         };
         if text.ends_with('%') {
-            let share: Share = text.parse().map_err(|_| wrong())?;
+            let share: Share = text.parse().map_err(|_| invalid())?;
             let millionths = Some(share.millionths()).filter(|share| *share > 0);
             return Ok(Self::Share {
-                millionths: millionths.ok_or_else(wrong)?,
+                millionths: millionths.ok_or_else(invalid)?,
             });
         }
         let count = text.parse().ok().filter(|count| *count > 0);
-        count.map(Self::Count).ok_or_else(wrong)
+        count.map(Self::Count).ok_or_else(invalid)
     }
 }
 
@@ -64,22 +63,20 @@ impl fmt::Display for AtATime {
     }
 }
 
-/// How a roll is done. What is none follows from how many servers there are.
+/// The settings of a roll, as stored in its journal. Fields that are `None` default according to the number of servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// How many servers are out of service at once.
     at_a_time: Option<AtATime>,
-    /// The share of active servers that has to stay up, in millionths.
+    /// The fraction of active servers that must stay up, in millionths.
     min_up_millionths: Option<u32>,
-    /// How long sessions have to end.
+    /// The time that sessions have to close.
     pub(super) drain_timeout: Duration,
-    /// How long the command may take.
     pub(super) command_timeout: Duration,
-    /// How long a server stays out after the command.
+    /// The time that a server stays in maintenance after its command.
     pub(super) settle: Duration,
-    /// How long a server may take to be seen up.
+    /// The time that a server has to come up on all load balancers.
     pub(super) up_timeout: Duration,
-    /// What is run for each server.
+    /// The program and arguments to run for each server.
     pub(super) command: Vec<String>,
 }
 
@@ -98,19 +95,19 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// The plan of the command line: of the earlier roll's, or else of the usual one, what is not given again.
-    pub(super) fn of(args: &RollArgs, earlier: Option<&Self>) -> Result<Self, Failure> {
-        let earlier = earlier.cloned().unwrap_or_default();
+    /// Builds a plan from `args`. Omitted options come from the `previous` plan, or otherwise from the defaults.
+    pub(super) fn of(args: &RollArgs, previous: Option<&Self>) -> Result<Self, Failure> {
+        let base = previous.cloned().unwrap_or_default();
         let min_up = args.min_up.map(Share::millionths);
         let plan = Self {
-            at_a_time: args.at_a_time.or(earlier.at_a_time),
-            min_up_millionths: min_up.or(earlier.min_up_millionths),
-            drain_timeout: args.drain_timeout.unwrap_or(earlier.drain_timeout),
-            command_timeout: args.command_timeout.unwrap_or(earlier.command_timeout),
-            settle: args.settle.unwrap_or(earlier.settle),
-            up_timeout: args.up_timeout.unwrap_or(earlier.up_timeout),
+            at_a_time: args.at_a_time.or(base.at_a_time),
+            min_up_millionths: min_up.or(base.min_up_millionths),
+            drain_timeout: args.drain_timeout.unwrap_or(base.drain_timeout),
+            command_timeout: args.command_timeout.unwrap_or(base.command_timeout),
+            settle: args.settle.unwrap_or(base.settle),
+            up_timeout: args.up_timeout.unwrap_or(base.up_timeout),
             command: match args.command.as_slice() {
-                [] => earlier.command,
+                [] => base.command,
                 command => command.to_vec(),
             },
         };
@@ -123,20 +120,20 @@ impl Plan {
         Ok(plan)
     }
 
-    /// How many of `active` servers are out of service at once: a fifth, one at least and two at most, unless it was said.
+    /// Returns the batch size for `active` servers. The default is a fifth of them, between one and two.
     pub(super) fn at_a_time(&self, active: u32) -> u32 {
-        let usual = AtATime::Count((active / 5).min(2));
-        self.at_a_time.unwrap_or(usual).of(active)
+        let default = AtATime::Count((active / 5).min(2));
+        self.at_a_time.unwrap_or(default).of(active)
     }
 
-    /// The share of `active` servers that has to stay up: four fifths unless it was said. Of few servers that would be all, so
-    /// that one of them may go.
+    /// Returns the fraction of `active` servers that must stay up. The default is 80%, or all but one for two to four
+    /// servers, where 80% would require all of them.
     pub(super) fn min_up(&self, active: u32) -> Result<Share, Failure> {
-        let usual = match active {
+        let default = match active {
             2..5 => (active - 1) * 100 / active * 10_000,
             _ => 800_000,
         };
-        let share = self.min_up_millionths.unwrap_or(usual);
+        let share = self.min_up_millionths.unwrap_or(default);
         Share::from_millionths(share).map_err(Failure::invalid)
     }
 }
@@ -146,9 +143,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_said_lets_one_of_few_servers_go() {
+    fn defaults_allow_rolling_small_backends() {
         let plan = Plan::default();
-        for (active, at_a_time, stay) in [
+        for (active, at_a_time, min_up) in [
             (1, 1, 1),
             (2, 1, 1),
             (3, 1, 2),
@@ -160,14 +157,14 @@ mod tests {
             let needed = plan.min_up(active).unwrap().of(active);
             assert_eq!(
                 (plan.at_a_time(active), needed),
-                (at_a_time, stay),
+                (at_a_time, min_up),
                 "with {active} active servers"
             );
         }
     }
 
     #[test]
-    fn shares_are_rounded_down_to_one() {
+    fn percentages_round_down_to_at_least_one() {
         for (text, active, expected) in [
             ("2", 3, 2),
             ("25%", 10, 2),
@@ -178,8 +175,8 @@ mod tests {
             let at_a_time: AtATime = text.parse().unwrap();
             assert_eq!(at_a_time.of(active), expected, "{text} of {active}");
             assert_eq!(at_a_time.to_string(), text);
-            let kept = serde_json::to_string(&at_a_time).unwrap();
-            assert_eq!(serde_json::from_str::<AtATime>(&kept).unwrap(), at_a_time);
+            let json = serde_json::to_string(&at_a_time).unwrap();
+            assert_eq!(serde_json::from_str::<AtATime>(&json).unwrap(), at_a_time);
         }
         for text in ["0", "0%", "-1", "101%", "two", ""] {
             assert!(text.parse::<AtATime>().is_err(), "{text}");
@@ -187,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_of_earlier_versions_are_read() {
+    fn plans_of_earlier_versions_deserialize() {
         let time = r#"{"secs": 5, "nanos": 0}"#;
         let text = format!(
             r#"{{"at_a_time": 3, "min_up_millionths": 500000, "drain_timeout": {time}, "command_timeout": {time},

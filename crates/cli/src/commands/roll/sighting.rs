@@ -1,4 +1,4 @@
-//! What all load balancers see of a backend's servers, and what that means for a roll. Values in, values out.
+//! A snapshot of a backend's servers on all load balancers, with the predicates that a roll needs. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,31 +8,29 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// The servers of one backend, as all load balancers see them.
+/// The state of one backend's servers on all load balancers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Sighting {
-    /// Names, in the order of the configuration, with active servers before backups.
+    /// The server names in configuration order, with active servers before backups.
     order: Vec<String>,
-    /// How many of them are active.
+    /// The number of active (non-backup) servers.
     active: usize,
-    /// How many load balancers there are.
     lbs: usize,
-    /// By server and load balancer.
+    /// The states, keyed by server and then by load balancer.
     servers: BTreeMap<String, BTreeMap<String, Seen>>,
 }
 
-/// A server as one load balancer sees it.
+/// The state of a server on one load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 struct Seen {
     state: String,
-    /// With those that wait.
+    /// The number of current and queued sessions.
     sessions: u64,
-    /// Its checks do not pass.
+    /// Whether recent health checks have failed.
     is_failing: bool,
     address: String,
 }
 
-/// The answer of one load balancer.
 #[derive(Deserialize)]
 struct Lb {
     id: String,
@@ -57,7 +55,7 @@ impl Seen {
     }
 }
 
-/// The question whose value [`Sighting::read`] reads.
+/// Builds the expression whose result [`BackendSnapshot::from_value`] parses.
 pub(super) fn question(backend: &str) -> Result<Expression, Failure> {
     let name = Value::from(backend).to_string();
     let is_failing = "has(s.check_health) && has(s.check_rise) && has(s.check_fall) \
@@ -71,43 +69,42 @@ pub(super) fn question(backend: &str) -> Result<Expression, Failure> {
 }
 
 impl Sighting {
-    /// Reads the value of [`question`]; none when it has another form.
+    /// Parses the result of [`snapshot_query`]. Returns `None` if it has an unexpected shape.
     pub(super) fn read(value: Value) -> Option<Self> {
         let lbs: Vec<Lb> = serde_json::from_value(value).ok()?;
-        let mut sighting = Self {
+        let mut snapshot = Self {
             lbs: lbs.len(),
             ..Self::default()
         };
         let mut backups = Vec::new();
         for lb in lbs {
             for row in lb.servers {
-                if !sighting.servers.contains_key(&row.name) {
+                if !snapshot.servers.contains_key(&row.name) {
                     let order = match row.is_backup {
                         true => &mut backups,
-                        false => &mut sighting.order,
+                        false => &mut snapshot.order,
                     };
                     order.push(row.name.clone());
                 }
-                let by_lb = sighting.servers.entry(row.name).or_default();
+                let by_lb = snapshot.servers.entry(row.name).or_default();
                 by_lb.insert(lb.id.clone(), row.seen);
             }
         }
-        sighting.active = sighting.order.len();
-        sighting.order.append(&mut backups);
-        Some(sighting)
+        snapshot.active = snapshot.order.len();
+        snapshot.order.append(&mut backups);
+        Some(snapshot)
     }
 
-    /// All servers, in the order in which they are rolled.
+    /// Returns all server names in the order in which they are rolled.
     pub(super) fn names(&self) -> &[String] {
         &self.order
     }
 
-    /// How many active servers there are.
     pub(super) fn active(&self) -> u32 {
         u32::try_from(self.active).unwrap_or(u32::MAX)
     }
 
-    /// Whether any load balancer has it.
+    /// Returns whether any load balancer has `server`.
     pub(super) fn has(&self, server: &str) -> bool {
         self.servers.contains_key(server)
     }
@@ -116,10 +113,10 @@ impl Sighting {
         self.servers.get(server).into_iter().flatten()
     }
 
-    /// Where it listens, and on which port, if a load balancer says so.
+    /// Returns the host and port of `server`, or empty strings if no load balancer reports them.
     pub(super) fn address(&self, server: &str) -> (String, String) {
-        let address = self.of(server).find(|(_, seen)| !seen.address.is_empty());
-        let address = address.map(|(_, seen)| seen.address.as_str());
+        let address = self.of(server).find(|(_, observed)| !observed.address.is_empty());
+        let address = address.map(|(_, observed)| observed.address.as_str());
         let (host, port) = address
             .and_then(|text| text.rsplit_once(':'))
             .unwrap_or(("", ""));
@@ -127,59 +124,59 @@ impl Sighting {
         (host.to_owned(), port.to_owned())
     }
 
-    /// Whether no load balancer sends it anything that is balanced.
+    /// Returns whether no load balancer includes `server` in load balancing.
     pub(super) fn is_out(&self, server: &str) -> bool {
-        self.of(server).all(|(_, seen)| !seen.takes_traffic())
+        self.of(server).all(|(_, observed)| !observed.takes_traffic())
     }
 
-    /// The load balancers that do not have it in maintenance, and send it whoever has its cookie.
+    /// Returns the load balancers on which `server` is not in maintenance, and so can still receive sticky sessions.
     pub(super) fn open(&self, server: &str) -> Vec<&str> {
-        let open = self
+        let matching = self
             .of(server)
-            .filter(|(_, seen)| seen.state != "maintenance");
-        open.map(|(lb, _)| lb.as_str()).collect()
+            .filter(|(_, observed)| observed.state != "maintenance");
+        matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// The load balancers that have it in maintenance, where nothing is checked.
+    /// Returns the load balancers on which `server` is in maintenance, and so is not health-checked.
     pub(super) fn unchecked(&self, server: &str) -> Vec<&str> {
-        let closed = self
+        let matching = self
             .of(server)
-            .filter(|(_, seen)| seen.state == "maintenance");
-        closed.map(|(lb, _)| lb.as_str()).collect()
+            .filter(|(_, observed)| observed.state == "maintenance");
+        matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// The load balancers that still send it traffic.
+    /// Returns the load balancers that still send traffic to `server`.
     pub(super) fn sending(&self, server: &str) -> Vec<&str> {
-        let sending = self.of(server).filter(|(_, seen)| seen.takes_traffic());
+        let sending = self.of(server).filter(|(_, observed)| observed.takes_traffic());
         sending.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Its sessions on all load balancers, and those that wait for it.
+    /// Returns the current and queued sessions of `server`, summed over all load balancers.
     pub(super) fn sessions(&self, server: &str) -> u64 {
-        self.of(server).map(|(_, seen)| seen.sessions).sum()
+        self.of(server).map(|(_, observed)| observed.sessions).sum()
     }
 
-    /// The load balancers whose checks of it do not pass.
+    /// Returns the load balancers on which the health checks of `server` are failing.
     pub(super) fn failing(&self, server: &str) -> Vec<&str> {
-        let failing = self.of(server).filter(|(_, seen)| seen.is_failing);
+        let failing = self.of(server).filter(|(_, observed)| observed.is_failing);
         failing.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// The load balancers that see it up.
+    /// Returns the load balancers on which `server` is up.
     pub(super) fn up(&self, server: &str) -> Vec<&str> {
-        let up = self.of(server).filter(|(_, seen)| seen.is_up());
+        let up = self.of(server).filter(|(_, observed)| observed.is_up());
         up.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Whether every load balancer sees it up.
+    /// Returns whether `server` is up on every load balancer.
     pub(super) fn is_up(&self, server: &str) -> bool {
         self.lbs > 0 && self.up(server).len() == self.lbs
     }
 
-    /// Whether somebody has taken it out of service: it drains or is in maintenance on some load balancer.
+    /// Returns whether `server` was deliberately taken out of service on any load balancer.
     pub(super) fn is_taken_out(&self, server: &str) -> bool {
         let is_deliberate = |state: &str| matches!(state, "draining" | "maintenance" | "stopping");
-        self.of(server).any(|(_, seen)| is_deliberate(&seen.state))
+        self.of(server).any(|(_, observed)| is_deliberate(&observed.state))
     }
 }
 
@@ -217,36 +214,36 @@ mod tests {
     }
 
     #[test]
-    fn all_load_balancers_have_to_agree() {
-        let seen = sighting();
-        assert_eq!(seen.names(), ["s1", "s2", "b1"]);
-        assert!(!seen.is_up("s1") && seen.is_up("b1") && !seen.is_up("nobody"));
-        assert!(seen.has("b1") && !seen.has("nobody"));
-        assert_eq!((seen.active(), seen.open("s2")), (2, vec!["lb1", "lb2"]));
-        assert!(!seen.is_out("s1") && seen.is_out("s2"));
-        assert!(seen.is_taken_out("s2") && !seen.is_taken_out("s1"));
-        assert_eq!((seen.sessions("s1"), seen.sessions("s2")), (7, 1));
-        assert_eq!(seen.sending("s1"), ["lb1", "lb2"]);
+    fn states_are_aggregated_across_load_balancers() {
+        let snapshot = sighting();
+        assert_eq!(snapshot.names(), ["s1", "s2", "b1"]);
+        assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("nobody"));
+        assert!(snapshot.has("b1") && !snapshot.has("nobody"));
+        assert_eq!((snapshot.active(), snapshot.open("s2")), (2, vec!["lb1", "lb2"]));
+        assert!(!snapshot.is_out("s1") && snapshot.is_out("s2"));
+        assert!(snapshot.is_taken_out("s2") && !snapshot.is_taken_out("s1"));
+        assert_eq!((snapshot.sessions("s1"), snapshot.sessions("s2")), (7, 1));
+        assert_eq!(snapshot.sending("s1"), ["lb1", "lb2"]);
         assert_eq!(
-            (seen.up("s1"), seen.failing("s1")),
+            (snapshot.up("s1"), snapshot.failing("s1")),
             (vec!["lb1"], vec!["lb2"])
         );
-        assert_eq!(seen.address("s1"), ("10.0.0.5".into(), "8080".into()));
+        assert_eq!(snapshot.address("s1"), ("10.0.0.5".into(), "8080".into()));
     }
 
     #[test]
-    fn a_server_that_one_does_not_have_is_not_up() {
+    fn server_missing_on_one_load_balancer_is_not_up() {
         let value = json!([
             {"id": "lb1", "servers": [row("s1", "up", 0, false)]},
             {"id": "lb2", "servers": []},
         ]);
-        let seen = Sighting::read(value).unwrap();
-        assert!(!seen.is_up("s1"));
+        let snapshot = Sighting::read(value).unwrap();
+        assert!(!snapshot.is_up("s1"));
         assert!(!Sighting::default().is_up("s1"));
     }
 
     #[test]
-    fn the_question_is_one_and_other_values_are_refused() {
+    fn query_compiles_and_malformed_results_are_rejected() {
         assert!(question("a\"b'").is_ok());
         for value in [
             json!(1),

@@ -1,4 +1,4 @@
-//! What the agents of a fleet tell, by way of the one that answers.
+//! Collects diagnostics from the whole fleet through one agent.
 
 use hafleet_api::query::Terms;
 use hafleet_api::v1::{self, node_status::Liveness};
@@ -13,28 +13,27 @@ use crate::commands::questions::fleet::Asker;
 use crate::commands::questions::question;
 use crate::failure::Failure;
 
-/// The most records of the audit log.
 const RECORDS: u32 = 500;
-/// As many revisions are listed, and their secrets known.
+/// The maximum number of revisions that are listed and scanned for secrets.
 const REVISIONS: u32 = 20;
-/// As many have their traces told.
+/// The maximum number of revisions whose traces are included.
 const TRACES: usize = 5;
 
-/// `show info` of each.
+/// The expression that returns `show info` for each load balancer.
 const INFO: &str = r#"lbs.map(lb, {"node": lb.id, "info": lb.info})"#;
 
-/// Adds all that is known of the fleet, whose name it gives.
+/// Adds the fleet's diagnostics to `bundle`, and returns the fleet's name.
 ///
 /// # Errors
-/// When nobody answers. What single questions fail with is noted.
+/// Fails if the status cannot be fetched. Failures of later requests are recorded in the bundle.
 pub(super) async fn ask(
     client: &mut Client,
-    secrets: &mut Secrets,
-    contents: &mut Contents,
+    redactor: &mut Secrets,
+    bundle: &mut Contents,
 ) -> Result<String, Failure> {
     let request = client.request(v1::GetStatusRequest {});
     let status = answer(client.admin.get_status(request).await)?;
-    contents.add(
+    bundle.add(
         "status.json",
         "the fleet's status, as seen by the connected agent",
         Ok::<_, Failure>(&status),
@@ -43,7 +42,7 @@ pub(super) async fn ask(
     let mut nodes = Vec::new();
     for node in &status.nodes {
         if node.liveness() != Liveness::Live {
-            contents.lack(&node.id, &node.liveness_reason);
+            bundle.lack(&node.id, &node.liveness_reason);
             continue;
         }
         let request = client.request(v1::GetNodeRequest {
@@ -51,10 +50,10 @@ pub(super) async fn ask(
         });
         match answer(client.admin.get_node(request).await) {
             Ok(detail) => nodes.push(detail),
-            Err(failure) => contents.lack(&node.id, failure),
+            Err(failure) => bundle.lack(&node.id, failure),
         }
     }
-    contents.add(
+    bundle.add(
         "nodes.json",
         "each node's details and recent reloads",
         Ok::<_, Failure>(nodes),
@@ -65,15 +64,15 @@ pub(super) async fn ask(
         this_node_only: false,
     });
     let audit = answer(client.admin.list_audit(request).await);
-    contents.add("audit.json", "recent changes and denied requests", audit);
+    bundle.add("audit.json", "recent changes and denied requests", audit);
 
-    changes(client, secrets, contents).await;
-    haproxies(client, contents).await;
+    changes(client, redactor, bundle).await;
+    haproxies(client, bundle).await;
     Ok(status.fleet)
 }
 
-/// The spec, its last revisions, and how long those took.
-async fn changes(client: &mut Client, secrets: &mut Secrets, contents: &mut Contents) {
+/// Adds the current spec, the recent revisions and their traces.
+async fn changes(client: &mut Client, redactor: &mut Secrets, bundle: &mut Contents) {
     let request = client.request(v1::ListSpecHistoryRequest { limit: REVISIONS });
     let history = answer(client.admin.list_spec_history(request).await);
     let revisions: Vec<_> = history
@@ -81,20 +80,20 @@ async fn changes(client: &mut Client, secrets: &mut Secrets, contents: &mut Cont
         .flat_map(|history| &history.revisions)
         .collect();
     let revisions: Vec<_> = revisions.iter().map(|info| info.revision.clone()).collect();
-    contents.add("history.json", "recent revisions of the spec", history);
+    bundle.add("history.json", "recent revisions of the spec", history);
     let mut traces = Vec::new();
-    for (number, revision) in revisions.into_iter().enumerate() {
+    for (index, revision) in revisions.into_iter().enumerate() {
         let request = client.request(v1::GetSpecRequest {
             revision: revision.clone(),
         });
         let spec = answer(client.admin.get_spec(request).await);
-        // The log may repeat what earlier ones had.
+        // Earlier revisions are scanned too, because the log may quote their secrets.
         let spec = spec.map_err(|failure| failure.to_string());
-        let spec = spec.and_then(|answer| secrets.spec(&answer.spec));
-        if number == 0 {
-            contents.add("spec.yaml", "the current spec", spec);
+        let spec = spec.and_then(|response| redactor.spec(&response.spec));
+        if index == 0 {
+            bundle.add("spec.yaml", "the current spec", spec);
         }
-        if number < TRACES {
+        if index < TRACES {
             let request = client.request(v1::GetTraceRequest {
                 revision,
                 this_node_only: false,
@@ -102,22 +101,22 @@ async fn changes(client: &mut Client, secrets: &mut Secrets, contents: &mut Cont
             traces.extend(answer(client.admin.get_trace(request).await));
         }
     }
-    contents.add(
+    bundle.add(
         "traces.json",
         "timings of recent changes",
         Ok::<_, Failure>(traces),
     );
 }
 
-/// What the HAProxies say, and what `hafleet check` makes of it.
-async fn haproxies(client: &Client, contents: &mut Contents) {
-    let terms = Terms {
-        // Who does not answer is named.
+/// Adds HAProxy's statistics and the results of `hafleet check`.
+async fn haproxies(client: &Client, bundle: &mut Contents) {
+    let options = Terms {
+        // Tolerate unresponsive load balancers. The results list them.
         allow_missing: u32::MAX,
         ..Terms::default()
     };
-    let mut asker = Asker::by(client.clone(), terms);
-    for (name, what, question) in [
+    let mut querier = Asker::by(client.clone(), options);
+    for (name, description, expression) in [
         (
             "info.json",
             "`show info` from each HAProxy",
@@ -129,18 +128,18 @@ async fn haproxies(client: &Client, contents: &mut Contents) {
             Overview::question(),
         ),
     ] {
-        let asked = match question.map_err(Failure::invalid) {
-            Ok(question) => asker.evaluate(&question).await,
+        let evaluation = match expression.map_err(Failure::invalid) {
+            Ok(expression) => querier.evaluate(&expression).await,
             Err(failure) => Err(failure),
         };
-        let asked = asked.map_err(|failure| failure.to_string());
+        let evaluation = evaluation.map_err(|failure| failure.to_string());
         let value = match name {
-            "info.json" => asked.and_then(|evaluation| evaluation.outcome),
-            _ => asked
+            "info.json" => evaluation.and_then(|evaluation| evaluation.outcome),
+            _ => evaluation
                 .and_then(Overview::of)
                 .map(|overview| serde_json::json!(overview)),
         };
-        contents.add(name, what, value);
+        bundle.add(name, description, value);
     }
     let checks = [
         CheckCommand::Health,
@@ -153,12 +152,12 @@ async fn haproxies(client: &Client, contents: &mut Contents) {
     ];
     let mut lines = Vec::new();
     for check in checks.map(question) {
-        match asker.check(&check).await {
-            Ok(answer) => lines.push(answer.lines()),
-            Err(failure) => contents.lack(&format!("check {}", check.name()), failure),
+        match querier.check(&check).await {
+            Ok(result) => lines.push(result.lines()),
+            Err(failure) => bundle.lack(&format!("check {}", check.name()), failure),
         }
     }
-    contents.add(
+    bundle.add(
         "check.txt",
         "the results of `hafleet check`",
         Ok::<Value, Failure>(lines.join("\n\n").into()),

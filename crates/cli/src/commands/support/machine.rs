@@ -1,4 +1,5 @@
-//! What this machine has: its agent's file and log, and its HAProxy. None of it needs an agent that answers.
+//! Collects diagnostics from the local machine: the agent's configuration and log, and HAProxy's state. Works without a
+//! running agent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,21 +13,20 @@ use super::Contents;
 use super::secrets::Secrets;
 use crate::systemd;
 
-/// How far back the agent's log goes.
 const LOG_SINCE: &str = "-6 hours";
-/// The most lines of it, the last ones.
+/// The maximum number of log lines. The most recent lines are kept.
 const LOG_LINES: &str = "20000";
-/// How long HAProxy may take to answer.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Adds versions, the log, the agent's file `path`, which is `config` if it is valid, and what HAProxy runs.
+/// Adds version information, the agent's log and configuration, and haproxy.cfg. `config` is the parsed file at `path`,
+/// if it is valid.
 pub(super) async fn look(
     path: &Path,
     config: Option<&Config>,
-    secrets: &mut Secrets,
-    contents: &mut Contents,
+    redactor: &mut Secrets,
+    bundle: &mut Contents,
 ) {
-    contents.add(
+    bundle.add(
         "versions.txt",
         "versions of hafleet, HAProxy, the kernel and the distribution",
         Ok::<_, String>(versions(config).await),
@@ -36,21 +36,21 @@ pub(super) async fn look(
             "{} does not exist; run this command on a load balancer to include its log and files",
             path.display()
         );
-        return contents.lack("the local agent", reason);
+        return bundle.lack("the local agent", reason);
     }
-    let file = read(path).and_then(|text| secrets.agent_file(&text, config.is_some()));
-    contents.add("agent.toml", "the agent configuration", file);
-    contents.add("log.txt", "the agent's log for the last 6 hours", log());
+    let file = read(path).and_then(|text| redactor.agent_file(&text, config.is_some()));
+    bundle.add("agent.toml", "the agent configuration", file);
+    bundle.add("log.txt", "the agent's log for the last 6 hours", log());
     if let Some(config) = config.filter(|config| !config.witness) {
-        let own = || {
+        let default_path = || {
             config
                 .haproxy
                 .files_in(&config.data_dir)
                 .join("haproxy.cfg")
         };
-        let running = config.haproxy.config_file.clone().unwrap_or_else(own);
-        let running = read(&running).map(|text| secrets.haproxy(&text));
-        contents.add("haproxy.cfg", "the local HAProxy configuration", running);
+        let running = config.haproxy.config_file.clone().unwrap_or_else(default_path);
+        let running = read(&running).map(|text| redactor.haproxy(&text));
+        bundle.add("haproxy.cfg", "the local HAProxy configuration", running);
     }
 }
 
@@ -84,7 +84,7 @@ async fn versions(config: Option<&Config>) -> String {
     )
 }
 
-/// The last lines that the agent's unit wrote.
+/// Reads the agent's recent log from the systemd journal.
 fn log() -> Result<String, String> {
     let mut journal = Command::new("journalctl");
     journal.args([
@@ -99,9 +99,9 @@ fn log() -> Result<String, String> {
     let output = journal.stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("journalctl: {error}"))?;
     if output.stdout.is_empty() {
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(format!(
-            "no journal entries of {} are visible; run as root, or attach the log if it is stored elsewhere\n{said}",
+            "no journal entries of {} are visible; run as root, or attach the log if it is stored elsewhere\n{stderr}",
             systemd::AGENT
         )
         .trim()
@@ -110,8 +110,8 @@ fn log() -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Adds what is known of HAProxy and of the agent where the agent does not answer.
-pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
+/// Adds the state of the agent's service and HAProxy's statistics. Used if the agent does not respond.
+pub(super) async fn look_closer(config: &Config, bundle: &mut Contents) {
     let unit = [
         "ActiveState",
         "SubState",
@@ -120,10 +120,10 @@ pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
         "StatusText",
     ];
     let unit = unit.map(|name| format!("{name}={}", systemd::property(systemd::AGENT, name)));
-    let apart = Apart::read(config);
-    let apart = apart.map(|apart| format!("\nthe agent is managing HAProxy without the fleet: {}", apart.reason));
-    let agent = format!("{}{}", unit.join("\n"), apart.unwrap_or_default());
-    contents.add(
+    let standalone = Apart::read(config);
+    let standalone = standalone.map(|standalone| format!("\nthe agent is managing HAProxy without the fleet: {}", standalone.reason));
+    let agent = format!("{}{}", unit.join("\n"), standalone.unwrap_or_default());
+    bundle.add(
         "agent.txt",
         "the state of the agent's service",
         Ok::<_, String>(agent),
@@ -131,7 +131,7 @@ pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
     if config.witness {
         return;
     }
-    for (name, what, words) in [
+    for (name, description, command) in [
         (
             "info.txt",
             "`show info` from the local HAProxy",
@@ -143,25 +143,25 @@ pub(super) async fn look_closer(config: &Config, contents: &mut Contents) {
             ["show", "stat"],
         ),
     ] {
-        contents.add(name, what, ask(&config.haproxy.runtime_dir, &words).await);
+        bundle.add(name, description, ask(&config.haproxy.runtime_dir, &command).await);
     }
 }
 
-/// What the newest HAProxy answers that has a socket in `directory`.
-async fn ask(directory: &Path, words: &[&str]) -> Result<String, String> {
-    let command = runtime::Command::new(words).map_err(|error| error.to_string())?;
+/// Runs a Runtime API command on the newest HAProxy that responds on a socket in `directory`.
+async fn ask(directory: &Path, tokens: &[&str]) -> Result<String, String> {
+    let command = runtime::Command::new(tokens).map_err(|error| error.to_string())?;
     let mut reason = format!("no HAProxy socket in {}", directory.display());
     for path in sockets(directory) {
         let socket = RuntimeSocket::new(&path).with_deadline(DEADLINE);
         match socket.ask(&command).await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(error) => reason = format!("{}: {error}", path.display()),
         }
     }
     Err(reason)
 }
 
-/// The runtime sockets in `directory`, `haproxy-N.sock`, the highest N first.
+/// Returns the Runtime API sockets in `directory`, named `haproxy-N.sock`, in descending order of N.
 fn sockets(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut sockets: Vec<_> = entries
@@ -171,6 +171,6 @@ fn sockets(directory: &Path) -> Vec<PathBuf> {
             Some((number.parse::<u64>().ok()?, entry.path()))
         })
         .collect();
-    sockets.sort_unstable_by(|one, other| other.cmp(one));
+    sockets.sort_unstable_by(|a, b| b.cmp(a));
     sockets.into_iter().map(|(_, path)| path).collect()
 }

@@ -1,6 +1,6 @@
-//! `hafleet support`: one file with what a bug report needs, of the whole fleet and of this machine.
+//! `hafleet support`: creates a support bundle, an archive with the diagnostics that a bug report needs.
 //!
-//! [`fleet`] asks the agents, [`machine`] looks at what is here, and [`secrets`] says what of it may be told.
+//! [`fleet`] queries the agents, [`local`] inspects this machine, and [`redact`] removes secrets.
 
 mod fleet;
 mod machine;
@@ -30,10 +30,10 @@ use crate::progress::Progress;
 const ADVICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
      not: review the bundle before you share it.";
 
-/// Files of which no more is left than may be told. In others secrets may be repeated.
+/// The files that are already redacted. All other files may quote secrets, and are scrubbed.
 const CLEAN: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
-/// What was found, and what was not.
+/// The collected files, and the items that could not be collected.
 #[derive(Debug, Default, Serialize)]
 struct Contents {
     entries: Vec<Entry>,
@@ -44,7 +44,7 @@ struct Contents {
 struct Entry {
     name: &'static str,
     what: &'static str,
-    /// A text, or a value that becomes JSON.
+    /// The file's text, or a value that is written as JSON.
     #[serde(skip)]
     body: Value,
 }
@@ -56,30 +56,30 @@ struct Missing {
 }
 
 impl Contents {
-    /// Adds the file `name`, or why there is none.
+    /// Adds the file `name`, or records why it could not be collected.
     fn add(
         &mut self,
         name: &'static str,
-        what: &'static str,
+        description: &'static str,
         body: Result<impl Serialize, impl Display>,
     ) {
         let body = body.map_err(|reason| reason.to_string());
         let body =
             body.and_then(|body| serde_json::to_value(body).map_err(|error| error.to_string()));
         match body {
-            Ok(body) => self.entries.push(Entry { name, what, body }),
+            Ok(body) => self.entries.push(Entry { name, what: description, body }),
             Err(reason) => self.lack(name, reason),
         }
     }
 
-    fn lack(&mut self, what: &str, reason: impl Display) {
+    fn lack(&mut self, item: &str, reason: impl Display) {
         self.missing.push(Missing {
-            what: what.to_owned(),
+            what: item.to_owned(),
             reason: reason.to_string(),
         });
     }
 
-    /// What is in it, for people.
+    /// Formats the list of files.
     fn table(&self) -> String {
         let rows = self.entries.iter();
         let rows = rows.map(|entry| vec![plain(entry.name), plain(entry.what)]);
@@ -87,7 +87,7 @@ impl Contents {
     }
 }
 
-/// Writes the file.
+/// Collects the diagnostics and writes the archive.
 pub(crate) async fn run(
     args: &SupportArgs,
     target: &Target,
@@ -98,29 +98,29 @@ pub(crate) async fn run(
     if let Some(config) = config.as_ref().filter(|_| target.endpoint.is_empty()) {
         target.endpoint.push(config.address().to_string());
     }
-    let (mut contents, mut secrets) = (Contents::default(), Secrets::default());
+    let (mut bundle, mut redactor) = (Contents::default(), Secrets::default());
     let progress = Progress::begin("collecting diagnostics");
     let fleet = match identity::administrator(&target).await {
-        Ok(mut client) => fleet::ask(&mut client, &mut secrets, &mut contents).await,
+        Ok(mut client) => fleet::ask(&mut client, &mut redactor, &mut bundle).await,
         Err(failure) => Err(failure),
     };
     let name = match (fleet, &config) {
         (Ok(name), _) => name.parse::<FleetName>().ok(),
-        // Nobody is asked here, and there is nothing to look at either.
+        // The fleet is unreachable and this machine is not a node, so there is nothing to collect.
         (Err(failure), None) if !args.config.exists() => return Err(failure),
         (Err(failure), config) => {
-            contents.lack("the fleet", failure);
+            bundle.lack("the fleet", failure);
             if let Some(config) = config {
-                machine::look_closer(config, &mut contents).await;
+                machine::look_closer(config, &mut bundle).await;
             }
             config.as_ref().map(|config| config.fleet.clone())
         }
     };
-    machine::look(&args.config, config.as_ref(), &mut secrets, &mut contents).await;
+    machine::look(&args.config, config.as_ref(), &mut redactor, &mut bundle).await;
     drop(progress);
 
-    let scrubber = secrets.scrubber().map_err(Failure::invalid)?;
-    for missing in &mut contents.missing {
+    let scrubber = redactor.scrubber().map_err(Failure::invalid)?;
+    for missing in &mut bundle.missing {
         missing.reason = scrubber.text(&missing.reason);
     }
     let now = Timestamp::now();
@@ -128,24 +128,24 @@ pub(crate) async fn run(
     let name = format!("hafleet-support{name}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let path = args.out.clone();
     let path = path.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    let archive = packed(&contents, &scrubber, &name, now).context("cannot create the archive")?;
-    let written = file::write_new(&path, &archive, file::PRIVATE);
-    written.with_context(|| path.display().to_string())?;
+    let archive = packed(&bundle, &scrubber, &name, now).context("cannot create the archive")?;
+    let result = file::write_new(&path, &archive, file::PRIVATE);
+    result.with_context(|| path.display().to_string())?;
 
-    for missing in &contents.missing {
+    for missing in &bundle.missing {
         print::note(&format!("not included: {}: {}", missing.what, missing.reason));
     }
-    let mut answer = serde_json::to_value(&contents).map_err(anyhow::Error::from)?;
-    answer["file"] = path.display().to_string().into();
-    printer.answer(&answer, |_| {
-        let (file, table) = (path.display(), contents.table());
+    let mut output = serde_json::to_value(&bundle).map_err(anyhow::Error::from)?;
+    output["file"] = path.display().to_string().into();
+    printer.answer(&output, |_| {
+        let (file, table) = (path.display(), bundle.table());
         format!("wrote {file}\n\n{table}\n\n{}", print::wrapped(ADVICE, 0))
     })
 }
 
-/// A compressed archive with the directory `name`.
+/// Builds a gzipped tar archive with all files in the directory `name`.
 fn packed(
-    contents: &Contents,
+    bundle: &Contents,
     scrubber: &Scrubber,
     name: &str,
     now: Timestamp,
@@ -158,13 +158,13 @@ fn packed(
         header.set_mtime(u64::try_from(now.as_second()).unwrap_or_default());
         archive.append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
     };
-    let missing = contents.missing.iter();
+    let missing = bundle.missing.iter();
     let missing = missing.map(|missing| format!("not included: {}: {}\n", missing.what, missing.reason));
-    let rows = contents.entries.iter();
+    let rows = bundle.entries.iter();
     let rows = rows.map(|entry| format!("{:<16}{}\n", entry.name, entry.what));
     let (rows, missing) = (rows.collect::<String>(), missing.collect::<String>());
     add("README.txt", &format!("{rows}\n{missing}\n{ADVICE}\n"))?;
-    for entry in &contents.entries {
+    for entry in &bundle.entries {
         let mut body = entry.body.clone();
         if !CLEAN.contains(&entry.name) {
             scrubber.value(&mut body);

@@ -1,8 +1,8 @@
-//! What of a spec, of HAProxy's own text and of an agent's file may leave the fleet.
+//! Redacts secrets from specs, HAProxy configuration and the agent configuration for the support bundle.
 //!
-//! What is known to be no secret is kept, and all else is left out: a line that nobody thought of here tells its first word. What
-//! was left out at places that are made for secrets is then taken out of all other texts too, since HAProxy repeats words that it
-//! refuses.
+//! Redaction uses an allowlist: an unknown HAProxy directive keeps only its first token. Values from positions that are
+//! meant for secrets are also removed from all other files, because HAProxy quotes rejected tokens in its error
+//! messages.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use hafleet_model::spec;
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
 
-/// What stands in the place of something.
+/// The placeholder for a redacted value.
 const LEFT_OUT: &str = "(redacted)";
 
-/// Mappings of a spec with texts of somebody's choice: passwords, headers, variables.
+/// The maps of a spec whose values are free-form and may be secret, such as passwords, headers and variables.
 const CHOSEN: [&str; 9] = [
     "users",
     "set",
@@ -28,10 +28,10 @@ const CHOSEN: [&str; 9] = [
     "vars",
 ];
 
-/// Keys of a spec whose text is HAProxy's.
+/// The fields of a spec that contain HAProxy configuration text.
 const HAPROXY: [&str; 3] = ["raw", "template", "haproxy_cfg"];
 
-/// Lines of HAProxy that say nothing secret, by their first word.
+/// The HAProxy directives that contain no secrets, and are kept in full.
 const PLAIN: [&str; 34] = [
     "accepted_payload_size",
     "backlog",
@@ -69,7 +69,7 @@ const PLAIN: [&str; 34] = [
     "timeout",
 ];
 
-/// Lines of which the second word says what they do, or names something.
+/// The directives whose second token is an action or a name, and is kept.
 const NAMED: [&str; 21] = [
     "acl",
     "cookie",
@@ -94,10 +94,10 @@ const NAMED: [&str; 21] = [
     "user",
 ];
 
-/// Lines that name a server and its address.
+/// The directives whose server name and address are kept.
 const SERVERS: [&str; 2] = ["server", "server-template"];
 
-/// Words of HAProxy behind which secrets stand.
+/// The HAProxy keywords that are followed by secrets.
 const BEFORE_SECRETS: [&str; 14] = [
     "add-header",
     "auth",
@@ -115,7 +115,8 @@ const BEFORE_SECRETS: [&str; 14] = [
     "str",
 ];
 
-/// Behind these HAProxy repeats what it refuses, which may be in no spec. What follows in the line is left out.
+/// The phrases after which HAProxy quotes rejected input, which may not be in any stored spec. The rest of the line is
+/// redacted.
 const BEFORE_REPEATED: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -128,18 +129,18 @@ const BEFORE_REPEATED: [&str; 9] = [
     "str(",
 ];
 
-/// Shorter words are in too many others.
+/// The minimum length of a secret to search for in other files. Shorter strings would match too much unrelated text.
 const SHORTEST: usize = 6;
 
-/// What was left out, and is looked for elsewhere.
+/// Redacts configuration, and collects the removed secrets for a [`Scrubber`].
 #[derive(Debug, Default)]
 pub(super) struct Secrets(BTreeSet<String>);
 
 impl Secrets {
-    /// A spec as YAML, without comments.
+    /// Returns a spec as redacted YAML without comments.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if `text` is not a valid spec.
     pub(super) fn spec(&mut self, text: &str) -> Result<String, String> {
         let loaded = spec::load(text).map_err(|_| "this version of hafleet cannot parse the spec".to_owned())?;
         let mut value = serde_json::to_value(&loaded.spec).map_err(|error| error.to_string())?;
@@ -175,7 +176,7 @@ impl Secrets {
         }
     }
 
-    /// Every value in `value`; names stay.
+    /// Redacts every value in `value`, and keeps the keys.
     fn leave_out(&mut self, value: &mut Value) {
         match value {
             Value::Object(fields) => fields.values_mut().for_each(|field| self.leave_out(field)),
@@ -190,72 +191,75 @@ impl Secrets {
         }
     }
 
-    /// A path or an address without what it says of its caller: `https://USER:PASSWORD@HOST/PATH?KEY=VALUE`.
+    /// Redacts the credentials and the query of a path or URL, as in `https://USER:PASSWORD@HOST/PATH?KEY=VALUE`.
     fn place(&mut self, text: &str) -> String {
-        let (place, query) = text.split_once('?').unwrap_or((text, ""));
-        let (scheme, rest) = place.split_once("://").unwrap_or(("", place));
+        let (base, query) = text.split_once('?').unwrap_or((text, ""));
+        let (scheme, rest) = base.split_once("://").unwrap_or(("", base));
         let host = rest.split('/').next().unwrap_or_default();
-        let login = host.rsplit_once('@').map_or("", |(login, _)| login);
+        let userinfo = host.rsplit_once('@').map_or("", |(userinfo, _)| userinfo);
         self.note(query);
-        self.note(login);
-        let mut kept = place.to_owned();
-        if !scheme.is_empty() && !login.is_empty() {
-            kept = kept.replacen(login, LEFT_OUT, 1);
+        self.note(userinfo);
+        let mut redacted = base.to_owned();
+        if !scheme.is_empty() && !userinfo.is_empty() {
+            redacted = redacted.replacen(userinfo, LEFT_OUT, 1);
         }
         match query {
-            "" => kept,
-            _ => format!("{kept}?{LEFT_OUT}"),
+            "" => redacted,
+            _ => format!("{redacted}?{LEFT_OUT}"),
         }
     }
 
-    /// Lines of a configuration that HAProxy has read.
+    /// Redacts HAProxy configuration text that is not a template.
     pub(super) fn haproxy(&mut self, text: &str) -> String {
         let lines = text.lines().map(|line| self.line(line, false));
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// A line. In a template it may go on with what the one before began, and then its first word is anything.
+    /// Redacts one line. In a template, a line may continue an expression from the previous line, so an unknown first
+    /// token is redacted too.
     fn line(&mut self, line: &str, is_template: bool) -> String {
-        let words = split(line);
-        let Some(first) = words.first().map(String::as_str) else {
+        let tokens = split(line);
+        let Some(first) = tokens.first().map(String::as_str) else {
             return String::new();
         };
-        let is_plain =
+        let is_safe =
             begins_section(first) || PLAIN.contains(&first) || first.starts_with("tune.");
-        let kept = match first {
-            _ if is_plain => words.len(),
+        let kept_count = match first {
+            _ if is_safe => tokens.len(),
             _ if SERVERS.contains(&first) => 3,
             _ if NAMED.contains(&first) => 2,
             _ => usize::from(!is_template),
         };
-        let is_before = |word: &String| {
-            let word = word.split('(').next().unwrap_or_default();
-            // That of a check by HTTP has a path, and headers behind `hdr`.
-            BEFORE_SECRETS.contains(&word) && (word != "send" || first != "http-check")
+        let precedes_secret = |token: &String| {
+            let token = token.split('(').next().unwrap_or_default();
+            // `http-check send` is followed by a path. Its headers follow `hdr`, which is matched separately.
+            BEFORE_SECRETS.contains(&token) && (token != "send" || first != "http-check")
         };
-        if let Some(place) = words.iter().position(is_before) {
-            words
+        if let Some(index) = tokens.iter().position(precedes_secret) {
+            tokens
                 .iter()
-                .skip(place + 1)
-                .for_each(|word| self.note(word));
+                .skip(index + 1)
+                .for_each(|token| self.note(token));
         }
         let indent: String = line.chars().take_while(|c| c.is_whitespace()).collect();
-        let mut shown: Vec<_> = words
+        let mut output: Vec<_> = tokens
             .iter()
-            .take(kept)
-            .map(|word| self.place(word))
+            .take(kept_count)
+            .map(|token| self.place(token))
             .collect();
-        if kept < words.len() {
-            shown.push(LEFT_OUT.to_owned());
+        if kept_count < tokens.len() {
+            output.push(LEFT_OUT.to_owned());
         }
-        format!("{indent}{}", shown.join(" "))
+        format!("{indent}{}", output.join(" "))
     }
 
-    /// An agent's file without comments. Where `is_valid`, it has no keys but the agent's own, which name files in place of secrets;
-    /// otherwise nobody knows what a value is.
+    /// Returns the redacted agent configuration without comments.
+    ///
+    /// A valid configuration has only known keys, which refer to secrets by file path. If `is_valid` is false, any
+    /// value may be a secret, so all are redacted.
     ///
     /// # Errors
-    /// When it is no TOML.
+    /// Fails if `text` is not valid TOML.
     pub(super) fn agent_file(&mut self, text: &str, is_valid: bool) -> Result<String, String> {
         let file: DocumentMut = text
             .parse()
@@ -276,7 +280,7 @@ impl Secrets {
             let path = format!("{path}{key}");
             match item {
                 Item::Value(value) => {
-                    // A command may have anything in it.
+                    // A command's arguments may contain secrets.
                     let is_kept = is_valid && !key.ends_with("_command");
                     let mut value = plain(value);
                     match is_kept {
@@ -286,8 +290,8 @@ impl Secrets {
                     lines.push(format!("{path} = {value}"));
                 }
                 Item::ArrayOfTables(tables) => {
-                    for (number, table) in tables.iter().enumerate() {
-                        self.section(&format!("{path}[{number}]."), table, is_valid, lines);
+                    for (index, table) in tables.iter().enumerate() {
+                        self.section(&format!("{path}[{index}]."), table, is_valid, lines);
                     }
                 }
                 Item::Table(table) => self.section(&format!("{path}."), table, is_valid, lines),
@@ -296,17 +300,17 @@ impl Secrets {
         }
     }
 
-    /// The whole, and its parts, such as the password behind a user's name.
+    /// Records `secret` and its components, such as the password in `USER:PASSWORD`.
     fn note(&mut self, secret: &str) {
         let parts = secret.split([' ', ':', '&', '=']);
         let long = parts.chain([secret]).filter(|part| part.len() >= SHORTEST);
         self.0.extend(long.map(str::to_owned));
     }
 
-    /// What takes all that was left out of other texts.
+    /// Builds a scrubber that removes the recorded secrets from other text.
     ///
     /// # Errors
-    /// When there is too much of it.
+    /// Fails if there are too many secrets for the search automaton.
     pub(super) fn scrubber(&self) -> Result<Scrubber, String> {
         let mut search = AhoCorasick::builder();
         let search = search.match_kind(MatchKind::LeftmostLongest).build(&self.0);
@@ -317,7 +321,7 @@ impl Secrets {
     }
 }
 
-/// Takes secrets out of texts that repeat them.
+/// Removes known secrets from text that may quote them, such as logs.
 #[derive(Debug)]
 pub(super) struct Scrubber {
     search: AhoCorasick,
@@ -325,11 +329,11 @@ pub(super) struct Scrubber {
 }
 
 impl Scrubber {
-    /// `text` without them.
+    /// Returns `text` with known secrets and quoted HAProxy input redacted.
     pub(super) fn text(&self, text: &str) -> String {
         let lines = text.split('\n').map(|line| {
             let ends = BEFORE_REPEATED.iter();
-            let ends = ends.filter_map(|mark| Some(line.find(mark)? + mark.len()));
+            let ends = ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
             match ends.min().and_then(|end| line.get(..end)) {
                 Some(kept) if kept.len() < line.len() => format!("{kept}{LEFT_OUT}"),
                 _ => line.to_owned(),
@@ -339,7 +343,7 @@ impl Scrubber {
         self.search.replace_all(&text, &self.instead)
     }
 
-    /// The same of every text in `value`; names of fields stay.
+    /// Scrubs every string in `value`, and keeps the keys.
     pub(super) fn value(&self, value: &mut Value) {
         match value {
             Value::Object(fields) => fields.values_mut().for_each(|field| self.value(field)),
@@ -350,13 +354,13 @@ impl Scrubber {
     }
 }
 
-/// A value of TOML without the comments in it.
+/// Converts a TOML value to JSON, which drops its comments.
 fn plain(value: &toml_edit::Value) -> Value {
     match value {
         toml_edit::Value::String(text) => text.value().clone().into(),
         toml_edit::Value::Integer(number) => (*number.value()).into(),
         toml_edit::Value::Float(number) => (*number.value()).into(),
-        toml_edit::Value::Boolean(is_so) => (*is_so.value()).into(),
+        toml_edit::Value::Boolean(flag) => (*flag.value()).into(),
         toml_edit::Value::Datetime(time) => time.value().to_string().into(),
         toml_edit::Value::Array(items) => items.iter().map(plain).collect(),
         toml_edit::Value::InlineTable(fields) => fields

@@ -4,7 +4,7 @@ use hafleet_model::Spec;
 
 use super::*;
 
-/// Each kind of secret that a spec may have, every one with `geheim` in it.
+/// A spec with every kind of secret. Each secret contains the marker `geheim`.
 const SPEC: &str = r##"
 version: 1 # geheim-comment
 global:
@@ -60,11 +60,11 @@ template: |
 "#;
 
 #[test]
-fn no_secret_of_a_spec_is_left_and_the_rest_is() {
-    let mut secrets = Secrets::default();
-    let told = secrets.spec(SPEC).unwrap();
-    assert!(!told.contains("geheim"), "{told}");
-    for kept in [
+fn spec_secrets_are_redacted_and_the_rest_is_kept() {
+    let mut redactor = Secrets::default();
+    let output = redactor.spec(SPEC).unwrap();
+    assert!(!output.contains("geheim"), "{output}");
+    for expected in [
         "tune.bufsize 32768",
         "intranet.example.com",
         "ada: (redacted)",
@@ -80,24 +80,24 @@ fn no_secret_of_a_spec_is_left_and_the_rest_is() {
         "server redis1 192.0.2.7:6379 (redacted)",
         "some-new-directive (redacted)",
     ] {
-        assert!(told.contains(kept), "{kept:?} is missing in\n{told}");
+        assert!(output.contains(expected), "{expected:?} is missing in\n{output}");
     }
-    // HAProxy may have repeated them.
-    let scrubber = secrets.scrubber().unwrap();
+    // HAProxy may quote secrets in its error messages.
+    let scrubber = redactor.scrubber().unwrap();
     let log = "'http-request set-header': unknown 'Basic geheim-basic', at geheim-bob: refused";
-    let told = scrubber.text(log);
+    let output = scrubber.text(log);
     assert!(
-        !told.contains("geheim") && told.ends_with(": refused"),
-        "{told}"
+        !output.contains("geheim") && output.ends_with(": refused"),
+        "{output}"
     );
-    // And what it refused is in no spec.
+    // A rejected spec is never stored, so its secrets must be redacted by context alone.
     for log in [
         r#"unmatched quote at position 40:\n  http-request set-header Authorization "Basic geheim"#,
         "'http-request set-header' expects either 'if' or 'unless' followed by a condition but found 'geheim'.",
         "unknown keyword 'pasword' (in the line `user ada pasword geheim`)",
     ] {
-        let told = Secrets::default().scrubber().unwrap().text(log);
-        assert!(!told.contains("geheim") && told.len() > 20, "{told}");
+        let output = Secrets::default().scrubber().unwrap().text(log);
+        assert!(!output.contains("geheim") && output.len() > 20, "{output}");
     }
     let mut value = serde_json::json!({"error": ["geheim-stats of ada:geheim-stats"]});
     scrubber.value(&mut value);
@@ -105,63 +105,63 @@ fn no_secret_of_a_spec_is_left_and_the_rest_is() {
 }
 
 #[test]
-fn no_secret_of_a_template_is_left() {
-    let told = Secrets::default().spec(TEMPLATE).unwrap();
-    assert!(!told.contains("geheim") && !told.contains("4711"), "{told}");
-    assert!(told.contains("bind :80"), "{told}");
+fn template_secrets_are_redacted() {
+    let output = Secrets::default().spec(TEMPLATE).unwrap();
+    assert!(!output.contains("geheim") && !output.contains("4711"), "{output}");
+    assert!(output.contains("bind :80"), "{output}");
 }
 
-/// Mappings of a spec with names and values of somebody's choice that say nothing secret.
+/// The free-form maps of a spec that hold no secrets.
 const HARMLESS: [&str; 3] = ["tags", "filters", "additional"];
 
 #[test]
-fn every_mapping_of_a_spec_was_thought_of() {
-    fn walk(name: &str, schema: &Value, found: &mut BTreeSet<String>) {
+fn every_free_form_map_is_classified() {
+    fn walk(name: &str, schema: &Value, maps: &mut BTreeSet<String>) {
         match schema {
             Value::Object(fields) => {
-                let others = fields.get("additionalProperties");
-                if others.is_some_and(|others| *others != Value::Bool(false)) {
-                    found.insert(name.to_owned());
+                let additional = fields.get("additionalProperties");
+                if additional.is_some_and(|additional| *additional != Value::Bool(false)) {
+                    maps.insert(name.to_owned());
                 }
                 for (key, value) in fields {
-                    let is_list = ["properties", "$defs"].contains(&key.as_str());
-                    match value.as_object().filter(|_| is_list) {
-                        Some(named) => named.iter().for_each(|(name, of)| walk(name, of, found)),
-                        None => walk(name, value, found),
+                    let has_named_schemas = ["properties", "$defs"].contains(&key.as_str());
+                    match value.as_object().filter(|_| has_named_schemas) {
+                        Some(schemas) => schemas.iter().for_each(|(name, schema)| walk(name, schema, maps)),
+                        None => walk(name, value, maps),
                     }
                 }
             }
-            Value::Array(items) => items.iter().for_each(|item| walk(name, item, found)),
+            Value::Array(items) => items.iter().for_each(|item| walk(name, item, maps)),
             _ => {}
         }
     }
-    let mut found = BTreeSet::new();
-    walk("", &Spec::json_schema(), &mut found);
-    // The type of `error_pages` is told apart from the field.
+    let mut maps = BTreeSet::new();
+    walk("", &Spec::json_schema(), &mut maps);
+    // The schema lists the type of `error_pages` separately from the field.
     let known = |name: &String| {
         let name = name.as_str();
         CHOSEN.contains(&name) || HARMLESS.contains(&name) || name == "ErrorPages"
     };
-    let unknown: Vec<_> = found.iter().filter(|name| !known(name)).collect();
-    assert!(found.len() > 5, "{found:?}");
+    let unknown: Vec<_> = maps.iter().filter(|name| !known(name)).collect();
+    assert!(maps.len() > 5, "{maps:?}");
     assert!(unknown.is_empty(), "classify {unknown:?} as secret or non-secret");
 }
 
 #[test]
-fn an_agents_file_names_files_and_no_secrets() {
+fn agent_config_keeps_paths_and_redacts_secrets() {
     let text = "# geheim\nfleet = \"shop\"\n[haproxy]\nreload_command = [\"curl\", \"-ugeheim\"] # geheim\n\
                 [docker]\nendpoint = \"https://ada:geheim@192.0.2.1:2376\"\n[http]\ntokens = [\"/etc/token\", # geheim\n]\n";
-    let told = Secrets::default().agent_file(text, true).unwrap();
+    let output = Secrets::default().agent_file(text, true).unwrap();
     assert_eq!(
-        told,
+        output,
         "fleet = \"shop\"\nhaproxy.reload_command = \
          [\"(redacted)\",\"(redacted)\"]\ndocker.endpoint = \
          \"https://(redacted)@192.0.2.1:2376\"\nhttp.tokens = [\"/etc/token\"]"
     );
-    let wrong = "fleet = \"shop\"\n[etcd]\npassword = \"geheim\"\npin = 4711\n";
-    let told = Secrets::default().agent_file(wrong, false).unwrap();
-    assert!(!told.contains("geheim") && !told.contains("4711"), "{told}");
-    assert!(told.contains("etcd.password = "), "{told}");
+    let invalid = "fleet = \"shop\"\n[etcd]\npassword = \"geheim\"\npin = 4711\n";
+    let output = Secrets::default().agent_file(invalid, false).unwrap();
+    assert!(!output.contains("geheim") && !output.contains("4711"), "{output}");
+    assert!(output.contains("etcd.password = "), "{output}");
     assert!(
         Secrets::default()
             .agent_file("geheim", true)

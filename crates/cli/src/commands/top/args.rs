@@ -1,4 +1,4 @@
-//! The command line of `top`.
+//! Arguments of `hafleet top`.
 
 use std::time::Duration;
 

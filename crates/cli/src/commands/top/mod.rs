@@ -1,5 +1,7 @@
-//! `hafleet top`: a live screen over the fleet. [`model`] is what it is about, [`screen`] draws that, and [`snapshot`] is what is
-//! asked of the fleet; here they meet the terminal and the fleet.
+//! `hafleet top`: a live terminal view of the fleet.
+//!
+//! [`snapshot`] aggregates the fleet's statistics, [`model`] holds the UI state, and [`screen`] draws it. This module
+//! runs the event loop and performs all I/O.
 
 pub(crate) mod args;
 mod model;
@@ -29,18 +31,17 @@ use crate::failure::{Exit, Failure};
 use crate::options::{Format, Target};
 use crate::print::{self, Printer};
 
-/// How long a node may take; one that takes longer is shown as silent.
+/// The time after which a node is shown as not responding.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a look may take before another endpoint is tried.
+/// The time after which a refresh is abandoned, so that the next one can try another endpoint.
 const LOOK: Duration = Duration::from_secs(6);
-/// Between two looks at the keyboard.
 const KEYS: Duration = Duration::from_millis(100);
 
 /// Runs `top`.
 pub(crate) async fn run(args: &TopArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let looks = Looks::new(target)?;
+    let poller = Looks::new(target)?;
     if printer.format() != Format::Table {
-        return print_looks(args, looks, printer).await;
+        return print_looks(args, poller, printer).await;
     }
     if !print::is_shown() || !std::io::stdin().is_terminal() {
         return Err(Failure::invalid(
@@ -54,12 +55,12 @@ pub(crate) async fn run(args: &TopArgs, target: &Target, printer: Printer) -> Re
         ));
     }
     let terminal = ratatui::try_init().map_err(anyhow::Error::from)?;
-    let ended = show(args, looks, target, terminal).await;
+    let result = show(args, poller, target, terminal).await;
     ratatui::restore();
-    ended
+    result
 }
 
-/// Looks at the fleet, over the connection of last time while it is good.
+/// Fetches snapshots of the fleet, and reuses the connection until it fails.
 struct Looks<'a> {
     target: &'a Target,
     question: Expression,
@@ -76,51 +77,51 @@ impl<'a> Looks<'a> {
     }
 
     async fn look(&mut self) -> Result<Snapshot, String> {
-        let looked = tokio::time::timeout(LOOK, self.look_once()).await;
-        looked.unwrap_or_else(|_| Err(format!("no response within {LOOK:?}")))
+        let result = tokio::time::timeout(LOOK, self.look_once()).await;
+        result.unwrap_or_else(|_| Err(format!("no response within {LOOK:?}")))
     }
 
     async fn look_once(&mut self) -> Result<Snapshot, String> {
-        let terms = Terms {
-            // Who does not answer is shown so.
+        let options = Terms {
+            // Tolerate unresponsive nodes. The UI lists them.
             allow_missing: u32::MAX,
             node_timeout: NODE_TIMEOUT,
             ..Terms::default()
         };
-        let mut asker = match self.asker.take() {
-            Some(asker) => asker,
-            None => Asker::of_fleet(terms, self.target)
+        let mut querier = match self.asker.take() {
+            Some(querier) => querier,
+            None => Asker::of_fleet(options, self.target)
                 .await
                 .map_err(|failure| failure.to_string())?,
         };
-        let mut evaluation = asker.evaluate(&self.question).await;
-        let is_refused = |failure: &Failure| failure.exit == Exit::Invalid;
-        if evaluation.as_ref().is_err_and(is_refused) {
-            // An agent of an earlier version knows less.
+        let mut evaluation = querier.evaluate(&self.question).await;
+        let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
+        if evaluation.as_ref().is_err_and(is_rejected) {
+            // Older agents reject the newer columns, so fall back to the basic query.
             self.question = Overview::question().map_err(|error| error.to_string())?;
-            evaluation = asker.evaluate(&self.question).await;
+            evaluation = querier.evaluate(&self.question).await;
         }
         let evaluation = evaluation.map_err(|failure| failure.to_string())?;
-        self.asker = Some(asker);
+        self.asker = Some(querier);
         Overview::of(evaluation).map(Snapshot::from)
     }
 }
 
-/// Prints a snapshot a line; what cannot be seen is told and looked at again.
+/// Prints one snapshot per refresh. A failed refresh prints an error and does not stop the loop.
 async fn print_looks(
     args: &TopArgs,
-    mut looks: Looks<'_>,
+    mut poller: Looks<'_>,
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut ticks = interval(args.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut looked = 0;
-    while args.count.is_none_or(|count| looked < count) {
+    let mut refreshes = 0;
+    while args.count.is_none_or(|count| refreshes < count) {
         ticks.tick().await;
-        looked += 1;
-        let value = match looks.look().await {
+        refreshes += 1;
+        let value = match poller.look().await {
             Ok(snapshot) => serde_json::to_value(snapshot).map_err(anyhow::Error::from)?,
-            Err(words) => serde_json::json!({"error": words}),
+            Err(error) => serde_json::json!({"error": error}),
         };
         if printer.format() == Format::Yaml {
             let text = serde_saphyr::to_string(&value).map_err(anyhow::Error::from)?;
@@ -132,22 +133,22 @@ async fn print_looks(
     Ok(())
 }
 
-/// The loop of the screen: keys, looks and the ends of what was asked.
+/// Runs the UI event loop, which handles key presses, refreshes and the results of actions.
 async fn show(
     args: &TopArgs,
-    mut looks: Looks<'_>,
+    mut poller: Looks<'_>,
     target: &Target,
     mut terminal: DefaultTerminal,
 ) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     let mut hang_up = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let mut keys = keyboard();
-    let (told, mut outcomes) = mpsc::channel::<String>(16);
+    let (outcome_sender, mut outcomes) = mpsc::channel::<String>(16);
     let mut model = Model::default();
     let mut ticks = interval(args.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut before, mut looked) = (Instant::now(), 0);
-    let mut look = Box::pin(looks_after(&mut looks, &mut ticks));
+    let (mut last_refresh, mut refreshes) = (Instant::now(), 0);
+    let mut refresh = Box::pin(looks_after(&mut poller, &mut ticks));
     loop {
         terminal
             .draw(|frame| screen::draw(frame, &model))
@@ -156,14 +157,14 @@ async fn show(
             _ = terminate.recv() => return Ok(()),
             _ = hang_up.recv() => return Ok(()),
             Some(words) = outcomes.recv() => model.message = words,
-            (seen, looks, ticks) = &mut look => {
-                model.see(seen, before.elapsed().as_secs_f64());
-                before = Instant::now();
-                looked += 1;
-                if args.count.is_some_and(|count| looked >= count) {
+            (seen, poller, ticks) = &mut refresh => {
+                model.see(seen, last_refresh.elapsed().as_secs_f64());
+                last_refresh = Instant::now();
+                refreshes += 1;
+                if args.count.is_some_and(|count| refreshes >= count) {
                     return Ok(());
                 }
-                look = Box::pin(looks_after(looks, ticks));
+                refresh = Box::pin(looks_after(poller, ticks));
             }
             pressed = keys.recv() => match pressed {
                 None => return Ok(()),
@@ -174,7 +175,7 @@ async fn show(
                         Effect::Quit => return Ok(()),
                         Effect::Do(action) => {
                             model.message = "sending request".to_owned();
-                            tokio::spawn(ask(action, target.clone(), told.clone()));
+                            tokio::spawn(ask(action, target.clone(), outcome_sender.clone()));
                         }
                     }
                 }
@@ -184,8 +185,9 @@ async fn show(
     }
 }
 
+/// Refreshes after the next tick. Returns the borrows, so that the caller can start the next refresh.
 async fn looks_after<'a, 'b>(
-    looks: &'a mut Looks<'b>,
+    poller: &'a mut Looks<'b>,
     ticks: &'a mut tokio::time::Interval,
 ) -> (
     Result<Snapshot, String>,
@@ -193,10 +195,10 @@ async fn looks_after<'a, 'b>(
     &'a mut tokio::time::Interval,
 ) {
     ticks.tick().await;
-    (looks.look().await, looks, ticks)
+    (poller.look().await, poller, ticks)
 }
 
-/// The terminal's events, from a thread of its own, which ends when nobody listens any more.
+/// Reads terminal events on a separate thread, which exits when the receiver is dropped.
 fn keyboard() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
@@ -206,7 +208,7 @@ fn keyboard() -> mpsc::Receiver<Event> {
                 Ok(true) => event::read(),
                 Err(error) => Err(error),
             };
-            // A terminal that is gone has no keys any more.
+            // An error means that the terminal has closed.
             let Ok(event) = event else { break };
             if sender.blocking_send(event).is_err() {
                 break;
@@ -216,22 +218,22 @@ fn keyboard() -> mpsc::Receiver<Event> {
     receiver
 }
 
-/// Asks for a drain or its end, and tells what came of it.
-async fn ask(action: Action, target: Target, told: mpsc::Sender<String>) {
-    let words = match asked(&action, &target).await {
-        Ok(written) if written.unchanged => {
+/// Executes `action`, and sends a description of the result to the UI.
+async fn ask(action: Action, target: Target, outcome_sender: mpsc::Sender<String>) {
+    let message = match asked(&action, &target).await {
+        Ok(response) if response.unchanged => {
             format!("{}: no change was needed", action.subject)
         }
-        Ok(written) => format!(
+        Ok(response) => format!(
             "{}: stored by {} of {} nodes",
             action.subject,
-            written.stored_by.len(),
-            written.known_nodes
+            response.stored_by.len(),
+            response.known_nodes
         ),
         Err(failure) => format!("{}: {failure}", action.subject),
     };
-    // Nobody hears it when the screen is gone.
-    let _ = told.send(words).await;
+    // Sending fails only if the UI has exited.
+    let _ = outcome_sender.send(message).await;
 }
 
 async fn asked(action: &Action, target: &Target) -> Result<v1::WriteOverrideResponse, Failure> {

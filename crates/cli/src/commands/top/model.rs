@@ -1,5 +1,5 @@
-//! What the screen is about: which table, in which order, which row, and what was asked. Keys and snapshots in, state and
-//! [`Effect`]s out; it does nothing itself.
+//! The UI state of `top`: view, sort order, filter, selection and pending confirmation. The model consumes key presses
+//! and snapshots, returns [`Effect`]s, and performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +10,25 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use super::snapshot::{Server, Snapshot, state_words};
 use super::table::{self, Row, Subject, View};
 
-/// What is to be done after a key.
+/// The side effect that a key press requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Nothing but to show the state.
     None,
-    /// To end.
     Quit,
-    /// To ask this of the fleet.
+    /// Send this action to the fleet.
     Do(Action),
 }
 
-/// Something that is asked of the fleet.
+/// A request to drain or undrain a node or server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Action {
-    /// Out of service, or back.
+    /// Whether to drain the subject, as opposed to returning it to service.
     pub(super) is_drain: bool,
-    /// What.
     pub(super) subject: Subject,
 }
 
 impl Action {
-    /// The question before it is done.
+    /// Returns the confirmation prompt.
     pub(super) fn question(&self) -> String {
         match (self.is_drain, &self.subject) {
             (true, Subject::Node(node)) => format!("drain node {node} and withdraw it from DNS?"),
@@ -42,35 +39,33 @@ impl Action {
     }
 }
 
-/// What keys mean now.
+/// The input mode, which determines the meaning of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// Moving about.
     Browse,
-    /// Typing a filter.
     Filter,
-    /// Answering whether this is to be done.
+    /// Waiting for the user to confirm the action.
     Confirm(Action),
 }
 
-/// The state of the screen.
+/// The state of the UI.
 #[derive(Debug)]
 pub(super) struct Model {
     pub(super) view: View,
     pub(super) mode: Mode,
-    /// Text that rows have to contain.
+    /// The text that rows must contain, ignoring case.
     pub(super) filter: String,
-    /// The column of each view by which its rows are sorted.
+    /// The sort column of each view.
     sort: BTreeMap<View, usize>,
     is_reversed: bool,
-    /// The row that is chosen; it stays so when rows move.
+    /// The selected row, tracked by subject so that the selection survives reordering.
     chosen: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
-    /// Errors in a second, since the snapshot before.
+    /// Errors per second since the previous snapshot.
     error_rates: BTreeMap<Subject, f64>,
-    /// Why the snapshot is an old one.
+    /// The error of the last refresh. If set, the snapshot is stale.
     pub(super) trouble: Option<String>,
-    /// What came of the last thing that was asked.
+    /// The status line, such as the result of the last action.
     pub(super) message: String,
 }
 
@@ -92,21 +87,21 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Takes what was seen, `seconds` after what was seen before, or why nothing was.
-    pub(super) fn see(&mut self, seen: Result<Snapshot, String>, seconds: f64) {
-        match seen {
+    /// Applies the result of a refresh that completed `seconds` after the previous one.
+    pub(super) fn see(&mut self, result: Result<Snapshot, String>, seconds: f64) {
+        match result {
             Ok(snapshot) => {
-                if let Some(before) = &self.snapshot {
-                    self.error_rates = error_rates(before, &snapshot, seconds);
+                if let Some(previous) = &self.snapshot {
+                    self.error_rates = error_rates(previous, &snapshot, seconds);
                 }
                 self.trouble = None;
                 self.snapshot = Some(snapshot);
             }
-            Err(words) => self.trouble = Some(words),
+            Err(error) => self.trouble = Some(error),
         }
     }
 
-    /// The rows of the view that pass the filter, in order.
+    /// Returns the filtered and sorted rows of the current view.
     pub(super) fn rows(&self) -> Vec<Row> {
         let Some(snapshot) = &self.snapshot else {
             return Vec::new();
@@ -115,8 +110,8 @@ impl Model {
         let filter = self.filter.to_lowercase();
         rows.retain(|row| row.contains(&filter));
         let column = self.sort();
-        rows.sort_by(|one, other| {
-            let order = one.compare(other, column);
+        rows.sort_by(|a, b| {
+            let order = a.compare(b, column);
             if self.is_reversed {
                 order.reverse()
             } else {
@@ -126,27 +121,25 @@ impl Model {
         rows
     }
 
-    /// The column by which rows are sorted.
+    /// Returns the sort column of the current view.
     pub(super) fn sort(&self) -> usize {
         self.sort.get(&self.view).copied().unwrap_or_default()
     }
 
-    /// Whether the order is the other way round.
     pub(super) fn is_reversed(&self) -> bool {
         self.is_reversed
     }
 
-    /// Which of `rows` is chosen; the first, where the one that was chosen is gone.
+    /// Returns the index of the selected row in `rows`, or of the first row if the selected row no longer exists.
     pub(super) fn position(&self, rows: &[Row]) -> Option<usize> {
-        let chosen = rows
+        let selected = rows
             .iter()
             .position(|row| Some(&row.subject) == self.chosen.as_ref());
-        chosen.or(if rows.is_empty() { None } else { Some(0) })
+        selected.or(if rows.is_empty() { None } else { Some(0) })
     }
 
-    /// Takes a key.
     pub(super) fn press(&mut self, key: KeyEvent) -> Effect {
-        // With Ctrl a letter is a key of its own: terminals send Ctrl+J for the end of a line that is pasted, and some Ctrl+H for
+        // Ctrl with a letter is a distinct key. Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for
         // Backspace.
         let code = match key.code {
             code if !key.modifiers.contains(KeyModifiers::CONTROL) => code,
@@ -219,12 +212,12 @@ impl Model {
         }
     }
 
-    fn step(&mut self, by: isize) {
+    fn step(&mut self, offset: isize) {
         let rows = self.rows();
         let Some(position) = self.position(&rows) else {
             return;
         };
-        let position = position.saturating_add_signed(by).min(rows.len() - 1);
+        let position = position.saturating_add_signed(offset).min(rows.len() - 1);
         self.chosen = rows.get(position).map(|row| row.subject.clone());
     }
 
@@ -234,7 +227,7 @@ impl Model {
         rows.get(position).map(|row| row.subject.clone())
     }
 
-    /// From a backend to its servers, and from a server to what is known of its state.
+    /// Opens the servers of the selected backend, or shows the state and last health check of the selected server.
     fn enter(&mut self) {
         match self.subject() {
             Some(Subject::Backend(name)) => {
@@ -244,8 +237,8 @@ impl Model {
             Some(Subject::Server { backend, server }) => {
                 let servers = self.snapshot.iter().flat_map(|snapshot| &snapshot.servers);
                 let mut servers =
-                    servers.filter(|one| one.backend == backend && one.name == server);
-                let told = servers.next().map(|server| {
+                    servers.filter(|entry| entry.backend == backend && entry.name == server);
+                let details = servers.next().map(|server| {
                     let check = match server.detail.as_str() {
                         "" => "no health check",
                         detail => detail,
@@ -257,19 +250,19 @@ impl Model {
                         server.backend, server.name
                     )
                 });
-                self.message = told.unwrap_or_default();
+                self.message = details.unwrap_or_default();
             }
             Some(Subject::Node(_)) | None => {}
         }
     }
 
-    /// What clients lose by `action`, as far as was seen.
+    /// Returns a warning if `action` drains the last available server of a backend, according to the current snapshot.
     pub(super) fn loss(&self, action: &Action) -> Option<String> {
         let Subject::Server { backend, server } = &action.subject else {
             return None;
         };
         let servers = self.snapshot.iter().flat_map(|snapshot| &snapshot.servers);
-        let mut serving = servers.filter(|one| one.backend == *backend && serves(one));
+        let mut serving = servers.filter(|entry| entry.backend == *backend && serves(entry));
         let is_last = serving.next()?.name == *server && serving.next().is_none();
         (action.is_drain && is_last)
             .then(|| format!("clients will lose the last available server of {backend}"))
@@ -287,7 +280,7 @@ impl Model {
     }
 }
 
-/// Whether any node sends requests to `server`.
+/// Returns whether any node sends requests to `server`.
 fn serves(server: &Server) -> bool {
     use ServerState::{GoingDown, Unchecked, Up};
     let mut states = server.states.keys();
@@ -298,7 +291,7 @@ fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<Subj
     let before: BTreeMap<_, _> = table::errors(before).into_iter().collect();
     let rate = |(subject, errors): (Subject, u64)| {
         let earlier = before.get(&subject)?;
-        // After a reload HAProxy counts from 0.
+        // HAProxy's counters reset on reload.
         let new = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
         Some((subject, f64::from(new) / seconds.max(0.001)))
     };

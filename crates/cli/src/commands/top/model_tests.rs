@@ -35,10 +35,10 @@ fn drawn(model: &Model, width: u16, height: u16) -> String {
 }
 
 #[track_caller]
-fn assert_shows(model: &Model, words: &[&str]) {
+fn assert_shows(model: &Model, expected: &[&str]) {
     let screen = drawn(model, 100, 12);
-    for word in words {
-        assert!(screen.contains(word), "{word:?} is not on\n{screen}");
+    for text in expected {
+        assert!(screen.contains(text), "{text:?} is not on\n{screen}");
     }
 }
 
@@ -48,7 +48,7 @@ fn names(model: &Model) -> Vec<String> {
 }
 
 #[test]
-fn all_that_is_known_is_on_the_screen() {
+fn views_show_snapshot_data() {
     let mut model = Model::default();
     assert_shows(&model, &["loading"]);
     model.see(Ok(snapshot()), 1.0);
@@ -70,7 +70,7 @@ fn all_that_is_known_is_on_the_screen() {
 }
 
 #[test]
-fn rows_are_sorted_by_any_column_and_filtered_by_any_word() {
+fn rows_can_be_sorted_and_filtered() {
     let mut model = seen();
     assert_eq!(names(&model), ["app/s1", "app/s2"]);
     press(&mut model, "o");
@@ -85,14 +85,14 @@ fn rows_are_sorted_by_any_column_and_filtered_by_any_word() {
     );
     press(&mut model, "\x1b");
     assert_eq!(names(&model).len(), 2);
-    // Letters are no commands while a filter is typed.
+    // Letters are not shortcuts while a filter is being typed.
     assert_eq!(press(&mut model, "/q"), Effect::None);
     assert!(names(&model).is_empty());
     assert_shows(&model, &["/q"]);
 }
 
 #[test]
-fn nothing_is_asked_without_a_yes() {
+fn actions_require_confirmation() {
     let mut model = seen();
     assert_eq!(press(&mut model, "↓d"), Effect::None);
     assert_shows(&model, &["drain app/s2 on all nodes? y/n"]);
@@ -114,19 +114,19 @@ fn nothing_is_asked_without_a_yes() {
 }
 
 #[test]
-fn who_drains_the_last_server_that_serves_is_told() {
-    let loss = "clients will lose the last available server of app";
+fn draining_last_available_server_shows_warning() {
+    let warning = "clients will lose the last available server of app";
     let mut model = seen();
     press(&mut model, "d");
-    assert!(!drawn(&model, 100, 12).contains(loss));
+    assert!(!drawn(&model, 100, 12).contains(warning));
     let mut down = snapshot();
     down.servers[1].states = [("DOWN".to_owned(), 2)].into();
     model.see(Ok(down), 1.0);
-    assert_shows(&model, &["drain app/s1 on all nodes? y/n", loss]);
+    assert_shows(&model, &["drain app/s1 on all nodes? y/n", warning]);
 }
 
 #[test]
-fn the_chosen_row_stays_chosen_when_rows_move_or_go() {
+fn selection_survives_reordering_and_removal() {
     let mut model = seen();
     press(&mut model, "↓↓↓");
     assert_eq!(model.position(&model.rows()), Some(1));
@@ -142,7 +142,7 @@ fn the_chosen_row_stays_chosen_when_rows_move_or_go() {
 }
 
 #[test]
-fn a_fleet_that_goes_is_shown_as_last_seen() {
+fn failed_refresh_keeps_stale_data() {
     let mut model = seen();
     model.see(Err("nobody answers\nat all".into()), 1.0);
     assert_shows(&model, &["stale data: nobody answers", "app/s1"]);
@@ -151,19 +151,19 @@ fn a_fleet_that_goes_is_shown_as_last_seen() {
 }
 
 #[test]
-fn errors_are_shown_by_the_second_and_a_reload_makes_none() {
+fn error_rate_ignores_counter_resets() {
     let mut model = seen();
     let mut later = snapshot();
     later.servers[0].traffic.errors += 10;
     later.servers[1].traffic.errors = 0;
     model.see(Ok(later), 4.0);
     let rows = model.rows();
-    let shown: Vec<_> = rows.iter().map(|row| row.cells[5].text()).collect();
-    assert_eq!(shown, ["2.5", "0.0"]);
+    let rates: Vec<_> = rows.iter().map(|row| row.cells[5].text()).collect();
+    assert_eq!(rates, ["2.5", "0.0"]);
 }
 
 #[test]
-fn any_size_of_terminal_will_do() {
+fn renders_at_any_terminal_size() {
     let mut model = seen();
     for view in ["1", "2", "3"] {
         press(&mut model, view);
@@ -175,7 +175,7 @@ fn any_size_of_terminal_will_do() {
 }
 
 #[test]
-fn both_ways_out() {
+fn q_and_ctrl_c_quit() {
     let mut model = seen();
     assert_eq!(press(&mut model, "q"), Effect::Quit);
     let control = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
@@ -184,7 +184,7 @@ fn both_ways_out() {
 }
 
 #[test]
-fn enter_on_a_server_says_why_it_is_down() {
+fn enter_on_server_shows_check_result() {
     let mut model = seen();
     press(&mut model, "↓\n");
     assert!(
@@ -200,14 +200,14 @@ fn enter_on_a_server_says_why_it_is_down() {
 }
 
 #[test]
-fn a_letter_with_control_is_no_letter() {
+fn control_keys_are_not_treated_as_letters() {
     let mut model = seen();
     press(&mut model, "/app");
     for letter in ['j', 'w'] {
         model.press(KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL));
         assert_eq!(model.filter, "app");
     }
-    // Ctrl+J ended the input, as the end of a line does that is pasted; Ctrl+D asks for no drain.
+    // Ctrl+J ended the input, as a pasted newline does. Ctrl+D must not start a drain.
     assert_eq!(model.mode, Mode::Browse);
     model.press(KeyEvent::new(KeyCode::Char('d'), KeyModifiers::CONTROL));
     assert_eq!(model.mode, Mode::Browse);

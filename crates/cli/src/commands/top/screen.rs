@@ -1,4 +1,4 @@
-//! How the state is drawn.
+//! Draws the model of `top` with ratatui.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -12,7 +12,6 @@ use crate::print::{Tone, has_colour, within_line};
 
 const HELP: &str = "q quit  Tab view  s sort  o order  / filter  d drain  r ready";
 
-/// Draws all of it.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
     let [head, body, foot] = Layout::vertical([
         Constraint::Length(2),
@@ -54,16 +53,16 @@ fn heading(model: &Model) -> Vec<Line<'_>> {
     vec![Line::from(summary(model)), Line::from(tabs)]
 }
 
-/// What is wrong first: a narrow terminal cuts off the rest.
+/// Builds the summary line. Errors come first, because a narrow terminal truncates the line.
 fn summary(model: &Model) -> Vec<Span<'_>> {
     let mut spans = Vec::new();
-    let mut wrong = |words: String| {
-        spans.push(Span::styled(words, colour(Tone::Bad)));
+    let mut push_error = |message: String| {
+        spans.push(Span::styled(message, colour(Tone::Bad)));
         spans.push(Span::raw("  "));
     };
-    if let Some(trouble) = &model.trouble {
-        let words = trouble.lines().next().unwrap_or_default();
-        wrong(format!("stale data: {}", within_line(words)));
+    if let Some(error) = &model.trouble {
+        let message = error.lines().next().unwrap_or_default();
+        push_error(format!("stale data: {}", within_line(message)));
     }
     let Some(snapshot) = &model.snapshot else {
         spans.push(Span::raw("loading"));
@@ -71,7 +70,7 @@ fn summary(model: &Model) -> Vec<Span<'_>> {
     };
     if !snapshot.missing.is_empty() {
         let missing: Vec<_> = snapshot.missing.iter().map(|node| &*node.node_id).collect();
-        wrong(format!("no response: {}", missing.join(", ")));
+        push_error(format!("no response: {}", missing.join(", ")));
     }
     let traffic = || snapshot.nodes.iter().map(|node| node.traffic);
     let sessions: u64 = traffic().map(|traffic| traffic.sessions).sum();
@@ -84,22 +83,22 @@ fn summary(model: &Model) -> Vec<Span<'_>> {
 }
 
 fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
-    let fitting = model.view.fitting(area.width);
+    let visible = model.view.fitting(area.width);
     let columns = model.view.columns();
     let rows = model.rows();
-    let header = fitting.iter().map(|position| {
+    let header = visible.iter().map(|position| {
         let title = columns[*position].title.to_uppercase();
-        let mark = match (model.sort() == *position, model.is_reversed()) {
+        let arrow = match (model.sort() == *position, model.is_reversed()) {
             (false, _) => "",
             (true, false) => "↓",
             (true, true) => "↑",
         };
-        Cell::new(format!("{title}{mark}"))
+        Cell::new(format!("{title}{arrow}"))
     });
     let header = Row::new(header).style(Style::new().add_modifier(Modifier::BOLD));
-    let body = rows.iter().map(|row| drawn(row, &fitting));
-    // Names and states take what is left.
-    let widths = fitting.iter().map(|position| match position {
+    let body = rows.iter().map(|row| drawn(row, &visible));
+    // The name and state columns share the remaining width.
+    let widths = visible.iter().map(|position| match position {
         0 | 1 => Constraint::Min(columns[*position].width),
         other => Constraint::Length(columns[*other].width),
     });
@@ -110,8 +109,8 @@ fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
     frame.render_stateful_widget(table, area, &mut state);
 }
 
-fn drawn<'a>(row: &'a table::Row, fitting: &[usize]) -> Row<'a> {
-    let cells = fitting.iter().map(|position| {
+fn drawn<'a>(row: &'a table::Row, visible: &[usize]) -> Row<'a> {
+    let cells = visible.iter().map(|position| {
         let cell = row.cells.get(*position);
         let text = cell.map_or("", Figure::text);
         match position {
@@ -127,8 +126,8 @@ fn footing(model: &Model) -> Line<'_> {
         Mode::Filter => Line::from(format!("/{}", model.filter)),
         Mode::Confirm(action) => {
             let style = colour(Tone::Warning).add_modifier(Modifier::BOLD);
-            let loss = model.loss(action).unwrap_or_default();
-            Line::styled(format!("{} y/n  {loss}", action.question()), style)
+            let warning = model.loss(action).unwrap_or_default();
+            Line::styled(format!("{} y/n  {warning}", action.question()), style)
         }
         Mode::Browse if !model.message.is_empty() => Line::from(within_line(&model.message)),
         Mode::Browse => Line::from(HELP),

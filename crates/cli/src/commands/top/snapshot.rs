@@ -1,4 +1,4 @@
-//! What the screen shows: nodes, backends and servers, summed over all load balancers. Values in, values out.
+//! Aggregates the nodes, backends and servers that `top` shows across all load balancers. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use hafleet_query::Missing;
 use hafleet_query::overview::{Overview, ServerView, Traffic};
 use serde::Serialize;
 
-/// A fleet at one moment.
+/// The state of the fleet at one refresh.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Snapshot {
     pub(super) nodes: Vec<Node>,
     pub(super) backends: Vec<Backend>,
     pub(super) servers: Vec<Server>,
-    /// Nodes that did not answer.
+    /// The nodes that did not respond.
     pub(super) missing: Vec<Missing>,
 }
 
-/// A node that answered.
+/// A node that responded.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Node {
     pub(super) id: String,
@@ -30,33 +30,33 @@ pub(super) struct Node {
     pub(super) traffic: Traffic,
 }
 
-/// A backend on all nodes.
+/// A backend, aggregated over all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Backend {
     pub(super) name: String,
-    /// Its servers that every node sees up.
+    /// The number of servers that are up on every node.
     pub(super) up: u64,
-    /// All its servers.
+    /// The total number of servers.
     pub(super) total: u64,
-    /// HAProxy's words for its state, and on how many nodes it is in that.
+    /// The number of nodes that report each HAProxy status.
     pub(super) states: BTreeMap<String, u64>,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
 }
 
-/// A server on all nodes.
+/// A server, aggregated over all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Server {
     pub(super) backend: String,
     pub(super) name: String,
     pub(super) backup: bool,
-    /// HAProxy's words for its state, and on how many nodes it is in that.
+    /// The number of nodes that report each HAProxy status.
     pub(super) states: BTreeMap<String, u64>,
-    /// The words for its last check.
+    /// The status of the last health check, such as `L4CON`.
     pub(super) check: String,
-    /// What it said, in full: `Layer4 connection problem: Connection refused`.
+    /// The description of the last health check, such as `Layer4 connection problem: Connection refused`.
     pub(super) detail: String,
-    /// The longest time in seconds for which a node has seen it in its state.
+    /// The time since the last state change, in seconds. The maximum over all nodes.
     pub(super) seconds: u64,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -68,15 +68,15 @@ impl From<Overview> for Snapshot {
         let mut backends: BTreeMap<String, Backend> = BTreeMap::new();
         let mut servers: BTreeMap<(String, String), Server> = BTreeMap::new();
         for mut node in overview.nodes {
-            for seen in std::mem::take(&mut node.backends) {
-                let backend = backends.entry(seen.name.clone()).or_default();
-                backend.name = seen.name;
-                *backend.states.entry(seen.status).or_default() += 1;
-                backend.traffic.add(seen.traffic);
+            for view in std::mem::take(&mut node.backends) {
+                let backend = backends.entry(view.name.clone()).or_default();
+                backend.name = view.name;
+                *backend.states.entry(view.status).or_default() += 1;
+                backend.traffic.add(view.traffic);
             }
-            for seen in std::mem::take(&mut node.servers) {
-                let key = (seen.backend.clone(), seen.name.clone());
-                add_server(servers.entry(key).or_default(), seen);
+            for view in std::mem::take(&mut node.servers) {
+                let key = (view.backend.clone(), view.name.clone());
+                add_server(servers.entry(key).or_default(), view);
             }
             nodes.push(Node {
                 id: node.id,
@@ -103,29 +103,29 @@ impl From<Overview> for Snapshot {
     }
 }
 
-fn add_server(server: &mut Server, seen: ServerView) {
-    server.backend = seen.backend;
-    server.name = seen.name;
-    server.backup = seen.backup;
-    // What is wrong is worth more than what is well.
-    if server.check.is_empty() || seen.status != "UP" {
-        server.check = seen.check;
-        server.detail = seen.detail;
+fn add_server(server: &mut Server, view: ServerView) {
+    server.backend = view.backend;
+    server.name = view.name;
+    server.backup = view.backup;
+    // Prefer the check result of a node on which the server is not up.
+    if server.check.is_empty() || view.status != "UP" {
+        server.check = view.check;
+        server.detail = view.detail;
     }
-    server.seconds = server.seconds.max(seen.seconds);
-    *server.states.entry(seen.status).or_default() += 1;
-    server.traffic.add(seen.traffic);
+    server.seconds = server.seconds.max(view.seconds);
+    *server.states.entry(view.status).or_default() += 1;
+    server.traffic.add(view.traffic);
 }
 
-/// States in a few words: one, or each with how many nodes say so.
+/// Formats the common state, or each state with its node count if the nodes disagree.
 pub(super) fn state_words(states: &BTreeMap<String, u64>) -> String {
     match states.len() {
         1 => states.keys().cloned().collect(),
         _ => {
-            let words = states
+            let parts = states
                 .iter()
                 .map(|(state, count)| format!("{state} on {count}"));
-            words.collect::<Vec<_>>().join(", ")
+            parts.collect::<Vec<_>>().join(", ")
         }
     }
 }
@@ -154,7 +154,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Two nodes, of which the second sees `s2` down; a third does not answer.
+    /// Returns a snapshot in which `s2` is down on the second of two nodes, and a third node does not respond.
     pub(in super::super) fn snapshot() -> Snapshot {
         let lb = |id: &str, s2: &str| NodeView {
             id: id.to_owned(),
@@ -194,18 +194,18 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn figures_are_sums_and_states_are_told_apart() {
-        let found = snapshot();
-        assert_eq!(found.nodes.len(), 2);
-        assert!(found.nodes[0].leader && !found.nodes[1].leader);
-        let backend = &found.backends[0];
+    fn counters_are_summed_and_states_are_counted() {
+        let snapshot = snapshot();
+        assert_eq!(snapshot.nodes.len(), 2);
+        assert!(snapshot.nodes[0].leader && !snapshot.nodes[1].leader);
+        let backend = &snapshot.backends[0];
         assert_eq!(
             (backend.up, backend.total, backend.traffic.rate),
             (1, 2, 60)
         );
-        let server = &found.servers[1];
+        let server = &snapshot.servers[1];
         assert_eq!(state_words(&server.states), "DOWN on 1, UP on 1");
         assert_eq!((server.traffic.sessions, server.traffic.queue), (2, 10));
-        assert_eq!(found.missing[0].node_id, "n3");
+        assert_eq!(snapshot.missing[0].node_id, "n3");
     }
 }

@@ -1,4 +1,4 @@
-//! The three tables: their columns, and a snapshot's rows. Values in, values out.
+//! Defines the columns of the three views, and builds their rows from a snapshot. Performs no I/O.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use super::snapshot::{Backend, Node, Server, Snapshot, state_words};
 use crate::print::{Tone, within_line};
 use hafleet_query::overview::Traffic;
 
-/// One of the tables.
+/// The table that is on display.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum View {
     Nodes,
@@ -16,7 +16,7 @@ pub(super) enum View {
     Servers,
 }
 
-/// What a row is about.
+/// The node, backend or server that a row represents.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Node(String),
@@ -33,12 +33,12 @@ impl fmt::Display for Subject {
     }
 }
 
-/// A column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Column {
     pub(super) title: &'static str,
     pub(super) width: u16,
-    /// On a narrow terminal the columns with the highest go first; the first column never does.
+    /// The order in which columns are hidden on a narrow terminal, highest rank first. The first column is never
+    /// hidden.
     pub(super) rank: u8,
 }
 
@@ -78,7 +78,7 @@ const SERVERS: [Column; 7] = [
 ];
 
 impl View {
-    /// All, in the order of their keys.
+    /// All views, in the order of their number keys.
     pub(super) const ALL: [Self; 3] = [Self::Nodes, Self::Backends, Self::Servers];
 
     pub(super) fn title(self) -> &'static str {
@@ -105,27 +105,26 @@ impl View {
         }
     }
 
-    /// The columns that have room side by side in `width`, as positions in [`View::columns`].
+    /// Returns the indices into [`View::columns`] of the columns that fit in `width`.
     pub(super) fn fitting(self, width: u16) -> Vec<usize> {
         let columns = self.columns();
         let mut ranked: Vec<_> = (0..columns.len()).collect();
         ranked.sort_by_key(|position| columns[*position].rank);
-        let mut left = width;
-        let mut fitting = Vec::new();
+        let mut remaining = width;
+        let mut visible = Vec::new();
         for position in ranked {
-            let needed = columns[position].width + u16::from(!fitting.is_empty());
-            if needed > left && !fitting.is_empty() {
+            let needed = columns[position].width + u16::from(!visible.is_empty());
+            if needed > remaining && !visible.is_empty() {
                 break;
             }
-            left = left.saturating_sub(needed);
-            fitting.push(position);
+            remaining = remaining.saturating_sub(needed);
+            visible.push(position);
         }
-        fitting.sort_unstable();
-        fitting
+        visible.sort_unstable();
+        visible
     }
 }
 
-/// A row.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Row {
     pub(super) subject: Subject,
@@ -133,7 +132,7 @@ pub(super) struct Row {
     pub(super) tone: Tone,
 }
 
-/// A cell. Figures are sorted from the largest down, words by the alphabet.
+/// A table cell. Numbers sort in descending order, and text alphabetically.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
     Words(String),
@@ -149,25 +148,25 @@ impl Cell {
 }
 
 impl Row {
-    /// Whether `filter`, in small letters, is in one of its words.
+    /// Returns whether any cell contains `filter`, which must be lowercase.
     pub(super) fn contains(&self, filter: &str) -> bool {
         self.cells
             .iter()
             .any(|cell| cell.text().to_lowercase().contains(filter))
     }
 
-    /// How it is ordered by a column; rows that are alike there, by their names.
+    /// Compares two rows by `column`, and then by name.
     pub(super) fn compare(&self, other: &Self, column: usize) -> Ordering {
         let order = match (self.cells.get(column), other.cells.get(column)) {
-            (Some(Cell::Figure(one, _)), Some(Cell::Figure(other, _))) => other.total_cmp(one),
-            (Some(one), Some(other)) => one.text().cmp(other.text()),
+            (Some(Cell::Figure(a, _)), Some(Cell::Figure(b, _))) => b.total_cmp(a),
+            (Some(a), Some(b)) => a.text().cmp(b.text()),
             _ => Ordering::Equal,
         };
         order.then_with(|| self.subject.cmp(&other.subject))
     }
 }
 
-/// All rows of a view.
+/// Builds the rows of `view`, unsorted and unfiltered.
 pub(super) fn rows(
     view: View,
     snapshot: &Snapshot,
@@ -176,7 +175,7 @@ pub(super) fn rows(
     let rate = |subject: &Subject| error_rates.get(subject).copied();
     match view {
         View::Nodes => {
-            let silent = snapshot.missing.iter().map(|missing| Row {
+            let unresponsive = snapshot.missing.iter().map(|missing| Row {
                 subject: Subject::Node(missing.node_id.clone()),
                 cells: vec![words(&missing.node_id), words("no response")],
                 tone: Tone::Bad,
@@ -185,7 +184,7 @@ pub(super) fn rows(
                 let subject = Subject::Node(node.id.clone());
                 node_row(node, rate(&subject), subject)
             });
-            nodes.chain(silent).collect()
+            nodes.chain(unresponsive).collect()
         }
         View::Backends => {
             let backends = snapshot.backends.iter().map(|backend| {
@@ -204,7 +203,7 @@ pub(super) fn rows(
     }
 }
 
-/// Everything's errors since the start.
+/// Returns the cumulative error count of each node, backend and server.
 pub(super) fn errors(snapshot: &Snapshot) -> Vec<(Subject, u64)> {
     let nodes = snapshot.nodes.iter();
     let nodes = nodes.map(|node| (Subject::Node(node.id.clone()), node.traffic.errors));
@@ -229,8 +228,8 @@ fn words(text: impl Into<String>) -> Cell {
 }
 
 fn count(count: u64) -> Cell {
-    let figure = u32::try_from(count).unwrap_or(u32::MAX);
-    Cell::Figure(f64::from(figure), count.to_string())
+    let value = u32::try_from(count).unwrap_or(u32::MAX);
+    Cell::Figure(f64::from(value), count.to_string())
 }
 
 fn per_second(rate: Option<f64>) -> Cell {
@@ -321,7 +320,7 @@ fn server_row(server: &Server, error_rate: Option<f64>, subject: Subject) -> Row
     }
 }
 
-/// Good where all nodes say `UP`, bad where one says `DOWN`.
+/// Returns `Good` if all nodes report `UP` or `OPEN`, `Bad` if any reports `DOWN`, and otherwise `Warning`.
 fn tone(states: &BTreeMap<String, u64>) -> Tone {
     if states.keys().any(|state| state.starts_with("DOWN")) {
         Tone::Bad
@@ -337,11 +336,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn narrow_terminals_lose_the_least_columns_first_and_never_the_name() {
+    fn narrow_terminals_hide_columns_by_rank() {
         let titles = |width| -> Vec<_> {
             let view = View::Servers;
-            let fitting = view.fitting(width).into_iter();
-            fitting
+            let visible = view.fitting(width).into_iter();
+            visible
                 .map(|position| view.columns()[position].title)
                 .collect()
         };

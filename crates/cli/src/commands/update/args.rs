@@ -1,4 +1,4 @@
-//! Options of `update`.
+//! Arguments of `hafleet compat update`.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,10 +8,11 @@ use clap::Args;
 
 use crate::options::{Format, duration};
 
-/// 28 days.
+/// The maximum `--delay`: 28 days, in seconds.
 const MAX_DELAY: i64 = 28 * 24 * 3600;
 
-/// Options of `update`. The global `--output` is the file here, as in scripts of this kind; see [`crate::options::Output`].
+/// Options of `compat update`. Here the global `--output` names the output file, as in the cron scripts that this
+/// command replaces; see [`crate::options::Output`].
 #[derive(Debug, Args)]
 #[command(after_help = "\
 AWS credentials are resolved as in the AWS CLI: environment variables, profile, then container or instance role.")]
@@ -69,7 +70,7 @@ pub(crate) struct UpdateArgs {
     pub health_check_url: Option<String>,
 }
 
-/// A text that is never printed.
+/// A string that is redacted in `Debug` output.
 #[derive(Clone)]
 pub(crate) struct Secret(pub(super) String);
 

@@ -1,4 +1,5 @@
-//! `hafleet compat update`: one HAProxy after EC2's security groups, once or over and over ([`hafleet_gateways::update`]).
+//! `hafleet compat update`: configures a standalone HAProxy from EC2 security groups, once or periodically. See
+//! [`hafleet_gateways::update`].
 
 mod args;
 
@@ -15,10 +16,10 @@ use super::read_text;
 use crate::failure::{Exit, Failure};
 use crate::print::{Printer, line, note};
 
-/// The file that is written when no other is named.
+/// The output file if `--output` is not given.
 const DEFAULT_OUTPUT: &str = "haproxy.cfg";
 
-/// Updates once, or over and over.
+/// Runs one update, or repeats it at an interval until a signal arrives.
 pub(crate) async fn run(
     args: &UpdateArgs,
     output: Option<&Path>,
@@ -50,32 +51,32 @@ pub(crate) async fn run(
             ..Ec2Settings::default()
         }),
         timeout,
-        warn: |words| note(&format!("hafleet: {words}")),
+        warn: |warning| note(&format!("hafleet: {warning}")),
     });
     let seconds = args.sleep.filter(|seconds| *seconds > 0);
-    let of_seconds = seconds.map(|seconds| Duration::from_secs(seconds.into()));
-    let Some(interval) = args.interval.or(of_seconds) else {
+    let sleep_interval = seconds.map(|seconds| Duration::from_secs(seconds.into()));
+    let Some(interval) = args.interval.or(sleep_interval) else {
         let outcome = once(args, &update).await?;
         return print(&outcome, printer);
     };
-    let mut stopped = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
+    let mut sigterm = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     loop {
-        // A signal does not interrupt an update, so that none is left half done.
+        // Signals are handled only between updates, so that no update is left half done.
         match once(args, &update).await {
             Ok(outcome) => print(&outcome, printer)?,
             Err(failure) => printer.failure(&failure),
         }
-        let pause = interval.mul_f64(rand::random_range(0.9..=1.1));
+        let delay = interval.mul_f64(rand::random_range(0.9..=1.1));
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            _ = stopped.recv() => return Ok(()),
+            () = tokio::time::sleep(delay) => {}
+            _ = sigterm.recv() => return Ok(()),
             _ = tokio::signal::ctrl_c() => return Ok(()),
         }
     }
 }
 
 async fn once(args: &UpdateArgs, update: &Update) -> Result<Outcome, Failure> {
-    // It is read each time: somebody may have changed it.
+    // Read the template on every run, because it may have been edited.
     let template = match &args.template {
         Some(file) => Template::new(file, read_text(file)?),
         None => Template::built_in(),
@@ -83,7 +84,7 @@ async fn once(args: &UpdateArgs, update: &Update) -> Result<Outcome, Failure> {
     Ok(update.once(&template).await?)
 }
 
-/// The access key on the command line, and a word about what that means.
+/// Returns the access key from the command line, if any, and warns that it is exposed.
 fn key(args: &UpdateArgs) -> Option<StaticKey> {
     let (id, secret) = args.access_key.clone().zip(args.secret_key.clone())?;
     note(
@@ -108,12 +109,12 @@ impl From<UpdateError> for Failure {
     }
 }
 
-/// For people, nothing is said of an update that had nothing to do: cron sends by mail what its commands print.
+/// Prints the outcome. Text output is empty if nothing changed, because cron mails any output.
 fn print(outcome: &Outcome, printer: Printer) -> Result<(), Failure> {
     if !printer.is_for_people() {
         return printer.answer(outcome, |_| String::new());
     }
-    let what = match outcome.process {
+    let action = match outcome.process {
         Process::Kept if !outcome.changed => return Ok(()),
         Process::Kept => "HAProxy is already up to date".to_owned(),
         Process::Started { pid } => format!("HAProxy started (PID {pid})"),
@@ -121,7 +122,7 @@ fn print(outcome: &Outcome, printer: Printer) -> Result<(), Failure> {
     };
     let config = outcome.config.display();
     line(&format!(
-        "{} instances in {config}: {what}",
+        "{} instances in {config}: {action}",
         outcome.instances
     ))
 }
