@@ -688,7 +688,7 @@ mod tests {
                 }
             }
         }
-        assert!(count > 0, "no release is kept");
+        assert!(count > 0, "no recorded releases were found");
         assert!(refused.is_empty(), "{}", refused.join("\n"));
     }
 }

@@ -247,5 +247,5 @@ fn pages_that_are_named_exist() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(count > 5, "only {count} names were found");
+    assert!(count > 5, "only {count} page references were found");
 }

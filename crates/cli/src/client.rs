@@ -66,7 +66,7 @@ impl Client {
             Err(failure) if is_near => {
                 let (file, until) = (files.certificate.display(), facts.not_after);
                 note(&format!(
-                    "{file} ends at {until}, and could not be renewed: {failure}"
+                    "{file} expires at {until} and could not be renewed: {failure}"
                 ));
             }
             _ => {}
@@ -128,7 +128,7 @@ fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
     }
     if endpoints.is_empty() {
         return Err(Failure::invalid(
-            "no endpoint: give --endpoint HOST:PORT, or set HAFLEET_ENDPOINT, to the address of any agent",
+            "no endpoint: pass --endpoint HOST:PORT or set HAFLEET_ENDPOINT to the address of any agent",
         ));
     }
     Ok(endpoints)
@@ -159,7 +159,7 @@ pub(crate) fn credentials(
         let usual = usual_identity();
         let place = usual.as_ref().map(|path| format!(" in {}", path.display()));
         let words = format!(
-            "no identity{}: give --identity DIR, or set HAFLEET_IDENTITY, to a directory that `hafleet pki issue` made",
+            "no identity{}: pass --identity DIR or set HAFLEET_IDENTITY to a directory created by `hafleet pki issue`",
             place.unwrap_or_default()
         );
         return Err(with_remedy(words, usual.as_deref()));

@@ -52,7 +52,8 @@ impl Failure {
     /// What is to be said of a write that fewer than a majority have stored: a refusal, unless that was asked for.
     pub(crate) fn not_committed(stored: usize, known: u32, is_forced: bool) -> Result<(), Self> {
         let message = format!(
-            "stored by {stored} of {known} known nodes only: it holds unless the others get another write first; see `hafleet status`"
+            "stored by {stored} of {known} known nodes only (no quorum): the change may be lost if \
+             the other nodes accept another write first; see `hafleet status`"
         );
         if is_forced {
             note(&message);

@@ -88,12 +88,12 @@ pub(crate) fn remedy(directory: &Path) -> Option<String> {
     let before = before.and_then(|before| before.identity);
     let (who, whom) = match before.map(|before| before.principal) {
         Some(Principal::Person { name, role }) => (
-            "An administrator, or root on a load balancer, makes another",
+            "An administrator, or root on a load balancer, can issue a new certificate",
             format!("--person {name} --role {role}{limit}"),
         ),
         Some(Principal::Node(_)) => return None,
         None if rustix::process::geteuid().is_root() && Path::new(AGENT_FILE).exists() => (
-            "Whoever is root on a load balancer can make one",
+            "As root on a load balancer, you can issue a certificate",
             format!("--person {} --role admin", own_name()),
         ),
         None => return None,

@@ -174,7 +174,7 @@ mod tests {
         }
         assert!(
             shown(46).contains(" lb2 "),
-            "it is a table still: {}",
+            "expected a table: {}",
             shown(46)
         );
         let lists = shown(32);

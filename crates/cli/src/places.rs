@@ -14,7 +14,7 @@ pub(crate) fn tell_at_panics() {
         if !places.is_empty() {
             let version = env!("CARGO_PKG_VERSION");
             note(&format!(
-                "places in hafleet {version}, for addr2line: {}",
+                "backtrace offsets in hafleet {version}, for addr2line: {}",
                 places.join(" ")
             ));
         }

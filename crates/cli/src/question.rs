@@ -33,11 +33,11 @@ impl Consent {
             return Ok(());
         };
         if !printer.can_ask() {
-            print::note(&format!("warning: {harm}; --yes says that this is meant"));
+            print::note(&format!("warning: {harm}; pass --yes to acknowledge this"));
             return Ok(());
         }
         print::note(&harm);
-        confirm("Go on?")
+        confirm("Continue?")
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) fn is_active(unit: &str) -> bool {
 pub(crate) fn order(words: &[&str]) -> Result<(), Failure> {
     let mut systemctl = Command::new("systemctl");
     let output = systemctl.args(words).stdin(Stdio::null()).output();
-    let output = output.context("systemctl could not be run")?;
+    let output = output.context("cannot run systemctl")?;
     if output.status.success() {
         return Ok(());
     }
@@ -82,11 +82,12 @@ pub(crate) fn program_for_unit() -> Result<Option<String>, Failure> {
     if !is_there() || has(AGENT) {
         return Ok(None);
     }
-    let program = std::env::current_exe().context("this program's own path")?;
+    let program = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
     if let Some(open) = file::open_to_others(&program) {
         return Err(Failure::invalid(format_args!(
-            "the agent's service runs as root, and others than root can write {}.\nInstall the program where root alone writes, and run \
-             that: install {} /usr/local/bin/hafleet",
+            "the agent service runs as root, but {} is writable by other users.\nInstall the binary \
+             in a directory that only root can write to, and run that copy: install {} \
+             /usr/local/bin/hafleet",
             open.display(),
             program.display()
         )));
@@ -95,7 +96,7 @@ pub(crate) fn program_for_unit() -> Result<Option<String>, Failure> {
     let name = program.to_str().filter(|path| path.chars().all(is_plain));
     let name = name.ok_or_else(|| {
         Failure::invalid(
-            "copy this program to /usr/local/bin first: a unit cannot name where it is",
+            "the binary's path cannot be used in a systemd unit; copy the binary to /usr/local/bin first",
         )
     })?;
     Ok(Some(name.to_owned()))
@@ -207,7 +208,7 @@ pub(crate) async fn start_agent() -> Result<(), Failure> {
     if has(VRRP) {
         order(&["enable", "--now", VRRP])?;
     }
-    let progress = Progress::begin("the agent looks for its fleet");
+    let progress = Progress::begin("waiting for the agent to join the fleet");
     let end = tokio::time::Instant::now() + MEETING;
     loop {
         // As it says itself (`systemctl status`).
@@ -217,7 +218,7 @@ pub(crate) async fn start_agent() -> Result<(), Failure> {
         }
         if tokio::time::Instant::now() >= end {
             progress.end(&format!(
-                "the agent runs, and does not take part yet: {status}"
+                "the agent is running but has not joined the fleet yet: {status}"
             ));
             return Ok(());
         }

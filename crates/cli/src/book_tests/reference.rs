@@ -41,7 +41,7 @@ fn assert_made(page: &str, made: &str) {
     }
     assert!(
         there.trim_start() == made,
-        "docs/src/{page} is older than the code: `make reference` writes it anew"
+        "docs/src/{page} is out of date; run `make reference`"
     );
 }
 
@@ -69,7 +69,7 @@ fn command_line() -> String {
     let common = Common(counts);
     let mut text = "## Options for all commands\n\n".to_owned();
     text.push_str(&list(options(&command)));
-    text.push_str("\n## Options of many commands\n\n");
+    text.push_str("\n## Common options\n\n");
     text.push_str(&common.list(&command));
     for (group, names) in help::GROUPS {
         write!(text, "\n## {group}\n").unwrap();
@@ -167,12 +167,12 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
         let names = shared.iter().filter_map(|option| option.get_long());
         let names: Vec<_> = names.map(|name| format!("`--{name}`")).collect();
         let names = names.join(", ");
-        writeln!(text, "- [also](#options-of-many-commands) {names}").unwrap();
+        writeln!(text, "- [Common options](#common-options): {names}").unwrap();
     }
     let examples = help::examples(path).iter();
     let examples: Vec<_> = examples.map(|example| format!("`{example}`")).collect();
     if !examples.is_empty() && !about.starts_with("Alias for ") {
-        writeln!(text, "- for example {}", examples.join(", ")).unwrap();
+        writeln!(text, "- Examples: {}", examples.join(", ")).unwrap();
     }
     for below in commands(command) {
         let path = format!("{path} {}", below.get_name());

@@ -23,8 +23,8 @@ pub(super) async fn serve() -> Result<JoinSet<()>, Failure> {
         let address = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last));
         let listener = TcpListener::bind((address, PORT)).await.map_err(|error| {
             missing(
-                &format!("{address}:{PORT} cannot be bound ({error})"),
-                "end the program that listens there",
+                &format!("cannot bind {address}:{PORT} ({error})"),
+                "stop the process that listens there",
             )
         })?;
         let hello = move |request: Request| async move {
@@ -35,7 +35,7 @@ pub(super) async fn serve() -> Result<JoinSet<()>, Failure> {
             .fallback(hello);
         servers.spawn(async move {
             if let Err(error) = axum::serve(listener, router).await {
-                tracing::error!(name, %error, "a small server ended");
+                tracing::error!(name, %error, "demo backend server failed");
             }
         });
     }

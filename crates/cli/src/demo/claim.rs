@@ -37,7 +37,7 @@ impl Claim {
         let is_empty = at(&directory, fs::read_dir(&directory))?.next().is_none();
         if !is_empty && !path.is_file() {
             let message = format!(
-                "{} has files that are not a demo's: give --dir a new or empty directory",
+                "{} contains files that do not belong to a demo; pass a new or empty directory to --dir",
                 directory.display()
             );
             return Err(Failure::invalid(message));
@@ -85,7 +85,7 @@ fn describe(mark: &mut File, running: &str) -> std::io::Result<()> {
     mark.rewind()?;
     writeln!(
         mark,
-        "made by `hafleet demo`; it empties this directory when it is started again\n{running}"
+        "Created by `hafleet demo`, which empties this directory when it starts again\n{running}"
     )
 }
 
@@ -94,9 +94,9 @@ fn taken(directory: &Path, mark: &mut File) -> Failure {
     let mut text = String::new();
     // Which one it is may be written at this very moment; that there is one is certain.
     let _ = mark.read_to_string(&mut text);
-    let running = text.lines().nth(1).unwrap_or("it has just been started");
+    let running = text.lines().nth(1).unwrap_or("it is still starting");
     let message = format!(
-        "a demo runs in {} already: {running}; end it with Ctrl-C, or give --dir another directory",
+        "a demo is already running in {}: {running}; stop it with Ctrl-C, or pass another directory to --dir",
         directory.display()
     );
     Failure::new(Exit::Failed, message)
@@ -128,7 +128,7 @@ mod tests {
 
         drop(first);
         let next = claim(&directory).unwrap();
-        assert!(file.is_file(), "a claim alone touches nothing");
+        assert!(file.is_file(), "locking must not remove files");
         next.empty().unwrap();
         assert!(!file.exists());
         drop(next);

@@ -69,7 +69,7 @@ impl Layout {
             }
             None => {
                 let temporary = tempfile::Builder::new().prefix("hafleet-demo-").tempdir();
-                let temporary = temporary.context("the temporary directory")?;
+                let temporary = temporary.context("cannot create a temporary directory")?;
                 (temporary.path().to_owned(), Some(temporary), None)
             }
         };
@@ -135,10 +135,10 @@ impl Layout {
         for node in &self.nodes {
             for port in [DEFAULT_PORT, TRAFFIC_PORT] {
                 if let Err(error) = TcpListener::bind((node.address, port)).await {
-                    let what = format!("{}:{port} cannot be bound ({error})", node.address);
+                    let what = format!("cannot bind {}:{port} ({error})", node.address);
                     return Err(missing(
                         &what,
-                        "end the program that listens there, perhaps another demo",
+                        "stop the process that listens there, which may be another demo",
                     ));
                 }
             }
@@ -149,7 +149,7 @@ impl Layout {
     /// Removes the directory, unless the user named it.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         match self.temporary {
-            Some(temporary) => temporary.close().context("the demo's directory"),
+            Some(temporary) => temporary.close().context("cannot remove the demo directory"),
             None => Ok(()),
         }
     }
@@ -170,7 +170,7 @@ impl Layout {
             .iter()
             .map(|node| format!("\"{}:{DEFAULT_PORT}\"", node.address))
             .collect();
-        let first = self.nodes.first().context("a demo has nodes")?;
+        let first = self.nodes.first().context("the demo has no nodes")?;
         let issuer = issuer::make(&authority, &pki)?;
         issuer::lay(&issuer, &first.dir.join("data/identity"))?;
         for node in &self.nodes {

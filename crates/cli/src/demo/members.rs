@@ -40,7 +40,7 @@ pub(super) async fn find_haproxy() -> Result<(), Failure> {
         }
         Err(error) => Err(missing(
             &error.to_string(),
-            "`make deps` or your distribution's package `haproxy` has it",
+            "install it with `make deps` or your distribution's `haproxy` package",
         )),
     }
 }
@@ -60,7 +60,7 @@ struct Agent {
 impl Members {
     /// Starts one agent for each node.
     pub(super) async fn start(layout: &Layout) -> Result<Self, Failure> {
-        let program = std::env::current_exe().context("this program's own path")?;
+        let program = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
         let agents = layout
             .nodes()
             .iter()
@@ -77,7 +77,7 @@ impl Members {
                 let tail = tail(&agent.log).unwrap_or_default();
                 return Err(Failure::new(
                     Exit::Failed,
-                    format!("the agent of {} ended ({status}):\n{tail}", agent.id),
+                    format!("agent {} exited ({status}):\n{tail}", agent.id),
                 ));
             }
         }
@@ -92,7 +92,7 @@ impl Members {
                 if let Ok(Some(status)) = agent.child.try_wait() {
                     agent.has_ended = true;
                     print::note(&format!(
-                        "the agent of {} ended ({status}); its HAProxy keeps serving",
+                        "agent {} exited ({status}); its HAProxy keeps serving",
                         agent.id
                     ));
                 }
@@ -123,7 +123,7 @@ impl Members {
                 .is_err()
             {
                 print::note(&format!(
-                    "the agent of {} did not leave in time and is killed",
+                    "agent {} did not stop in time; killing it",
                     agent.id
                 ));
                 // Waits for the process too.
@@ -133,7 +133,7 @@ impl Members {
         for node in layout.nodes() {
             if let Err(error) = end_haproxy(node).await {
                 print::note(&format!(
-                    "the HAProxy of {} may still run: {error:#}",
+                    "the HAProxy of {} may still be running: {error:#}",
                     node.id
                 ));
             }

@@ -45,7 +45,7 @@ pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure>
     members::find_haproxy().await?;
     if !rustix::process::geteuid().is_root() {
         print::note(
-            "not root: reloads pass listening sockets on, and could not fall back to dropping SYNs",
+            "not running as root: reloads hand over listening sockets, but cannot fall back to dropping SYNs",
         );
     }
     let layout = Layout::claim(args.nodes, args.dir.as_deref())?;
@@ -58,7 +58,7 @@ pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure>
         _ = tokio::signal::ctrl_c() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
-    print::note("ending the fleet");
+    print::note("stopping the fleet");
     members.end(&layout).await;
     layout.remove()?;
     outcome
@@ -96,7 +96,7 @@ async fn until_led(
     layout: &Layout,
     members: &mut Members,
 ) -> Result<Client, Failure> {
-    let mut progress = Progress::begin("waiting for the agents to meet");
+    let mut progress = Progress::begin("waiting for the agents to join the fleet");
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         members.fail_if_ended()?;
@@ -110,15 +110,15 @@ async fn until_led(
                 .count();
             let leader = status.leadership.unwrap_or_default().leader;
             if live == layout.nodes().len() && !leader.is_empty() {
-                progress.end(&format!("{live} agents have met; {leader} leads"));
+                progress.end(&format!("{live} agents have joined; the leader is {leader}"));
                 return Ok(client);
             }
             progress.say(format!(
-                "{live} of {} agents have met",
+                "{live} of {} agents have joined",
                 layout.nodes().len()
             ));
         }
-        late(deadline, "the agents did not meet", layout)?;
+        late(deadline, "the agents did not form a fleet", layout)?;
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }
@@ -130,7 +130,7 @@ async fn until_served(
     members: &mut Members,
 ) -> Result<v1::FleetStatus, Failure> {
     let progress = Progress::begin(format!(
-        "waiting for every HAProxy to serve revision {revision}"
+        "waiting for every HAProxy to apply revision {revision}"
     ));
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
@@ -145,19 +145,19 @@ async fn until_served(
             .clone()
             .find(|apply| apply.state() == apply_status::State::Failed)
         {
-            return Err(anyhow!("HAProxy refused the spec: {}", refused.error).into());
+            return Err(anyhow!("HAProxy rejected the spec: {}", refused.error).into());
         }
         let serves = |apply: v1::ApplyStatus| {
             apply.state() == apply_status::State::Applied && apply.revision == revision
         };
         if states.clone().all(serves) {
-            progress.end(&format!("every HAProxy serves revision {revision}"));
+            progress.end(&format!("every HAProxy runs revision {revision}"));
             return Ok(status);
         }
         if Instant::now() >= deadline {
             return Err(Failure::new(
                 Exit::Unreachable,
-                format!("not every HAProxy served {revision} in time"),
+                format!("timed out waiting for every HAProxy to apply revision {revision}"),
             ));
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -171,7 +171,7 @@ fn late(deadline: Instant, problem: &str, layout: &Layout) -> Result<(), Failure
     let logs = layout.root().display();
     Err(Failure::new(
         Exit::Unreachable,
-        format!("{problem} within {READY_TIMEOUT:?}; their logs are {logs}/*/agent.log"),
+        format!("{problem} within {READY_TIMEOUT:?}; see {logs}/*/agent.log"),
     ))
 }
 
@@ -236,7 +236,7 @@ fn path_export() -> String {
 fn missing(what: &str, remedy: &str) -> Failure {
     Failure::new(
         Exit::Failed,
-        format!("the demo cannot go on: {what}; {remedy}"),
+        format!("cannot start the demo: {what}; {remedy}"),
     )
 }
 

@@ -40,22 +40,22 @@ pub(super) fn contents(
             |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
         let kind = path.metadata().map_err(|error| {
             refused(&format!(
-                "{error}: it is looked for in {}, the directory of the spec's file",
+                "{error} (relative to {}, the directory of the spec file)",
                 directory_of(&directory.join("spec")).display()
             ))
         })?;
         if kind.is_dir() {
-            return Err(refused("it is a directory: name a file in it"));
+            return Err(refused("is a directory; specify a file"));
         }
         if !kind.is_file() {
-            return Err(refused("it is no ordinary file: save its content in one"));
+            return Err(refused("not a regular file; copy its content to one"));
         }
         let content = read(&path)
             .map_err(|failure| Failure::new(failure.exit, format!("files.{name}: {failure}")))?;
         bytes += content.len();
         if bytes > Texts::MAX_BYTES {
             return Err(Failure::invalid(format_args!(
-                "the files of the spec have more than {} MiB in all: leave some of them on the nodes, and name these by their paths",
+                "the spec's files exceed {} MiB in total; keep some of them on the nodes and reference those by path",
                 Texts::MAX_BYTES / (1024 * 1024)
             )));
         }
@@ -77,7 +77,7 @@ pub(crate) fn read(path: &Path) -> Result<String, Failure> {
     let bytes = read_bytes(path, SpecFile::MAX_BYTES)?;
     if bytes.len() > SpecFile::MAX_BYTES {
         return Err(Failure::invalid(format_args!(
-            "{name}: it has more than {} MiB, which is the most that a file of a spec may have",
+            "{name}: exceeds the limit of {} MiB for a file in a spec",
             SpecFile::MAX_BYTES / (1024 * 1024)
         )));
     }
@@ -132,8 +132,8 @@ mod tests {
         for (from, word) in [
             ("lists", "directory"),
             ("latin", "UTF-8"),
-            ("none", "directory of the spec's file"),
-            ("/dev/null", "no ordinary file"),
+            ("none", "directory of the spec file"),
+            ("/dev/null", "not a regular file"),
         ] {
             let error = of(directory.path(), &format!("{{from: {from}}}")).unwrap_err();
             assert!(error.contains(word) && error.contains(from), "{error}");
@@ -146,11 +146,11 @@ mod tests {
                 &format!("{{from: none, sha256: {digest}}}"),
             )
         };
-        assert_eq!(known(), Ok(HashMap::new()), "the fleet may have it");
+        assert_eq!(known(), Ok(HashMap::new()), "the fleet may have the content");
         let saved = directory.path().join("a.map");
         fs::write(&saved, "another").unwrap();
         assert_eq!(known(), Ok(HashMap::new()));
         fs::write(&saved, "").unwrap();
-        assert_eq!(known().unwrap()["a.map"], "", "its digest is the one");
+        assert_eq!(known().unwrap()["a.map"], "", "the digest matches");
     }
 }

@@ -70,7 +70,7 @@ impl SpecFile {
                 parts: Vec::new(),
             }),
             (Some((_, spec)), _) => Err(Failure::invalid(format_args!(
-                "{} does not begin as a haproxy.cfg does, and only such files can be given together; a spec is one file",
+                "{} is not a haproxy.cfg; only haproxy.cfg files can be combined, and a spec must be a single file",
                 spec.name
             ))),
             (None, _) => Ok(Self::of_parts(
@@ -128,7 +128,8 @@ impl SpecFile {
         let revision = current.revision.unwrap_or_default().revision;
         let loaded = spec::load(&current.spec).map_err(|findings| {
             Failure::invalid(format_args!(
-                "the names in DNS of the fleet's spec {revision} are to stay, and this command cannot read it: {findings}"
+                "cannot preserve the DNS settings of the fleet's spec {revision}, because this CLI \
+                 cannot parse it: {findings}"
             ))
         })?;
         self.wrap(&loaded.spec);
@@ -278,7 +279,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     files.sort();
     if files.is_empty() {
         return Err(Failure::invalid(format_args!(
-            "{shown}: no file in this directory ends in .cfg; name the file"
+            "{shown}: the directory has no .cfg files; specify a file instead"
         )));
     }
     Ok(files)

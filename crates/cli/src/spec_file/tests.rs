@@ -65,7 +65,7 @@ fn a_spec_beside_others_is_refused() {
     let (_dir, paths) = written(&[("a.cfg", "global\n"), ("b.yaml", "version: 1\n")]);
     let words = SpecFile::read(&paths).unwrap_err().to_string();
     assert!(
-        words.contains("b.yaml does not begin as a haproxy.cfg"),
+        words.contains("b.yaml is not a haproxy.cfg"),
         "{words}"
     );
 }

@@ -22,10 +22,11 @@ impl fmt::Display for Fault {
         match self {
             Self::NotUtf8 { line, byte } => write!(
                 f,
-                ":{line}: the byte 0x{byte:02x} is not UTF-8: save the file as UTF-8, or convert it (`iconv -f latin1 -t utf-8`)"
+                ":{line}: byte 0x{byte:02x} is not valid UTF-8: save the file as UTF-8, or convert \
+                 it (`iconv -f latin1 -t utf-8`)"
             ),
             Self::NotUtf16 => {
-                f.write_str(": it begins as UTF-16, and the rest is not: save the file as UTF-8")
+                f.write_str(": invalid UTF-16: save the file as UTF-8")
             }
         }
     }
