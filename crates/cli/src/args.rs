@@ -1,4 +1,4 @@
-//! The command line: every command and option, as clap reads them and as the manual page and completions show them.
+//! The clap definition of the command line, from which the help, man pages and shell completions are generated.
 
 mod aliases;
 
@@ -45,11 +45,11 @@ const VERSION: &str = match cfg!(feature = "ec2") {
 #[derive(Debug, Parser)]
 #[command(name = "hafleet", version = VERSION, propagate_version = true, after_help = EXIT_STATUS)]
 pub(crate) struct Cli {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 
-    /// Where and as whom.
+    /// Connection options.
     #[command(flatten)]
     pub target: Target,
 
@@ -59,7 +59,7 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// How to print the answer.
+    /// Returns the output format.
     pub(crate) fn format(&self) -> Format {
         match self.output {
             Some(Output::As(format)) => format,
@@ -72,7 +72,7 @@ const EXIT_STATUS: &str = "\
 Exit status: 0 success, 1 failure, 2 usage error or invalid file, 3 rejected (revision conflict, no quorum), \
 4 unreachable or timed out. `check` and `query` use their own exit statuses, for monitoring systems.";
 
-/// The commands.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a fleet on this machine, or join an existing fleet
@@ -117,7 +117,7 @@ pub(crate) enum Command {
     Rollback {
         /// Revision to restore [default: the previous revision, after confirmation]
         revision: Option<Revision>,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: WriteArgs,
     },
@@ -269,10 +269,10 @@ pub(crate) enum NodeCommand {
     Drain {
         /// Node name
         node: NodeId,
-        /// For how long.
+        /// The `--for` option.
         #[command(flatten)]
         lasting: LastingArgs,
-        /// Comment and conditions.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
         /// Wait until the node is safe to stop: out of DNS, with no client connections [default: 5m]
@@ -288,7 +288,7 @@ pub(crate) enum NodeCommand {
     FollowFleet {
         /// Node name [default: the node you connect to]
         node: Option<NodeId>,
-        /// Whether to ask.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: Consent,
     },
@@ -304,7 +304,7 @@ pub(crate) enum NodeCommand {
     Undrain {
         /// Node name
         node: NodeId,
-        /// Comment and conditions.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
     },
@@ -335,16 +335,16 @@ pub(crate) struct ApplyArgs {
     /// Spec (YAML or JSON) or haproxy.cfg: one or more files, a directory, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Where to try it first.
+    /// Canary options.
     #[command(flatten)]
     pub trial: TrialArgs,
-    /// How it goes out in waves.
+    /// Rollout options.
     #[command(flatten)]
     pub waves: WavesArgs,
     /// Skip the spec's routing tests
     #[arg(long)]
     pub without_tests: bool,
-    /// Conditions and comment.
+    /// Write options.
     #[command(flatten)]
     pub write: WriteArgs,
 }
@@ -386,7 +386,7 @@ pub(crate) enum SpecCommand {
     Rollback {
         /// Revision to restore [default: the previous revision, after confirmation]
         revision: Option<Revision>,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: WriteArgs,
     },
@@ -441,10 +441,10 @@ pub(crate) enum CertificateCommand {
         /// Accept a certificate or chain that has expired or is not yet valid
         #[arg(long)]
         allow_expired: bool,
-        /// Whether to ask.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: Consent,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
     },
@@ -477,17 +477,17 @@ pub(crate) enum CertificateCommand {
         /// Remove the certificate even if the spec uses it. Binds then need a file with that name on each node
         #[arg(long)]
         force: bool,
-        /// Whether to ask.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: Consent,
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
     },
     /// Re-encrypt all certificates and keys with a new key, and rotate the ACME account key. Removed and revoked nodes cannot
     /// decrypt later writes
     RotateKey {
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
     },
@@ -527,7 +527,7 @@ pub(crate) enum CertificateIssuerCommand {
 /// Options of `source`.
 #[derive(Debug, Args)]
 pub(crate) struct SourcesArgs {
-    /// What to do, if not to show them.
+    /// Defaults to `list`.
     #[command(subcommand)]
     pub command: Option<SourcesCommand>,
 }
@@ -542,7 +542,7 @@ pub(crate) enum SourcesCommand {
     Approve {
         /// Backend name, or `services` for services discovered from etcd
         backend: String,
-        /// Whether to ask.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: Consent,
     },
@@ -587,30 +587,31 @@ pub(crate) struct RenderArgs {
     pub certificate_dir: String,
 }
 
-/// The command in a command line that may be wrong, `words` with the program's name. Later words may be called as commands are.
-pub(crate) fn command_of(words: &[String]) -> Option<&str> {
+/// Returns the top-level command of a command line that may be invalid. `arguments` starts with the program name.
+/// Option values and later arguments are ignored, because they may equal a command name.
+pub(crate) fn command_of(arguments: &[String]) -> Option<&str> {
     let cli = Cli::command();
-    let takes_value = |word: &str| {
-        let is_it = |option: &&clap::Arg| match word.strip_prefix("--") {
+    let takes_value = |argument: &str| {
+        let matches_argument = |option: &&clap::Arg| match argument.strip_prefix("--") {
             Some(name) => option.get_long() == Some(name),
             None => {
                 option
                     .get_short()
                     .map(|short| format!("-{short}"))
                     .as_deref()
-                    == Some(word)
+                    == Some(argument)
             }
         };
-        let option = cli.get_arguments().find(is_it);
+        let option = cli.get_arguments().find(matches_argument);
         option.is_some_and(|option| option.get_action().takes_values())
     };
-    let mut words = words.iter().skip(1);
-    while let Some(word) = words.next() {
-        if !word.starts_with('-') {
-            return Some(word);
+    let mut arguments = arguments.iter().skip(1);
+    while let Some(argument) = arguments.next() {
+        if !argument.starts_with('-') {
+            return Some(argument);
         }
-        if takes_value(word) {
-            words.next();
+        if takes_value(argument) {
+            arguments.next();
         }
     }
     None
@@ -621,13 +622,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn output_is_the_file_of_an_update_and_else_the_format() {
-        let parse = |words: &[&str]| Cli::try_parse_from(words);
+    fn output_is_a_file_only_after_update() {
+        let parse = |arguments: &[&str]| Cli::try_parse_from(arguments);
         let cli = parse(&["hafleet", "nodes", "--output", "json"]).unwrap();
         assert_eq!(cli.format(), Format::Json);
         let update = ["hafleet", "update", "--security-group", "a", "b"];
@@ -640,10 +641,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_be_called_as_a_command_is() {
+    fn arguments_are_not_mistaken_for_the_command() {
         let command = |line: &str| {
-            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            command_of(&words).map(str::to_owned)
+            let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            command_of(&arguments).map(str::to_owned)
         };
         for (line, expected) in [
             ("hafleet node drain check --wrong", Some("node")),
@@ -660,35 +661,35 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_repeat() {
+    fn endpoint_option_is_repeatable() {
         let cli = Cli::parse_from(["hafleet", "--endpoint", "a:1", "--endpoint", "b", "nodes"]);
         assert_eq!(cli.target.endpoint, ["a:1", "b"]);
     }
 
-    /// `tests/released` has the command lines that earlier releases took.
+    /// `tests/released` records the command lines that earlier releases accepted.
     #[test]
-    fn every_released_command_line_is_still_taken() {
+    fn released_command_lines_still_parse() {
         use clap::error::ErrorKind::{DisplayHelp, DisplayVersion};
         // The recording of 0.3.0 has these two lines without a required argument, although 0.3.0 rejects them too.
         const NEVER_ACCEPTED: [&str; 2] = ["certificate issuer put", "certificate renew"];
         let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
         let releases = std::fs::read_dir(releases).unwrap().flatten();
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut count = 0;
         for release in releases.filter(|entry| entry.path().is_dir()) {
             let lines = std::fs::read_to_string(release.path().join("command-line.txt")).unwrap();
             for line in lines.lines().filter(|line| !NEVER_ACCEPTED.contains(line)) {
                 count += 1;
-                let words = std::iter::once("hafleet").chain(line.split(' '));
-                match Cli::try_parse_from(words) {
+                let arguments = std::iter::once("hafleet").chain(line.split(' '));
+                match Cli::try_parse_from(arguments) {
                     Err(error) if !matches!(error.kind(), DisplayHelp | DisplayVersion) => {
-                        refused.push(format!("{line}\n{error}"));
+                        rejected.push(format!("{line}\n{error}"));
                     }
                     _ => {}
                 }
             }
         }
         assert!(count > 0, "no recorded releases were found");
-        assert!(refused.is_empty(), "{}", refused.join("\n"));
+        assert!(rejected.is_empty(), "{}", rejected.join("\n"));
     }
 }

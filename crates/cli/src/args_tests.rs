@@ -6,8 +6,8 @@ use crate::args::{Cli, Command};
 use crate::help;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
-    let words = std::iter::once("hafleet").chain(line.split(' '));
-    help::parse_from(words.map(OsString::from).collect())
+    let arguments = std::iter::once("hafleet").chain(line.split(' '));
+    help::parse_from(arguments.map(OsString::from).collect())
 }
 
 /// Returns the parsed command line in a comparable form.
@@ -136,7 +136,7 @@ fn bare_wait_does_not_consume_a_positional_argument() {
 }
 
 #[test]
-fn malformed_wait_duration_is_not_taken_for_an_argument() {
+fn malformed_wait_duration_is_a_usage_error() {
     for line in [
         "server weight web/a --wait 30",
         "rollback --wait 1.5",

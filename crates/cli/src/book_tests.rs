@@ -1,4 +1,4 @@
-//! What the manual says to type is a command of this program, and where pages, help texts and the protocol point there is something.
+//! Checks the documentation: its example commands must parse, and its links and page references must resolve.
 
 mod reference;
 
@@ -11,45 +11,45 @@ use crate::args::Cli;
 use crate::commands::problems::entries;
 
 fn root() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.join("../..").canonicalize().unwrap()
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest_dir.join("../..").canonicalize().unwrap()
 }
 
-/// All pages for readers, by path.
+/// Returns the Markdown pages in `docs` and the repository root, keyed by path.
 fn pages() -> BTreeMap<PathBuf, String> {
     let root = root();
     let mut pages = files(&root.join("docs"), &["md"]);
-    let beside = std::fs::read_dir(root).unwrap().flatten();
-    let beside = beside.map(|entry| entry.path());
-    pages.extend(beside.filter(|path| path.extension().is_some_and(|ending| ending == "md")));
+    let top_level = std::fs::read_dir(root).unwrap().flatten();
+    let top_level = top_level.map(|entry| entry.path());
+    pages.extend(top_level.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     let read = |path: PathBuf| (path.clone(), std::fs::read_to_string(path).unwrap());
     pages.into_iter().map(read).collect()
 }
 
-/// The files below `directory` with one of these endings.
-fn files(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
-    let (mut directories, mut found) = (vec![directory.to_owned()], Vec::new());
+/// Lists the files under `directory` that have one of `extensions`.
+fn files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
+    let (mut directories, mut paths) = (vec![directory.to_owned()], Vec::new());
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
-            let ending = path.extension().unwrap_or_default();
+            let extension = path.extension().unwrap_or_default();
             if path.is_dir() {
                 directories.push(path);
-            } else if endings.iter().any(|one| ending == *one) {
-                found.push(path);
+            } else if extensions.iter().any(|candidate| extension == *candidate) {
+                paths.push(path);
             }
         }
     }
-    found
+    paths
 }
 
-/// What stands outside of blocks.
+/// Returns the text outside fenced code blocks.
 fn prose(text: &str) -> String {
     let prose = lines(text).filter(|(block, _)| block.is_none());
     prose.flat_map(|(_, line)| [line, "\n"]).collect()
 }
 
-/// The text of a page line by line, each with the language of the block that it stands in; none outside of blocks.
+/// Iterates over the lines of a page, each with the language of its fenced code block, or `None` outside blocks.
 fn lines(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let mut block = None;
     text.lines().filter_map(move |line| {
@@ -64,18 +64,19 @@ fn lines(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     })
 }
 
-/// The commands of hafleet in a line of a shell. Others name it too, as in `systemctl restart hafleet`.
+/// Extracts the hafleet invocations from a shell line, skipping other uses of the name such as `systemctl restart
+/// hafleet`.
 fn commands(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
     let words = shlex::split(&line).unwrap_or_default();
-    let ends = |word: &String| {
+    let is_separator = |word: &String| {
         matches!(word.as_str(), "|" | "||" | "&&" | "&" | ";" | "<") || word.contains('>')
     };
-    let parts = words.split(ends).filter_map(|part| {
-        let name = part.iter().position(|word| word == "hafleet")?;
-        let before = name.checked_sub(1).and_then(|before| part.get(before));
-        let is_argument = before.is_some_and(|before| before.starts_with('-'));
-        let part = part.get(name..)?;
+    let parts = words.split(is_separator).filter_map(|part| {
+        let start = part.iter().position(|word| word == "hafleet")?;
+        let previous = start.checked_sub(1).and_then(|previous| part.get(previous));
+        let is_argument = previous.is_some_and(|previous| previous.starts_with('-'));
+        let part = part.get(start..)?;
         let is_command = part
             .get(1)?
             .starts_with(|c: char| c.is_ascii_lowercase() || c == '-');
@@ -85,59 +86,60 @@ fn commands(line: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn commands_in_the_book_are_commands() {
-    let (mut wrong, mut count) = (Vec::new(), 0);
+fn commands_in_code_blocks_parse() {
+    let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
-        let mut typed = String::new();
+        let mut input = String::new();
         for (language, line) in lines(&text) {
             let (prompt, rest) = line.split_once(['$', '#']).unwrap_or_default();
-            let is_typed = match language {
+            let is_input = match language {
                 Some("sh" | "crontab") => true,
                 Some("console") => {
-                    !typed.is_empty() || (!prompt.contains(' ') && rest.starts_with(' '))
+                    !input.is_empty() || (!prompt.contains(' ') && rest.starts_with(' '))
                 }
                 _ => false,
             };
-            if !is_typed {
+            if !is_input {
                 continue;
             }
             let line = match language {
-                Some("console") if typed.is_empty() => rest,
+                Some("console") if input.is_empty() => rest,
                 _ => line,
             };
-            if let Some(begun) = line.strip_suffix('\\') {
-                typed.push_str(begun);
+            if let Some(continued) = line.strip_suffix('\\') {
+                input.push_str(continued);
                 continue;
             }
-            typed.push_str(line);
-            for words in commands(&std::mem::take(&mut typed)) {
+            input.push_str(line);
+            for arguments in commands(&std::mem::take(&mut input)) {
                 count += 1;
-                if let Err(error) = Cli::try_parse_from(&words)
+                if let Err(error) = Cli::try_parse_from(&arguments)
                     && error.exit_code() != 0
                 {
-                    let why = error.to_string();
-                    let why = why.lines().next().unwrap_or_default();
-                    wrong.push(format!("{}: {}: {why}", path.display(), words.join(" ")));
+                    let reason = error.to_string();
+                    let reason = reason.lines().next().unwrap_or_default();
+                    errors.push(format!("{}: {}: {reason}", path.display(), arguments.join(" ")));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(count > 80, "only {count} commands were found");
 }
 
-/// What of `words`, a command as sentences and synopses write it, there is not.
-fn unknown(words: &str) -> Option<String> {
+/// Returns the first unknown subcommand or option in `synopsis`, which may contain notation such as `a|b` and
+/// `[--flag]`.
+fn unknown(synopsis: &str) -> Option<String> {
     let mut command = Cli::command();
     command.build();
     let mut command = &command;
-    let mut words = words.split_whitespace().skip(1).peekable();
+    let mut words = synopsis.split_whitespace().skip(1).peekable();
     while let Some(word) = words.next_if(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
     {
         let names: Vec<_> = word.split('|').collect();
-        let found = names.iter().map(|name| command.find_subcommand(name));
-        match found.collect::<Option<Vec<_>>>() {
-            Some(found) => command = found.into_iter().next()?,
+        let subcommands = names.iter().map(|name| command.find_subcommand(name));
+        match subcommands.collect::<Option<Vec<_>>>() {
+            Some(subcommands) => command = subcommands.into_iter().next()?,
             None if command.has_subcommands() => return Some(word.to_owned()),
             None => break,
         }
@@ -147,18 +149,18 @@ fn unknown(words: &str) -> Option<String> {
         let Some(name) = word.strip_prefix("--").filter(|name| !name.is_empty()) else {
             return false;
         };
-        let is_it = |argument: &clap::Arg| {
+        let matches_name = |argument: &clap::Arg| {
             let aliases = argument.get_all_aliases().unwrap_or_default();
             argument.get_long() == Some(name) || aliases.contains(&name)
         };
-        !command.get_arguments().any(is_it)
+        !command.get_arguments().any(matches_name)
     };
     options.find(is_unknown).map(str::to_owned)
 }
 
 #[test]
-fn commands_in_sentences_are_commands() {
-    let (mut wrong, mut count) = (Vec::new(), 0);
+fn inline_commands_exist() {
+    let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
         let prose = prose(&text);
         for code in prose.split('`').skip(1).step_by(2) {
@@ -166,30 +168,30 @@ fn commands_in_sentences_are_commands() {
                 continue;
             }
             count += 1;
-            // What follows a bare -- is somebody else's command.
+            // The text after a bare `--` is another program's command line.
             let code = code.split(" -- ").next().unwrap_or_default();
             let code = code.split(['…', '\'', '"', '>']).next().unwrap_or_default();
-            wrong.extend(unknown(code).map(|word| format!("{}: {code}: {word}", path.display())));
+            errors.extend(unknown(code).map(|word| format!("{}: {code}: {word}", path.display())));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(count > 80, "only {count} commands were found");
 }
 
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut anchors: BTreeSet<_> = entries(text).into_iter().map(|entry| entry.id).collect();
-    let named = text
+    let explicit = text
         .split("id=\"")
         .skip(1)
         .filter_map(|rest| rest.split('"').next());
-    anchors.extend(named.map(str::to_owned));
+    anchors.extend(explicit.map(str::to_owned));
     anchors
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn relative_links_resolve() {
     let pages = pages();
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in &pages {
         let prose: String = lines(text)
             .filter(|(block, _)| block.is_none())
@@ -210,42 +212,42 @@ fn links_lead_somewhere() {
                 file => path.parent().unwrap().join(file),
             };
             let Ok(target) = target.canonicalize() else {
-                wrong.push(format!("{}: {link}: no such file", path.display()));
+                errors.push(format!("{}: {link}: no such file", path.display()));
                 continue;
             };
-            let known = pages.get(&target).map(|text| anchors(text));
-            if !heading.is_empty() && !known.is_some_and(|known| known.contains(heading)) {
-                wrong.push(format!("{}: {link}: no such heading", path.display()));
+            let target_anchors = pages.get(&target).map(|text| anchors(text));
+            if !heading.is_empty() && !target_anchors.is_some_and(|target_anchors| target_anchors.contains(heading)) {
+                errors.push(format!("{}: {link}: no such heading", path.display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(count > 100, "only {count} links were found");
 }
 
-/// Help texts, messages and the protocol name pages by their titles, since they are read without links.
+/// Help texts, messages and the protocol refer to pages by title, because they cannot contain links.
 #[test]
-fn pages_that_are_named_exist() {
+fn referenced_page_titles_exist() {
     let pages = pages();
     let titles: BTreeSet<_> = pages
         .values()
         .filter_map(|text| text.lines().next()?.strip_prefix("# "))
         .collect();
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let (mut errors, mut count) = (Vec::new(), 0);
     for directory in ["crates", "proto", "deploy"] {
-        let endings = ["rs", "proto", "service", "conf", "yml", "yaml"];
-        for path in files(&root().join(directory), &endings) {
+        let extensions = ["rs", "proto", "service", "conf", "yml", "yaml"];
+        for path in files(&root().join(directory), &extensions) {
             let text = std::fs::read_to_string(&path).unwrap();
-            let named = text.split(concat!("(docs", ": ")).skip(1);
-            let named = named.filter_map(|rest| rest.split(')').next());
-            for title in named.flat_map(|titles| titles.split(", ")) {
+            let references = text.split(concat!("(docs", ": ")).skip(1);
+            let references = references.filter_map(|rest| rest.split(')').next());
+            for title in references.flat_map(|titles| titles.split(", ")) {
                 count += 1;
                 if !titles.contains(title) {
-                    wrong.push(format!("{}: {title}", path.display()));
+                    errors.push(format!("{}: {title}", path.display()));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(count > 5, "only {count} page references were found");
 }

@@ -1,4 +1,4 @@
-//! The way to a fleet: the first endpoint that answers, with the caller's certificate.
+//! Connects to the first reachable agent with the caller's client certificate.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -18,55 +18,54 @@ use crate::identity;
 use crate::options::{AGENT_FILE, Target};
 use crate::print::note;
 
-/// The port of an endpoint that names none.
+/// The agent's port, used for endpoints that specify none.
 pub(crate) const DEFAULT_PORT: u16 = 7440;
 
 static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Notes that the command begins.
+/// Records the command's start time for [`elapsed_since_start`].
 pub(crate) fn begin() {
     LazyLock::force(&BEGUN);
 }
 
-/// How long the command has run, for the trace of what it writes.
+/// Returns the time since the command started, which write requests add to their trace.
 pub(crate) fn spent() -> Option<pbjson_types::Duration> {
     Some(BEGUN.elapsed().into())
 }
 
-/// A client of the administration API.
+/// A connection to an agent's admin API.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
-    /// The generated client, for the calls.
     pub admin: AdminClient<Channel>,
-    /// The connection, for other services.
+    /// The underlying connection, for clients of other gRPC services.
     pub channel: Channel,
-    /// Who the client is authenticated as.
+    /// The authenticated caller.
     pub principal: hafleet_identity::Principal,
     timeout: Duration,
 }
 
 impl Client {
-    /// Connects to the first endpoint that answers, and renews the caller's certificate if it is time to.
+    /// Connects to the first reachable endpoint, and renews the caller's certificate if it is due.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
         endpoints(target)?;
         let (credentials, files) = credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
-        let facts = credentials.facts();
-        if facts.is_temporary || facts.renewable_from() > Timestamp::now() {
+        let certificate = credentials.facts();
+        if certificate.is_temporary || certificate.renewable_from() > Timestamp::now() {
             return Ok(client);
         }
-        let is_near =
-            facts.not_after <= Timestamp::now() + near_end(facts.lifetime(), SOON_FOR_PEOPLE);
+        let expires_soon =
+            certificate.not_after <= Timestamp::now() + near_end(certificate.lifetime(), SOON_FOR_PEOPLE);
         match identity::renew(&mut client, &files).await {
-            // Agents tell whoever comes with one that ends soon.
-            Ok(()) if is_near => {
+            // Reconnect, because agents warn about callers whose certificate expires soon.
+            Ok(()) if expires_soon => {
                 let (renewed, _) = self::credentials(target.identity.as_deref())?;
                 client = Self::connect_as(&renewed, target).await?;
             }
-            Err(failure) if is_near => {
-                let (file, until) = (files.certificate.display(), facts.not_after);
+            Err(failure) if expires_soon => {
+                let (file, expiry) = (files.certificate.display(), certificate.not_after);
                 note(&format!(
-                    "{file} expires at {until} and could not be renewed: {failure}"
+                    "{file} expires at {expiry} and could not be renewed: {failure}"
                 ));
             }
             _ => {}
@@ -74,7 +73,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects with `credentials` to the first endpoint that answers.
+    /// Connects to the first reachable endpoint with `credentials`.
     pub(crate) async fn connect_as(
         credentials: &Credentials,
         target: &Target,
@@ -100,12 +99,11 @@ impl Client {
         Err(no_endpoint(&failures))
     }
 
-    /// A request that gives up after the caller's time-out.
+    /// Wraps `message` in a request with the `--timeout` deadline.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         self.request_within(message, self.timeout)
     }
 
-    /// A request that gives up after `timeout`.
     pub(crate) fn request_within<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(timeout);
@@ -113,14 +111,14 @@ impl Client {
     }
 }
 
-/// The message of an answer, or the failure that the status stands for.
+/// Extracts the message from a gRPC response, or converts its status to a [`Failure`].
 pub(crate) fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Failure> {
     result
         .map(tonic::Response::into_inner)
         .map_err(Failure::from)
 }
 
-/// Whom to ask.
+/// Returns the configured endpoints, or else the local agent's.
 fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
     let mut endpoints = target.endpoint.clone();
     if endpoints.is_empty() {
@@ -134,42 +132,41 @@ fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
     Ok(endpoints)
 }
 
-/// The agent of this machine, if it has one whose file can be read.
+/// Returns the local agent's address, if its configuration is readable.
 fn here() -> Option<String> {
     let config = hafleet_agent::Config::load(Path::new(AGENT_FILE)).ok()?;
     Some(config.address().to_string())
 }
 
-/// Where people have their identity unless they say otherwise.
 pub(crate) fn usual_identity() -> Option<PathBuf> {
     Some(home()?.join(".config/hafleet/identity"))
 }
 
-/// The user's home directory: `HOME`, or that of the password database for services and cron jobs, which may have none.
+/// Returns `HOME`, or the home directory in the password database, because services and cron jobs may not set `HOME`.
 pub(crate) fn home() -> Option<PathBuf> {
     std::env::home_dir().filter(|home| home.is_absolute())
 }
 
-/// The caller's certificate, with the lists of revoked ones beside it, and its files.
+/// Loads the caller's certificate, key and revocation lists from `identity` or the default directory.
 pub(crate) fn credentials(
     identity: Option<&Path>,
 ) -> Result<(Credentials, IdentityFiles), Failure> {
-    let usual = usual_identity().filter(|directory| directory.is_dir());
-    let Some(directory) = identity.or(usual.as_deref()) else {
-        let usual = usual_identity();
-        let place = usual.as_ref().map(|path| format!(" in {}", path.display()));
-        let words = format!(
+    let default_dir = usual_identity().filter(|directory| directory.is_dir());
+    let Some(directory) = identity.or(default_dir.as_deref()) else {
+        let default_dir = usual_identity();
+        let location = default_dir.as_ref().map(|path| format!(" in {}", path.display()));
+        let message = format!(
             "no identity{}: pass --identity DIR or set HAFLEET_IDENTITY to a directory created by `hafleet pki issue`",
-            place.unwrap_or_default()
+            location.unwrap_or_default()
         );
-        return Err(with_remedy(words, usual.as_deref()));
+        return Err(with_remedy(message, default_dir.as_deref()));
     };
     let files = IdentityFiles::from_directory(directory);
     let mut loaded = Credentials::load(&files);
     if matches!(loaded, Err(CredentialsError::WrongKey { .. })) {
-        // Another command may be renewing them, which holds the directory until they fit.
-        let renewing = std::fs::File::open(directory).and_then(|held| held.lock_shared());
-        loaded = renewing.map_or(loaded, |()| Credentials::load(&files));
+        // Another command may be renewing the identity. It locks the directory until the key and certificate match.
+        let lock = std::fs::File::open(directory).and_then(|handle| handle.lock_shared());
+        loaded = lock.map_or(loaded, |()| Credentials::load(&files));
     }
     let credentials = loaded.map_err(|error| match error {
         CredentialsError::Expired { .. } => with_remedy(error.to_string(), Some(directory)),
@@ -179,17 +176,17 @@ pub(crate) fn credentials(
         .iter()
         .flat_map(|file| revocation::split(file))
     {
-        // One that does not count takes nobody back.
+        // An invalid list can be ignored, because it cannot undo a revocation.
         let _ = credentials.revoke(&list);
     }
     Ok((credentials, files))
 }
 
-/// That there is no identity to call with, and the command that makes one in `directory`.
-fn with_remedy(words: String, directory: Option<&Path>) -> Failure {
-    let remedy = directory.and_then(identity::remedy);
+/// Creates the error for a missing or expired identity, with a hint for issuing one in `directory`.
+fn with_remedy(message: String, directory: Option<&Path>) -> Failure {
+    let hint = directory.and_then(identity::remedy);
     Failure::invalid(
-        [Some(words), remedy]
+        [Some(message), hint]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()
@@ -197,7 +194,7 @@ fn with_remedy(words: String, directory: Option<&Path>) -> Failure {
     )
 }
 
-/// `endpoint` with the usual port, if it names none.
+/// Appends the default port to `endpoint` if it has none.
 pub(crate) fn with_port(endpoint: &str) -> String {
     let is_bare_v6 = endpoint.parse::<std::net::Ipv6Addr>().is_ok();
     let has_port = endpoint
@@ -210,24 +207,24 @@ pub(crate) fn with_port(endpoint: &str) -> String {
     }
 }
 
-/// What it means that no endpoint took the call.
+/// Combines the connection errors of all endpoints, and selects the exit status.
 pub(crate) fn no_endpoint(failures: &[ConnectError]) -> Failure {
-    let is_refusal = |error: &ConnectError| {
+    let is_rejection = |error: &ConnectError| {
         matches!(
             error,
             ConnectError::RefusedByUs { .. } | ConnectError::RefusedByThem { .. }
         )
     };
-    let is_misuse = |error: &ConnectError| matches!(error, ConnectError::BadTarget { .. });
-    let exit = if failures.iter().any(is_misuse) {
+    let is_usage_error = |error: &ConnectError| matches!(error, ConnectError::BadTarget { .. });
+    let exit = if failures.iter().any(is_usage_error) {
         Exit::Invalid
-    } else if failures.iter().any(is_refusal) {
+    } else if failures.iter().any(is_rejection) {
         Exit::Refused
     } else {
         Exit::Unreachable
     };
-    let words: Vec<_> = failures.iter().map(ToString::to_string).collect();
-    Failure::new(exit, words.join("\n"))
+    let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
+    Failure::new(exit, messages.join("\n"))
 }
 
 #[cfg(test)]
@@ -235,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_without_a_port_get_the_default_one() {
+    fn missing_port_is_defaulted() {
         assert_eq!(with_port("lb1.example.com"), "lb1.example.com:7440");
         assert_eq!(with_port("127.0.0.11:1"), "127.0.0.11:1");
         assert_eq!(with_port("2001:db8::1"), "[2001:db8::1]:7440");

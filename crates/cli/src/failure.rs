@@ -1,4 +1,4 @@
-//! How a command fails: its words, and the exit status that scripts act on.
+//! The error type of all commands, and the exit statuses that scripts rely on.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -8,16 +8,16 @@ use tonic::{Code, Status};
 
 use crate::print::note;
 
-/// The command's exit status (`hafleet --help`).
+/// The exit status of a failed command, as documented in `hafleet --help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// 1: it was tried and failed.
+    /// The operation was attempted and failed.
     Failed = 1,
-    /// 2: wrong usage, or an invalid file.
+    /// A usage error or an invalid file.
     Invalid = 2,
-    /// 3: refused: revision conflict, no majority, not allowed.
+    /// The request was rejected: revision conflict, no quorum, or permission denied.
     Refused = 3,
-    /// 4: nobody was reached, or not in time.
+    /// No agent was reachable, or the operation timed out.
     Unreachable = 4,
 }
 
@@ -27,16 +27,14 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command ended without doing what it was asked.
+/// A command's error message and exit status.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// The exit status.
     pub exit: Exit,
     message: String,
 }
 
 impl Failure {
-    /// A failure with its words.
     pub(crate) fn new(exit: Exit, message: impl fmt::Display) -> Self {
         Self {
             exit,
@@ -44,12 +42,12 @@ impl Failure {
         }
     }
 
-    /// Wrong usage or an invalid file.
+    /// Creates the error for a usage error or an invalid file.
     pub(crate) fn invalid(message: impl fmt::Display) -> Self {
         Self::new(Exit::Invalid, message)
     }
 
-    /// What is to be said of a write that fewer than a majority have stored: a refusal, unless that was asked for.
+    /// Reports a write that did not reach a quorum: as a warning if the write was forced, otherwise as an error.
     pub(crate) fn not_committed(stored: usize, known: u32, is_forced: bool) -> Result<(), Self> {
         let message = format!(
             "stored by {stored} of {known} known nodes only (no quorum): the change may be lost if \
@@ -63,7 +61,7 @@ impl Failure {
     }
 }
 
-/// How the messages of hyper and tonic begin when a connection breaks after the request was sent.
+/// The prefixes of hyper and tonic errors for a connection that broke after the request was sent.
 const HTTP2_ERRORS: [&str; 2] = ["http2 error", "h2 protocol error"];
 
 impl From<&Status> for Failure {
@@ -78,15 +76,15 @@ impl From<&Status> for Failure {
             _ => Exit::Failed,
         };
         let mut message = status.message().to_owned();
-        if HTTP2_ERRORS.iter().any(|start| message.starts_with(start)) {
+        if HTTP2_ERRORS.iter().any(|prefix| message.starts_with(prefix)) {
             message = format!(
                 "the connection to the agent broke during the call ({message}). If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
             );
         }
-        for finding in findings(status).iter().map(ToString::to_string) {
-            // The message of a call with one fault may be that fault's own words.
-            if finding != message {
-                message = format!("{message}\n{finding}");
+        for diagnostic in findings(status).iter().map(ToString::to_string) {
+            // With a single diagnostic, the status message may be the same text.
+            if diagnostic != message {
+                message = format!("{message}\n{diagnostic}");
             }
         }
         Self { exit, message }

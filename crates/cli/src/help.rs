@@ -1,6 +1,6 @@
-//! The help as people see it: commands in groups, the options of all commands once, and examples.
+//! The layout of `--help`: grouped commands, global options listed once, and examples.
 //!
-//! [`crate::args`] has the commands and options themselves, each with its text.
+//! The commands, options and their descriptions are defined in [`crate::args`].
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 use crate::args::Cli;
 use crate::options::move_bare_wait;
 
-/// All commands that are shown, in the order in which people need them.
+/// The visible top-level commands, grouped by task in the order in which users need them.
 pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
     ("Get started", &["demo", "init", "adopt"]),
     (
@@ -51,7 +51,7 @@ const TOP_LEVEL_EXAMPLES: &[&str] = &[
     "hafleet rollback",
 ];
 
-/// What people type most often, by command.
+/// Example command lines, keyed by command path.
 const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "init",
@@ -210,13 +210,14 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The examples of the command at `path`, such as `server add`.
+/// Returns the examples for the command at `path`, such as `server add`.
 pub(crate) fn examples(path: &str) -> &'static [&'static str] {
-    let found = EXAMPLES.iter().find(|(command, _)| *command == path);
-    found.map_or(&[], |(_, examples)| examples)
+    let entry = EXAMPLES.iter().find(|(command, _)| *command == path);
+    entry.map_or(&[], |(_, examples)| examples)
 }
 
-/// The command line with its help. An option that goes with several commands is shown where it belongs, and taken by all of them.
+/// Builds the clap command with customised help. A global option is listed only by the command that defines it, but all
+/// subcommands accept it.
 pub(crate) fn command() -> Command {
     // `block NETWORK` is the released spelling of `block add NETWORK`.
     let command = Cli::command().mut_subcommand("block", |block| {
@@ -227,10 +228,10 @@ pub(crate) fn command() -> Command {
     shaped(command, &mut Vec::new(), &[]).help_template(overview)
 }
 
-/// What this program was asked to do.
+/// Parses the process's arguments.
 ///
 /// # Errors
-/// When that is no command line of it, or a question about itself, such as `--help`.
+/// Fails on a usage error, and for `--help` and `--version`, which clap reports as errors.
 pub(crate) fn parse() -> Result<Cli, clap::Error> {
     parse_from(std::env::args_os().collect())
 }
@@ -245,58 +246,59 @@ pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Erro
     Ok(cli.resolve_aliases())
 }
 
-/// `command` at `path`, with examples, and without the options `inherited` from those above it.
+/// Adds examples to the help of `command` and its subcommands, and hides the global options in `inherited`. Each of
+/// those is paired with the name of the command that defines it.
 fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)]) -> Command {
-    let is_own = |id: &clap::Id| command.get_arguments().any(|own| own.get_id() == id);
+    let is_redefined = |id: &clap::Id| command.get_arguments().any(|own| own.get_id() == id);
     let hidden: Vec<_> = inherited
         .iter()
-        .filter(|(_, option)| !is_own(option.get_id()))
+        .filter(|(_, option)| !is_redefined(option.get_id()))
         .map(|(_, option)| of_command(option.clone(), path))
         .collect();
     let own = command.get_arguments().filter(|own| own.is_global_set());
     let name = format!("hafleet {}", path.join(" "));
     let name = name.trim_end().to_owned();
-    let passed_on = own.map(|own| (name.clone(), own.clone()));
-    let passed_on: Vec<_> = inherited.iter().cloned().chain(passed_on).collect();
+    let globals = own.map(|own| (name.clone(), own.clone()));
+    let globals: Vec<_> = inherited.iter().cloned().chain(globals).collect();
     let header = *command.get_styles().get_header();
-    let mut after = Vec::new();
+    let mut sections = Vec::new();
     let examples = match path.is_empty() {
         true => TOP_LEVEL_EXAMPLES,
         false => examples(&path.join(" ")),
     };
     if !examples.is_empty() {
         let lines = examples.iter().map(|example| format!("\n  {example}"));
-        after.push(format!(
+        sections.push(format!(
             "{header}Examples:{header:#}{}",
             lines.collect::<String>()
         ));
     }
-    after.extend(command.get_after_help().map(ToString::to_string));
+    sections.extend(command.get_after_help().map(ToString::to_string));
     if path.is_empty() {
         // The top-level help ends with its examples.
-        after.reverse();
+        sections.reverse();
     }
-    let mut above: Vec<_> = inherited.iter().map(|(name, _)| name.as_str()).collect();
-    above.dedup();
-    if !above.is_empty() {
-        let above: Vec<_> = above
+    let mut ancestors: Vec<_> = inherited.iter().map(|(name, _)| name.as_str()).collect();
+    ancestors.dedup();
+    if !ancestors.is_empty() {
+        let ancestors: Vec<_> = ancestors
             .iter()
             .map(|name| format!("`{name} --help`"))
             .collect();
-        after.push(format!("For more options, see {}.", above.join(" and ")));
+        sections.push(format!("For more options, see {}.", ancestors.join(" and ")));
     }
     command
         .args(hidden)
-        .after_help(after.join("\n\n"))
+        .after_help(sections.join("\n\n"))
         .mut_subcommands(|command| {
             path.push(command.get_name().to_owned());
-            let command = shaped(command, path, &passed_on);
+            let command = shaped(command, path, &globals);
             path.pop();
             command
         })
 }
 
-/// An option of all commands, as the one at `path` has it: hidden, unless it means something else there.
+/// Returns a global option as the command at `path` shows it: hidden, unless it has a different meaning there.
 fn of_command(option: Arg, path: &[String]) -> Arg {
     match (path.join(" ").as_str(), option.get_id().as_str()) {
         ("compat update" | "update", "output") => option
@@ -308,7 +310,7 @@ fn of_command(option: Arg, path: &[String]) -> Arg {
     }
 }
 
-/// The template of `hafleet --help`: the commands in their groups.
+/// Builds the template of `hafleet --help`, which lists the commands by group.
 fn overview(command: &Command) -> String {
     let styles = command.get_styles();
     let (header, literal) = (*styles.get_header(), *styles.get_literal());
@@ -316,7 +318,7 @@ fn overview(command: &Command) -> String {
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (group, names) in GROUPS {
-        // Nothing fails to be written into a string.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "\n{header}{group}:{header:#}");
         for name in names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
@@ -331,7 +333,8 @@ fn overview(command: &Command) -> String {
     text
 }
 
-/// Adds to the error of a command that there is not where one of that name is: `hafleet drain` is `hafleet node drain`.
+/// Extends an unknown-command error with nested commands of that name, such as `hafleet node drain` for `hafleet
+/// drain`.
 pub(crate) fn add_place(error: &mut clap::Error) {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
@@ -340,21 +343,21 @@ pub(crate) fn add_place(error: &mut clap::Error) {
         return;
     }
     let command = Cli::command();
-    let below = |parent: &Command| {
-        let found = parent.find_subcommand(name)?;
-        let about = found.get_about().map(ToString::to_string);
-        let words = format!(
+    let suggestion_under = |parent: &Command| {
+        let subcommand = parent.find_subcommand(name)?;
+        let about = subcommand.get_about().map(ToString::to_string);
+        let suggestion = format!(
             "`hafleet {} {}`: {}",
             parent.get_name(),
-            found.get_name(),
+            subcommand.get_name(),
             about.unwrap_or_default()
         );
-        Some(StyledStr::from(words))
+        Some(StyledStr::from(suggestion))
     };
-    let parents = command.get_subcommands().filter(|one| !one.is_hide_set());
-    let places: Vec<_> = parents.filter_map(below).collect();
-    if !places.is_empty() {
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(places));
+    let parents = command.get_subcommands().filter(|parent| !parent.is_hide_set());
+    let suggestions: Vec<_> = parents.filter_map(suggestion_under).collect();
+    if !suggestions.is_empty() {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(suggestions));
     }
 }
 
@@ -364,44 +367,44 @@ mod tests {
 
     use super::*;
 
-    /// Each command that is shown, with its path.
+    /// Returns every visible command with its path.
     fn all() -> Vec<(String, Command)> {
-        fn walk(command: &Command, path: &str, found: &mut Vec<(String, Command)>) {
-            let shown = command.get_subcommands().filter(|one| !one.is_hide_set());
-            for command in shown.filter(|one| one.get_name() != "help") {
+        fn walk(command: &Command, path: &str, commands: &mut Vec<(String, Command)>) {
+            let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+            for command in visible.filter(|subcommand| subcommand.get_name() != "help") {
                 let path = format!("{path} {}", command.get_name());
                 let path = path.trim_start().to_owned();
-                found.push((path.clone(), command.clone()));
-                walk(command, &path, found);
+                commands.push((path.clone(), command.clone()));
+                walk(command, &path, commands);
             }
         }
         let mut command = command();
         command.build();
-        let mut found = Vec::new();
-        walk(&command, "", &mut found);
-        found
+        let mut commands = Vec::new();
+        walk(&command, "", &mut commands);
+        commands
     }
 
     #[test]
-    fn the_help_is_consistent() {
+    fn help_definition_is_valid() {
         command().debug_assert();
     }
 
     #[test]
     fn each_command_is_in_one_group() {
         let grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).collect();
-        let grouped_once: BTreeSet<_> = grouped.iter().map(|name| (**name).to_owned()).collect();
-        assert_eq!(grouped.len(), grouped_once.len());
+        let unique: BTreeSet<_> = grouped.iter().map(|name| (**name).to_owned()).collect();
+        assert_eq!(grouped.len(), unique.len());
         let commands = all().into_iter().map(|(path, _)| path);
-        let shown: BTreeSet<_> = commands.filter(|path| !path.contains(' ')).collect();
-        assert_eq!(grouped_once, shown);
+        let visible: BTreeSet<_> = commands.filter(|path| !path.contains(' ')).collect();
+        assert_eq!(unique, visible);
     }
 
     #[test]
-    fn the_overview_fits_a_terminal() {
+    fn overview_fits_80_columns() {
         let help = command().render_help().to_string();
-        let listed = help.split("Options for all").next().unwrap();
-        let too_long = listed.lines().find(|line| line.chars().count() > 80);
+        let command_list = help.split("Options for all").next().unwrap();
+        let too_long = command_list.lines().find(|line| line.chars().count() > 80);
         assert_eq!(too_long, None, "{help}");
         assert!(
             help.contains("--endpoint") && help.contains("Exit status"),
@@ -412,13 +415,13 @@ mod tests {
     }
 
     #[test]
-    fn each_help_is_short_and_its_options_are_taken() {
+    fn global_options_are_hidden_but_accepted() {
         for (path, mut command) in all() {
             let help = command.render_help().to_string();
             assert!(!help.contains("see more"), "{path}: {help}");
             assert!(!help.contains("--identity"), "{path}: {help}");
         }
-        let given = [
+        let arguments = [
             "hafleet",
             "check",
             "up",
@@ -428,7 +431,7 @@ mod tests {
             "--max-age",
             "1s",
         ];
-        let matches = command().try_get_matches_from(given).unwrap();
+        let matches = command().try_get_matches_from(arguments).unwrap();
         let endpoints = matches.get_many::<String>("endpoint").unwrap();
         assert_eq!(endpoints.collect::<Vec<_>>(), ["lb1"]);
     }
@@ -439,18 +442,18 @@ mod tests {
             .iter()
             .map(|(path, _)| (*path).to_owned())
             .collect();
-        let all = all();
+        let commands = all();
         let unknown = examples
             .iter()
-            .find(|path| !all.iter().any(|(known, _)| known == *path));
+            .find(|path| !commands.iter().any(|(known, _)| known == *path));
         assert_eq!(unknown, None);
-        let lacks = all.iter().filter(|(path, command)| {
+        let missing = commands.iter().filter(|(path, command)| {
             let options = command.get_opts().filter(|option| !option.is_hide_set());
             let help = command.clone().render_help().to_string();
             options.count() > 2 && !path.starts_with("check ") && !help.contains("Example")
         });
-        let lacks: Vec<_> = lacks.map(|(path, _)| path).collect();
-        assert!(lacks.is_empty(), "{lacks:?}");
+        let missing: Vec<_> = missing.map(|(path, _)| path).collect();
+        assert!(missing.is_empty(), "{missing:?}");
     }
 
     #[test]
@@ -465,18 +468,18 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_found_below_another() {
-        let told = |words: &[&str]| {
-            let mut error = command().try_get_matches_from(words).unwrap_err();
+    fn unknown_command_suggests_nested_commands() {
+        let error_for = |arguments: &[&str]| {
+            let mut error = command().try_get_matches_from(arguments).unwrap_err();
             add_place(&mut error);
             error.to_string()
         };
-        let drain = told(&["hafleet", "drain", "lb1"]);
+        let drain = error_for(&["hafleet", "drain", "lb1"]);
         assert!(
             drain.contains("`hafleet node drain`") && drain.contains("`hafleet server drain`"),
             "{drain}"
         );
-        let near = told(&["hafleet", "aply", "x"]);
-        assert!(near.contains("apply"), "{near}");
+        let typo = error_for(&["hafleet", "aply", "x"]);
+        assert!(typo.contains("apply"), "{typo}");
     }
 }

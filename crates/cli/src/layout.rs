@@ -1,4 +1,5 @@
-//! How text for people fits their terminal. No word is cut, and nothing within backticks: somebody may copy it.
+//! Fits tables and text to the terminal width. Lines never break inside a word, and prose never breaks inside
+//! backticks, so that users can copy addresses and commands.
 
 use comfy_table::{
     Cell, Color, ColumnConstraint, ContentArrangement, Table, Width as Columns, presets,
@@ -6,11 +7,10 @@ use comfy_table::{
 
 use crate::print::Tone;
 
-/// A cell with how it is meant.
 pub(crate) type Toned = (String, Tone);
 
-/// A table without lines, in the manner of `kubectl get`, in at most `width` columns if that is given. Cells are in several lines
-/// where they have to be; where that is not enough, each row is a list of its own.
+/// Formats a borderless table in the style of `kubectl get`. Cells wrap to fit `width`; if that is not enough, each row
+/// becomes a key-value list.
 pub(crate) fn table(
     header: &[&str],
     rows: &[Vec<Toned>],
@@ -35,7 +35,7 @@ pub(crate) fn table(
         }));
     }
     if let Some(width) = width {
-        let widest = |measure: fn(&str) -> usize| -> Vec<usize> {
+        let column_widths = |measure: fn(&str) -> usize| -> Vec<usize> {
             let columns = header.iter().enumerate().map(|(position, name)| {
                 let cells = rows.iter().filter_map(|row| row.get(position));
                 let cells = cells.map(|(text, _)| measure(text));
@@ -43,24 +43,24 @@ pub(crate) fn table(
             });
             columns.collect()
         };
-        // Blanks are between columns, two or one, and those behind the last are left out.
-        let room = usize::from(width) + 1;
-        let whole: usize = widest(length).iter().map(|column| column + 2).sum();
-        let words = widest(|text| text.split(' ').map(length).max().unwrap_or_default());
-        let least: usize = words.iter().sum();
-        let padding = match room {
-            room if whole <= room => return lines(&table),
-            room if least + 2 * words.len() <= room => (1, 1),
-            room if least + words.len() <= room => (0, 1),
+        // Columns are separated by one or two spaces. The padding after the last column is trimmed.
+        let available = usize::from(width) + 1;
+        let unwrapped_width: usize = column_widths(length).iter().map(|column| column + 2).sum();
+        let word_widths = column_widths(|text| text.split(' ').map(length).max().unwrap_or_default());
+        let min_width: usize = word_widths.iter().sum();
+        let padding = match available {
+            available if unwrapped_width <= available => return lines(&table),
+            available if min_width + 2 * word_widths.len() <= available => (1, 1),
+            available if min_width + word_widths.len() <= available => (0, 1),
             _ => return lists(header, rows, width),
         };
         table.set_content_arrangement(ContentArrangement::Dynamic);
         table.set_width(width.saturating_add(1));
-        for (column, word) in table.column_iter_mut().zip(words) {
-            let least = word + usize::from(padding.0 + padding.1);
-            let least = u16::try_from(least).unwrap_or(u16::MAX);
+        for (column, word_width) in table.column_iter_mut().zip(word_widths) {
+            let min_width = word_width + usize::from(padding.0 + padding.1);
+            let min_width = u16::try_from(min_width).unwrap_or(u16::MAX);
             column.set_padding(padding);
-            column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(least)));
+            column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(min_width)));
         }
     }
     lines(&table)
@@ -72,25 +72,25 @@ fn lines(table: &Table) -> String {
     lines.join("\n")
 }
 
-/// Each row by itself, a line for each of its cells that has something.
+/// Formats each row as a key-value list, omitting empty cells.
 fn lists(header: &[&str], rows: &[Vec<Toned>], width: u16) -> String {
-    let names = header.iter().map(|name| length(name)).max();
-    let names = names.unwrap_or_default();
+    let name_width = header.iter().map(|name| length(name)).max();
+    let name_width = name_width.unwrap_or_default();
     let lists = rows.iter().map(|row| {
         let cells = header
             .iter()
             .zip(row)
             .filter(|(_, (text, _))| !text.is_empty());
         let cells = cells.map(|(name, (text, _))| {
-            let line = format!(" {:<names$}  {text}", name.to_uppercase());
-            wrapped(&line, names + 3, Some(width))
+            let line = format!(" {:<name_width$}  {text}", name.to_uppercase());
+            wrapped(&line, name_width + 3, Some(width))
         });
         cells.collect::<Vec<_>>().join("\n")
     });
     lists.collect::<Vec<_>>().join("\n\n")
 }
 
-/// `line` in as many lines as it takes in `width` columns, if that is given; those behind the first begin `indent` columns in.
+/// Wraps `line` to `width` columns, if given, and indents continuation lines by `indent`.
 pub(crate) fn wrapped(line: &str, indent: usize, width: Option<u16>) -> String {
     let Some(width) = width.map(usize::from).filter(|width| length(line) > *width) else {
         return line.to_owned();
@@ -113,18 +113,18 @@ pub(crate) fn wrapped(line: &str, indent: usize, width: Option<u16>) -> String {
     text
 }
 
-/// What stands between blanks; a command in backticks is one word.
+/// Splits `line` at spaces, except inside backticks.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut is_open) = (Vec::<String>::new(), false);
+    let (mut words, mut in_backticks) = (Vec::<String>::new(), false);
     for part in line.split(' ') {
-        match words.last_mut().filter(|_| is_open) {
+        match words.last_mut().filter(|_| in_backticks) {
             Some(last) => {
                 last.push(' ');
                 last.push_str(part);
             }
             None => words.push(part.to_owned()),
         }
-        is_open ^= part.matches('`').count() % 2 == 1;
+        in_backticks ^= part.matches('`').count() % 2 == 1;
     }
     words
 }
@@ -150,12 +150,12 @@ mod tests {
         let too_long = text.lines().find(|line| length(line) > usize::from(width));
         assert_eq!(too_long, None, "{text}");
         let mut words = rows.iter().flatten().flat_map(|(cell, _)| cell.split(' '));
-        let cut = words.find(|word| !text.contains(word));
-        assert_eq!(cut, None, "{text}");
+        let broken_word = words.find(|word| !text.contains(word));
+        assert_eq!(broken_word, None, "{text}");
     }
 
     #[test]
-    fn a_table_fits_and_its_words_are_whole() {
+    fn table_fits_without_breaking_words() {
         let rows = rows(&[
             &[
                 "lb1",
@@ -166,18 +166,18 @@ mod tests {
             &["lb2", "192.168.100.112:7440", "leader", ""],
         ]);
         let header = ["node", "address", "state", "why"];
-        let shown = |width| table(&header, &rows, Some(width), false);
-        let whole = table(&header, &rows, None, false);
-        assert_eq!(shown(80), whole);
+        let render = |width| table(&header, &rows, Some(width), false);
+        let unconstrained = table(&header, &rows, None, false);
+        assert_eq!(render(80), unconstrained);
         for width in 30..80 {
-            assert_fits(&shown(width), width, &rows);
+            assert_fits(&render(width), width, &rows);
         }
         assert!(
-            shown(46).contains(" lb2 "),
+            render(46).contains(" lb2 "),
             "expected a table: {}",
-            shown(46)
+            render(46)
         );
-        let lists = shown(32);
+        let lists = render(32);
         assert!(
             lists.starts_with(" NODE     lb1\n ADDRESS  192."),
             "{lists}"
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_copied_stays_in_one_line() {
+    fn backticked_commands_are_not_wrapped() {
         let line =
             "lost    3.2, in conflict; `hafleet spec conflicts` lists all and says what to do";
         let text = wrapped(line, 8, Some(40));

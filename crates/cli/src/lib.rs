@@ -1,10 +1,14 @@
-//! The `hafleet` command: runs the agent, and is the client of the administration API.
+//! The `hafleet` binary: the agent's entry point and the CLI for the admin API.
 //!
-//! [`args`] is the command line; each of [`commands`] does one of its commands and returns a [`failure::Failure`]
-//! with the exit status that scripts act on. Nothing here knows how a fleet works: what a command shows or changes
-//! goes through the gRPC API, except for `pki` (files), `init`, `adopt` and in part `support` (this machine), `agent` (the daemon) and
-//! `demo` (a fleet on this machine).
-//! Children of the program itself, which read what somebody wrote, are no command: [`hafleet_haproxy::sandbox`] has them.
+//! [`args`] defines the command line, and [`commands`] implements it. A command connects to an agent with a
+//! [`client::Client`], writes its result through a [`print::Printer`], and reports errors as a [`failure::Failure`],
+//! which carries the exit status.
+//!
+//! This crate contains no fleet logic. Commands use the gRPC API, except for `pki` (local files), `init`, `adopt` and
+//! parts of `support` (the local machine), `agent` (the daemon) and `demo` (a local fleet).
+//!
+//! The binary also runs as its own sandboxed child to process untrusted input. That mode is not a command; see
+//! [`hafleet_haproxy::sandbox`].
 
 #![cfg_attr(
     test,
@@ -55,14 +59,16 @@ const FEATURES: Features = Features {
     ec2: None,
 };
 
-/// The program starts itself again, for two reasons:
-/// - As its own child, it reads what somebody wrote, without the rights and secrets of its parent. The child's work is done in the
-///   first lines.
-/// - `hafleet agent` begins anew as the same process, since how much unused memory it keeps can only be said in the environment before
-///   a program begins ([`hafleet_kit::memory`]).
+/// Runs the command line and returns its exit status.
+///
+/// The binary re-executes itself in two cases:
+/// - As a sandboxed child, it processes untrusted input without the parent's privileges and secrets. The child returns
+///   before any other initialisation.
+/// - `hafleet agent` calls `exec` on itself, because the allocator's limit on unused memory can only be set in the
+///   environment before the process starts ([`hafleet_kit::memory`]).
 pub fn main() -> ExitCode {
-    if let Some(done) = hafleet_haproxy::sandbox::serve() {
-        return done;
+    if let Some(exit_code) = hafleet_haproxy::sandbox::serve() {
+        return exit_code;
     }
     client::begin();
     places::tell_at_panics();
@@ -92,28 +98,29 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Says what is wrong with the command line. For monitoring systems, 2 would mean that something is down.
+/// Prints a clap error and returns its exit status. Monitoring commands exit with UNKNOWN, because the usual status 2
+/// would mean CRITICAL.
 fn misused(mut error: clap::Error) -> ExitCode {
     help::add_place(&mut error);
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    let words: Vec<_> = words.collect();
-    if error.use_stderr() && words.iter().any(|word| print::within_line(word) != *word) {
-        // Somebody else wrote it, and the error repeats it.
+    let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+    let arguments: Vec<_> = arguments.collect();
+    if error.use_stderr() && arguments.iter().any(|argument| print::within_line(argument) != *argument) {
+        // The error repeats an argument that contains control characters, so it must be sanitised.
         print::ask(&error.to_string());
     } else {
-        // Nothing is left to do when even standard error is closed.
+        // A failure to write to stderr cannot be reported.
         let _ = error.print();
     }
-    let is_question = args::command_of(&words)
+    let is_monitoring_command = args::command_of(&arguments)
         .is_some_and(|command| ["check", "query", "wait"].contains(&command));
     match error.exit_code() {
         0 => ExitCode::SUCCESS,
-        _ if is_question => ExitCode::from(hafleet_query::Standing::Unknown.exit_status()),
+        _ if is_monitoring_command => ExitCode::from(hafleet_query::Standing::Unknown.exit_status()),
         _ => Exit::Invalid.into(),
     }
 }
 
-/// Questions and plans end with the exit status of their answers, other commands with that of what they did.
+/// Runs a command and returns its exit status. For `check`, `query` and `plan`, the status also encodes the result.
 async fn ended(cli: Cli, printer: Printer) -> Result<ExitCode, Failure> {
     let target = &cli.target;
     match cli.command {
@@ -139,8 +146,8 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             ..
         }) => {
             let config = hafleet_agent::Config::load(&args.config).map_err(Failure::invalid)?;
-            let ended = hafleet_agent::run_vrrp(&config).await;
-            ended.map_err(|error| Failure::new(Exit::Failed, error))
+            let result = hafleet_agent::run_vrrp(&config).await;
+            result.map_err(|error| Failure::new(Exit::Failed, error))
         }
         Command::Demo(args) => Box::pin(demo::run(args, printer)).await,
         Command::Pki(command) => commands::pki::run(command, target, printer).await,

@@ -1,4 +1,4 @@
-//! Options that several commands have, and how their values are read.
+//! Options shared by several commands, and their value parsers.
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -11,13 +11,13 @@ use hafleet_model::spec::TimeSpan;
 
 use crate::question::Consent;
 
-/// Where an agent reads its file unless it is told otherwise.
+/// The default path of the agent configuration.
 pub(crate) const AGENT_FILE: &str = "/etc/hafleet/agent.toml";
 
 /// The time limit of a bare `--wait` after a change to the spec. It has to cover a whole rollout.
 pub(crate) const WRITE_WAIT: &str = "15m";
 
-/// Which fleet to talk to, and as whom.
+/// Connection options: the agents to contact and the identity to use.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Target {
     /// Address of any agent (default port: 7440). Repeat to add fallbacks, which are tried in order
@@ -40,23 +40,21 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// How long a call may take.
     pub(crate) fn call_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
     }
 }
 
-/// What `--output` means. Scripts that `update` replaces have it for the file that they write, and so has `update`; behind
-/// it, whatever is given is a file.
+/// The value of `--output`. After `update` it names the output file, for compatibility with the scripts that `update`
+/// replaces. Elsewhere it selects the format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
-    /// How the answer is printed.
     As(Format),
     /// The file that `update` writes.
     To(PathBuf),
 }
 
-/// Reads [`Output`] as the command has it.
+/// A parser for [`Output`] that depends on the command.
 #[derive(Debug, Clone)]
 pub(crate) struct OutputParser;
 
@@ -82,18 +80,14 @@ impl TypedValueParser for OutputParser {
     }
 }
 
-/// How an answer is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// For people.
     Table,
-    /// For programs.
     Json,
-    /// For both.
     Yaml,
 }
 
-/// Without words for each, since those would make each help twice as long.
+/// Implemented manually to omit per-value descriptions, which would double the length of every help page.
 impl ValueEnum for Format {
     fn value_variants<'a>() -> &'a [Self] {
         &[Self::Table, Self::Json, Self::Yaml]
@@ -108,7 +102,7 @@ impl ValueEnum for Format {
     }
 }
 
-/// What every write takes.
+/// Options of commands that write the spec.
 #[derive(Debug, Args)]
 pub(crate) struct WriteArgs {
     /// Fail unless this is the current revision
@@ -141,23 +135,23 @@ pub(crate) struct WriteArgs {
     /// Write without a quorum. If the other nodes accept a write in the meantime, one of the two writes is lost
     #[arg(long)]
     pub force_without_majority: bool,
-    /// Whether to ask.
+    /// The `--yes` option.
     #[command(flatten)]
     pub consent: Consent,
 }
 
-/// What changes of one part of the spec take.
+/// Options of commands that edit one part of the spec.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
     /// Skip the spec's routing tests
     #[arg(long)]
     pub without_tests: bool,
-    /// Conditions and comment.
+    /// Write options.
     #[command(flatten)]
     pub write: WriteArgs,
 }
 
-/// What writes of certificates and of overrides take.
+/// Options of commands that write certificates, overrides or the blocklist.
 #[derive(Debug, Default, Args)]
 pub(crate) struct SmallWriteArgs {
     /// Comment to record in the history
@@ -174,12 +168,12 @@ pub(crate) struct SmallWriteArgs {
     pub force_without_majority: bool,
 }
 
-/// A time such as 30s or 500ms.
+/// Parses a duration such as `30s` or `500ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration, hafleet_model::TextError> {
     text.parse().map(TimeSpan::duration)
 }
 
-/// A validity such as 365d: days and hours beyond what HAProxy's timers hold.
+/// Parses a duration that may exceed the range of HAProxy's timers, such as `365d`.
 pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
     let days = text
         .strip_suffix('d')
@@ -232,8 +226,8 @@ fn required_expiry(text: &str, no_expiry_error: &str) -> Result<Duration, String
     duration.ok_or_else(|| no_expiry_error.to_owned())
 }
 
-/// Moves a bare `--wait` behind the positional arguments that follow it, so that `apply --wait shop.yaml` does not parse the file
-/// name as a duration. Arguments after `--` are left alone.
+/// Moves a bare `--wait` after the positional arguments that follow it, so that `apply --wait shop.yaml` does not parse
+/// the file name as a duration. Arguments after `--` are left alone.
 pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
     let end = arguments.iter().position(|argument| argument == "--");
     let end = end.unwrap_or(arguments.len());

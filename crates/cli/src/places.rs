@@ -1,27 +1,28 @@
-//! Where in the program a panic was, for whoever has its symbols: those are packed apart from what is shipped.
+//! Prints backtrace offsets on panic. Debug symbols ship in a separate package, so the offsets are resolved later with
+//! `addr2line`.
 
 use std::{fs, panic};
 
 use crate::print::note;
 
-/// From now on each panic ends with its places in the program, as `addr2line` takes them.
+/// Installs a hook that prints the backtrace offsets after the usual panic message.
 pub(crate) fn tell_at_panics() {
-    let before = panic::take_hook();
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        before(panic);
+        previous_hook(panic);
         let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-        let places = places(&frames(), &maps);
-        if !places.is_empty() {
+        let offsets = places(&frames(), &maps);
+        if !offsets.is_empty() {
             let version = env!("CARGO_PKG_VERSION");
             note(&format!(
                 "backtrace offsets in hafleet {version}, for addr2line: {}",
-                places.join(" ")
+                offsets.join(" ")
             ));
         }
     }));
 }
 
-/// To where the functions that run now return, the innermost first. They have no names yet, which take long to look up.
+/// Returns the return addresses on the stack, innermost first. They are not symbolised, which would be slow.
 fn frames() -> Vec<usize> {
     let mut frames = Vec::new();
     backtrace::trace(|frame| {
@@ -31,26 +32,26 @@ fn frames() -> Vec<usize> {
     frames
 }
 
-/// Those of `frames` that are in the program, counted from its beginning. `maps` is where the kernel has put it, as
-/// `/proc/PID/maps` has that: the program comes first.
+/// Converts the `frames` that lie within the executable to offsets from its load address. `maps` is the content of
+/// `/proc/PID/maps`, which lists the executable first.
 fn places(frames: &[usize], maps: &str) -> Vec<String> {
-    let mapped = maps.lines().filter_map(|line| {
+    let mappings = maps.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (begin, end) = fields.next()?.split_once('-')?;
-        let begin = usize::from_str_radix(begin, 16).ok()?;
+        let (start, end) = fields.next()?.split_once('-')?;
+        let start = usize::from_str_radix(start, 16).ok()?;
         let end = usize::from_str_radix(end, 16).ok()?;
-        Some((begin, end, fields.nth(4)?))
+        Some((start, end, fields.nth(4)?))
     });
-    let mapped: Vec<_> = mapped.collect();
-    let Some((begin, _, program)) = mapped.first() else {
+    let mappings: Vec<_> = mappings.collect();
+    let Some((start, _, executable)) = mappings.first() else {
         return Vec::new();
     };
-    let parts = mapped.iter().filter(|(.., path)| path == program);
-    let end = parts.map(|(_, end, _)| *end).max().unwrap_or_default();
-    let frames = frames.iter().filter(|place| (*begin..end).contains(place));
-    // A call stands before the place to which it returns.
+    let segments = mappings.iter().filter(|(.., path)| path == executable);
+    let end = segments.map(|(_, end, _)| *end).max().unwrap_or_default();
+    let frames = frames.iter().filter(|address| (*start..end).contains(address));
+    // Subtract one to point at the call instruction instead of the return address.
     frames
-        .map(|place| format!("{:#x}", (place - begin).saturating_sub(1)))
+        .map(|address| format!("{:#x}", (address - start).saturating_sub(1)))
         .collect()
 }
 
@@ -59,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_counted_from_the_beginning_of_the_program() {
+    fn offsets_are_relative_to_the_load_address() {
         let maps = "5500-5600 r--p 00000000 fe:00 12 /usr/bin/hafleet\n5600-5900 r-xp 00000100 fe:00 12 /usr/bin/hafleet\n\
                     7f00-8f00 r-xp 00000000 fe:00 13 /lib/libc.so.6\n";
         assert_eq!(places(&[0x5611, 0x7f12, 0x5822], maps), ["0x110", "0x321"]);
         assert!(places(&[0x5611], "").is_empty());
-        let own = fs::read_to_string("/proc/self/maps").unwrap();
-        assert!(places(&frames(), &own).len() > 3, "{own}");
+        let own_maps = fs::read_to_string("/proc/self/maps").unwrap();
+        assert!(places(&frames(), &own_maps).len() > 3, "{own_maps}");
     }
 }

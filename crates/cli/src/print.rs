@@ -1,7 +1,7 @@
-//! Printing answers: as tables for people, as JSON or YAML for programs.
+//! Prints results as tables, JSON or YAML.
 //!
-//! All that the command says goes through here, and nothing in it gets a terminal to do anything: much of it was written by
-//! others. A test sees to it that no other module writes to standard output or standard error.
+//! All output goes through this module, which escapes control characters, because much of the text is untrusted and
+//! could otherwise control the terminal. A test checks that no other module writes to stdout or stderr.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -15,13 +15,13 @@ use crate::failure::Failure;
 use crate::options::Format;
 use crate::{layout, question};
 
-/// The most things that are named in a line.
 const MAX_NAMED: usize = 10;
 
-/// What begins a terminal's commands.
+/// The character that starts a terminal escape sequence.
 const ESCAPE: &str = "\u{1b}";
 
-/// What stands for [`ESCAPE`] in text that is still to be printed. Nobody else knows it, so no text from elsewhere has it.
+/// A random placeholder for [`ESCAPE`] in this module's own sequences, which [`sanitize`] restores. Untrusted text
+/// cannot guess it.
 static OWN_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{ESCAPE}{:016x}",
@@ -29,73 +29,67 @@ static OWN_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Where and how answers are printed.
+/// A printer of command results in the selected output format.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Printer {
     format: Format,
 }
 
-/// How a cell is meant.
+/// The severity of a table cell, which determines its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
-    /// As any other.
     Plain,
-    /// All is well.
     Good,
-    /// Somebody should look.
     Warning,
-    /// Something is broken.
     Bad,
 }
 
 impl Printer {
-    /// A printer of `format` to standard output.
     pub(crate) fn new(format: Format) -> Self {
         Self { format }
     }
 
-    /// The format of answers.
     pub(crate) fn format(self) -> Format {
         self.format
     }
 
-    /// Whether answers are for people.
+    /// Returns whether the output is text instead of JSON or YAML.
     pub(crate) fn is_for_people(self) -> bool {
         self.format == Format::Table
     }
 
-    /// Whether somebody can be asked. A program that reads answers cannot.
+    /// Returns whether the user can be prompted. JSON and YAML output imply a non-interactive caller.
     pub(crate) fn can_ask(self) -> bool {
         self.is_for_people() && question::can_ask()
     }
 
-    /// Prints `answer` for programs, or what `for_people` makes of it.
+    /// Prints `result` as JSON or YAML, or as the text that `format_text` returns.
     pub(crate) fn answer<T: Serialize>(
         self,
-        answer: &T,
-        for_people: impl FnOnce(&T) -> String,
+        result: &T,
+        format_text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self.format {
-            Format::Table => line(&for_people(answer)),
+            Format::Table => line(&format_text(result)),
             Format::Json => {
-                line(&serde_json::to_string_pretty(answer).map_err(anyhow::Error::from)?)
+                line(&serde_json::to_string_pretty(result).map_err(anyhow::Error::from)?)
             }
             Format::Yaml => {
-                let value = serde_json::to_value(answer).map_err(anyhow::Error::from)?;
+                let value = serde_json::to_value(result).map_err(anyhow::Error::from)?;
                 file(&serde_saphyr::to_string(&value).map_err(anyhow::Error::from)?)
             }
         }
     }
 
-    /// Prints `answer` for programs, or `text` of it, which is a [`file()`].
-    pub(crate) fn answer_file<T: Serialize>(self, answer: &T, text: &str) -> Result<(), Failure> {
+    /// Prints `result` as JSON or YAML, or prints `text` with [`file()`].
+    pub(crate) fn answer_file<T: Serialize>(self, result: &T, text: &str) -> Result<(), Failure> {
         match self.format {
             Format::Table => file(text),
-            Format::Json | Format::Yaml => self.answer(answer, |_| String::new()),
+            Format::Json | Format::Yaml => self.answer(result, |_| String::new()),
         }
     }
 
-    /// Prints a failure to standard error.
+    /// Prints `failure` to stderr.
     pub(crate) fn failure(self, failure: &Failure) {
         let text = match self.format {
             Format::Json => {
@@ -109,34 +103,34 @@ impl Printer {
     }
 }
 
-/// `text` with all written out that a terminal would obey, but for lines and what this module means itself.
+/// Escapes control characters, except for newlines, tabs and this module's own escape sequences.
 fn shown(text: &str) -> String {
     let parts = text.split(&*OWN_ESCAPE);
     let parts: Vec<_> = parts.map(|part| visible(part, &['\n', '\t'])).collect();
     parts.join(ESCAPE)
 }
 
-/// `text` from elsewhere within a line: it cannot begin another.
+/// Escapes all control characters, including newlines, so that untrusted `text` stays on one line.
 pub(crate) fn within_line(text: &str) -> String {
     visible(text, &[]).into_owned()
 }
 
-/// The first of `things`, and how many more there are.
-pub(crate) fn named(things: &[String]) -> String {
-    let first = things.get(..MAX_NAMED).unwrap_or(things);
-    let first: Vec<_> = first.iter().map(|thing| within_line(thing)).collect();
-    match things.len().saturating_sub(MAX_NAMED) {
+/// Joins the first [`MAX_LIST_ITEMS`] items with commas, and counts the rest.
+pub(crate) fn named(items: &[String]) -> String {
+    let first = items.get(..MAX_NAMED).unwrap_or(items);
+    let first: Vec<_> = first.iter().map(|item| within_line(item)).collect();
+    match items.len().saturating_sub(MAX_NAMED) {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
     }
 }
 
-/// Prints one text to standard output, ending it with a newline. A closed pipe ends the command quietly.
+/// Prints sanitised `text` and a newline to stdout. A broken pipe is not an error.
 pub(crate) fn line(text: &str) -> Result<(), Failure> {
     write_line(&shown(text))
 }
 
-/// As [`line`], but for text that people keep in a file, such as a spec: unless a terminal shows it, it is printed as it is.
+/// Prints file content, such as a spec. Unlike [`line`], it sanitises the text only if stdout is a terminal.
 pub(crate) fn file(text: &str) -> Result<(), Failure> {
     match is_shown() {
         true => line(text),
@@ -144,7 +138,7 @@ pub(crate) fn file(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Empties the terminal.
+/// Clears the terminal.
 pub(crate) fn clear() -> Result<(), Failure> {
     line(&["", "[H", "[2J", "[H"].join(&OWN_ESCAPE))
 }
@@ -159,62 +153,59 @@ fn write_line(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Prints one line to standard error: progress, warnings, hints.
+/// Prints a progress message, warning or hint to stderr.
 pub(crate) fn note(text: &str) {
     ask(&format!("{text}\n"));
 }
 
-/// Prints to standard error what is answered in the same line.
+/// Prints sanitised `text` to stderr without a newline, as for a prompt.
 pub(crate) fn ask(text: &str) {
-    let mut error = io::stderr().lock();
-    // Nothing is left to do when even standard error is closed.
-    let _ = write!(error, "{}", shown(text)).and_then(|()| error.flush());
+    let mut stderr = io::stderr().lock();
+    // A failure to write to stderr cannot be reported.
+    let _ = write!(stderr, "{}", shown(text)).and_then(|()| stderr.flush());
 }
 
-/// Whether standard output is a terminal.
 pub(crate) fn is_shown() -> bool {
     io::stdout().is_terminal()
 }
 
-/// Whether standard error is a terminal.
 pub(crate) fn is_watched() -> bool {
     io::stderr().is_terminal()
 }
 
-/// How many columns there are for what is printed; none where no terminal shows it.
+/// Returns the terminal's width in columns, or `None` if stdout is not a terminal.
 pub(crate) fn columns() -> Option<u16> {
     let size = is_shown().then(terminal::size)?;
     let (columns, _) = size.ok()?;
     Some(columns).filter(|columns| *columns > 0)
 }
 
-/// `line`, in several lines where the terminal is narrow; those behind the first begin `indent` columns in.
+/// Wraps `line` to the terminal's width, and indents continuation lines by `indent`.
 pub(crate) fn wrapped(line: &str, indent: usize) -> String {
     layout::wrapped(line, indent, columns())
 }
 
-/// A table that fits the terminal; colours only where [`has_colour`] says so.
+/// Formats a table that fits the terminal, in colour if [`has_colour`] allows it.
 pub(crate) fn table(header: &[&str], mut rows: Vec<Vec<(String, Tone)>>) -> String {
     for (text, _) in rows.iter_mut().flatten() {
         *text = within_line(text);
     }
     let table = layout::table(header, &rows, columns(), has_colour());
-    // Only colours are left of what a terminal obeys.
+    // The cells are sanitised, so the only remaining escape sequences are the table's colours.
     table.replace(ESCAPE, &OWN_ESCAPE)
 }
 
-/// Whether the terminal does nothing but print (`TERM=dumb`), as those of editors.
+/// Returns whether the terminal lacks escape sequences (`TERM=dumb`), as in some editors.
 pub(crate) fn is_dumb() -> bool {
     std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }
 
-/// Whether standard output shows colours (the NO_COLOR convention, no-color.org).
+/// Returns whether stdout should be coloured. Honours `NO_COLOR` (no-color.org).
 pub(crate) fn has_colour() -> bool {
-    let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    !is_refused && !is_dumb() && is_shown()
+    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    !is_disabled && !is_dumb() && is_shown()
 }
 
-/// A plain cell.
 pub(crate) fn plain(text: impl Into<String>) -> (String, Tone) {
     (text.into(), Tone::Plain)
 }
@@ -226,45 +217,45 @@ mod tests {
     const SENT: &str = "\u{1b}[2J\u{9b}1m\u{7f}\u{202e}\rall is well";
 
     #[test]
-    fn nothing_from_elsewhere_reaches_a_terminal_as_a_command() {
-        let told = shown(&format!("one\n\ttwo: {SENT}"));
+    fn untrusted_escape_sequences_are_sanitized() {
+        let sanitized = shown(&format!("one\n\ttwo: {SENT}"));
         assert_eq!(
-            told,
+            sanitized,
             "one\n\ttwo: \\u001b[2J\\u009b1m\\u007f\\u202e\\rall is well"
         );
         let table = table(&["a", "b"], vec![vec![plain(SENT), plain("x\ny")]]);
         assert_eq!(shown(&table).lines().count(), 2, "{table}");
         assert!(!shown(&table).contains(ESCAPE), "{table}");
-        let own = format!("{}[H{SENT}", *OWN_ESCAPE);
-        assert_eq!(shown(&own).matches(ESCAPE).count(), 1);
+        let trusted = format!("{}[H{SENT}", *OWN_ESCAPE);
+        assert_eq!(shown(&trusted).matches(ESCAPE).count(), 1);
     }
 
     #[test]
-    fn json_means_the_same() {
+    fn sanitized_json_round_trips() {
         let json = serde_json::to_string_pretty(&[SENT]).unwrap();
-        let read: Vec<String> = serde_json::from_str(&shown(&json)).unwrap();
-        assert_eq!(read, [SENT]);
+        let parsed: Vec<String> = serde_json::from_str(&shown(&json)).unwrap();
+        assert_eq!(parsed, [SENT]);
     }
 
     #[test]
     fn no_other_module_writes_to_the_terminal() {
-        let mut left = vec![std::path::PathBuf::from(concat!(
+        let mut pending = vec![std::path::PathBuf::from(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/src"
         ))];
-        let mut found = Vec::new();
-        while let Some(path) = left.pop() {
+        let mut violations = Vec::new();
+        while let Some(path) = pending.pop() {
             if path.is_dir() {
                 let entries = std::fs::read_dir(&path).unwrap();
-                left.extend(entries.map(|entry| entry.unwrap().path()));
+                pending.extend(entries.map(|entry| entry.unwrap().path()));
             } else if !path.ends_with("print.rs") {
                 let text = std::fs::read_to_string(&path).unwrap();
                 let writes =
                     |line: &&str| line.contains("io::stdout()") || line.contains("io::stderr()");
                 let lines = text.lines().filter(writes);
-                found.extend(lines.map(|line| format!("{}: {line}", path.display())));
+                violations.extend(lines.map(|line| format!("{}: {line}", path.display())));
             }
         }
-        assert!(found.is_empty(), "use crate::print:\n{}", found.join("\n"));
+        assert!(violations.is_empty(), "use crate::print:\n{}", violations.join("\n"));
     }
 }

@@ -1,4 +1,4 @@
-//! What people see while they wait: a spinner on a terminal, plain lines elsewhere.
+//! Progress reporting on stderr: a spinner on a terminal, plain lines elsewhere.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ impl Log {
     }
 }
 
-/// One wait, with words that change as it goes on.
+/// A progress indicator for one wait, with a message that can be updated.
 #[derive(Debug)]
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
@@ -44,8 +44,9 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Begins a wait. On a terminal that can do it the words replace each other; elsewhere each new state is one line.
-    pub(crate) fn begin(words: impl Into<String>) -> Self {
+    /// Starts the indicator. On a capable terminal each message replaces the previous one; elsewhere each is printed on
+    /// its own line.
+    pub(crate) fn begin(message: impl Into<String>) -> Self {
         let bar = (is_watched() && !is_dumb()).then(|| {
             let bar = ProgressBar::new_spinner();
             if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
@@ -58,18 +59,17 @@ impl Progress {
             bar,
             log: Log::default(),
         };
-        progress.say(words);
+        progress.say(message);
         progress
     }
 
-    /// Says what is being waited for now.
-    pub(crate) fn say(&mut self, words: impl Into<String>) {
-        let words = words.into();
+    pub(crate) fn say(&mut self, message: impl Into<String>) {
+        let message = message.into();
         match &self.bar {
-            Some(bar) => bar.set_message(within_line(&words)),
+            Some(bar) => bar.set_message(within_line(&message)),
             None => {
-                if self.log.admit(&words, Instant::now()) {
-                    note(&words);
+                if self.log.admit(&message, Instant::now()) {
+                    note(&message);
                 }
             }
         }
@@ -83,13 +83,13 @@ impl Progress {
         }
     }
 
-    /// Ends the wait, leaving one line behind.
-    pub(crate) fn end(self, words: &str) {
+    /// Clears the spinner and prints a final `message`, unless it would repeat the last line.
+    pub(crate) fn end(self, message: &str) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
-        if words != self.log.last {
-            note(words);
+        if message != self.log.last {
+            note(message);
         }
     }
 }

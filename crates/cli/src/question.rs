@@ -1,7 +1,7 @@
-//! Questions to whoever sits at the terminal.
+//! Interactive confirmation prompts.
 //!
-//! There is one rule for all commands: what clients notice, or what nothing brings back, is asked first. What a command undoes
-//! before clients notice is not.
+//! All commands follow one rule: a change needs confirmation if it affects clients or is irreversible. A change that
+//! the command reverts before clients are affected does not.
 
 use std::io::{self, IsTerminal as _};
 
@@ -10,7 +10,7 @@ use clap::Args;
 use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
 
-/// The option of every command that may have to ask first.
+/// The `--yes` option of commands that may prompt.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Consent {
     /// Skip the confirmation prompt
@@ -19,32 +19,30 @@ pub(crate) struct Consent {
 }
 
 impl Consent {
-    /// Goes on if there is no `harm`, a sentence, or if whoever sits at the terminal agrees to it. Scripts go on as they always have;
-    /// they are told which option says that it is meant.
+    /// Prints `warning`, if any, and prompts for confirmation unless `--yes` was given.
+    ///
+    /// Non-interactive callers only get the warning, so that existing scripts keep working.
     ///
     /// # Errors
-    /// When the answer is no clear yes.
+    /// Fails if the user does not confirm.
     pub(crate) fn ask(
         self,
-        harm: impl Into<Option<String>>,
+        warning: impl Into<Option<String>>,
         printer: Printer,
     ) -> Result<(), Failure> {
-        let Some(harm) = harm.into().filter(|_| !self.yes) else {
+        let Some(warning) = warning.into().filter(|_| !self.yes) else {
             return Ok(());
         };
         if !printer.can_ask() {
-            print::note(&format!("warning: {harm}; pass --yes to acknowledge this"));
+            print::note(&format!("warning: {warning}; pass --yes to acknowledge this"));
             return Ok(());
         }
-        print::note(&harm);
+        print::note(&warning);
         confirm("Continue?")
     }
 }
 
-/// Goes on at a clear yes.
-///
-/// # Errors
-/// At everything else.
+/// Prompts with `question` and fails unless the user answers yes.
 pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     match is_confirmed(question) {
         true => Ok(()),
@@ -52,21 +50,21 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     }
 }
 
-/// Whether somebody can be asked.
+/// Returns whether stdin and stderr are both terminals.
 pub(crate) fn can_ask() -> bool {
     io::stdin().is_terminal() && print::is_watched()
 }
 
-/// Asks for a yes. Whatever is no clear yes is a no.
+/// Prompts with `question` and returns whether the user answered yes. The default is no.
 pub(crate) fn is_confirmed(question: &str) -> bool {
     let answer = line(&format!("{question} [y/N] "));
     let answer = answer.unwrap_or_default().to_ascii_lowercase();
     ["y", "yes"].contains(&answer.as_str())
 }
 
-/// Asks for a line; none where standard input has ended.
+/// Prompts for one line of input. Returns `None` at the end of stdin.
 pub(crate) fn line(question: &str) -> Option<String> {
-    // Who cannot see the question can answer it all the same.
+    // The answer is read even if the prompt could not be written.
     print::ask(question);
     let mut answer = String::new();
     let length = io::stdin().read_line(&mut answer).ok()?;

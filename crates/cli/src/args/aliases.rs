@@ -65,7 +65,7 @@ pub(crate) enum Alias {
 pub(crate) enum SecretsCommand {
     /// Alias for `certificate rotate-key`
     RotateKey {
-        /// Conditions and comment.
+        /// Write options.
         #[command(flatten)]
         write: SmallWriteArgs,
     },

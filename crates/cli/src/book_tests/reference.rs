@@ -1,4 +1,4 @@
-//! The pages that are made from the code, behind what people have written at their top.
+//! Generates the manual's reference pages, and checks that the committed pages are up to date.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,52 +11,52 @@ use crate::help;
 
 use super::root;
 
-/// Behind this line, pages are made from the code.
+/// The line that separates a page's hand-written introduction from its generated content.
 const MARK: &str =
     "<!-- What follows is made from the code: `make reference` writes it anew. -->\n";
 
-/// With this variable, tests write the pages instead of comparing them.
+/// The environment variable that makes the tests write the pages instead of comparing them.
 const WRITES: &str = "HAFLEET_WRITE_REFERENCE";
 
-/// So many commands have an option before it is told once for all of them.
+/// The number of commands that must share an option for it to be documented once, as a common option.
 const MANY: usize = 3;
 
 #[test]
-fn the_command_line_is_as_its_help_says() {
+fn command_line_page_is_up_to_date() {
     assert_made("command-line.md", &command_line());
 }
 
 #[test]
-fn the_columns_are_those_of_the_code() {
+fn columns_page_is_up_to_date() {
     assert_made("columns.md", &columns());
 }
 
-fn assert_made(page: &str, made: &str) {
+fn assert_made(page: &str, generated: &str) {
     let path = root().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
-    let (by_hand, there) = text.split_once(MARK).expect(MARK);
+    let (introduction, committed) = text.split_once(MARK).expect(MARK);
     if std::env::var_os(WRITES).is_some() {
-        std::fs::write(&path, format!("{by_hand}{MARK}\n{made}")).unwrap();
+        std::fs::write(&path, format!("{introduction}{MARK}\n{generated}")).unwrap();
         return;
     }
     assert!(
-        there.trim_start() == made,
+        committed.trim_start() == generated,
         "docs/src/{page} is out of date; run `make reference`"
     );
 }
 
 fn columns() -> String {
     let mut text = "## HAProxy's columns\n\n".to_owned();
-    let kind = |is_number| if is_number { "int" } else { "string" };
+    let type_name = |is_number| if is_number { "int" } else { "string" };
     text.push_str("| column | type | meaning |\n|---|---|---|\n");
     for column in columns::COLUMNS {
-        let of = kind(column.is_number);
-        writeln!(text, "| `{}` | {of} | {} |", column.name, column.meaning).unwrap();
+        let value_type = type_name(column.is_number);
+        writeln!(text, "| `{}` | {value_type} | {} |", column.name, column.meaning).unwrap();
     }
     text.push_str("\n## The process\n\n| field | type |\n|---|---|\n");
     for name in info::names() {
-        let of = kind(info::is_number(name).unwrap());
-        writeln!(text, "| `{name}` | {of} |").unwrap();
+        let value_type = type_name(info::is_number(name).unwrap());
+        writeln!(text, "| `{name}` | {value_type} |").unwrap();
     }
     text
 }
@@ -81,7 +81,7 @@ fn command_line() -> String {
     text
 }
 
-/// How often an option occurs with the same words.
+/// The number of commands that have each option, keyed by its ID and help text.
 struct Common(BTreeMap<(String, String), usize>);
 
 impl Common {
@@ -89,25 +89,25 @@ impl Common {
         self.0.get(&key(option)).is_some_and(|count| *count >= MANY)
     }
 
-    /// All of them, each as the first command has it.
+    /// Formats all common options, each as defined by the first command that has it.
     fn list(&self, command: &Command) -> String {
-        fn find<'c>(command: &'c Command, found: &mut BTreeMap<(String, String), &'c Arg>) {
+        fn find<'c>(command: &'c Command, by_key: &mut BTreeMap<(String, String), &'c Arg>) {
             for command in commands(command) {
                 for option in options(command) {
-                    found.entry(key(option)).or_insert(option);
+                    by_key.entry(key(option)).or_insert(option);
                 }
-                find(command, found);
+                find(command, by_key);
             }
         }
-        let mut found = BTreeMap::new();
-        find(command, &mut found);
-        list(found.into_values().filter(|option| self.has(option)))
+        let mut by_key = BTreeMap::new();
+        find(command, &mut by_key);
+        list(by_key.into_values().filter(|option| self.has(option)))
     }
 }
 
 fn key(option: &Arg) -> (String, String) {
-    let words = option.get_help().map(ToString::to_string);
-    (option.get_id().to_string(), words.unwrap_or_default())
+    let help_text = option.get_help().map(ToString::to_string);
+    (option.get_id().to_string(), help_text.unwrap_or_default())
 }
 
 fn count(command: &Command, counts: &mut BTreeMap<(String, String), usize>) {
@@ -119,41 +119,40 @@ fn count(command: &Command, counts: &mut BTreeMap<(String, String), usize>) {
     }
 }
 
-/// What people are shown of a command's own commands.
 fn commands(command: &Command) -> impl Iterator<Item = &Command> {
-    let shown = command.get_subcommands().filter(|one| !one.is_hide_set());
-    shown.filter(|one| one.get_name() != "help")
+    let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    visible.filter(|subcommand| subcommand.get_name() != "help")
 }
 
 fn options(command: &Command) -> impl Iterator<Item = &Arg> {
-    let all = command.get_arguments().filter(|one| is_told(one));
-    all.filter(|one| !one.is_positional())
+    let all = command.get_arguments().filter(|argument| is_told(argument));
+    all.filter(|argument| !argument.is_positional())
 }
 
 fn is_told(argument: &Arg) -> bool {
     !argument.is_hide_set() && !["help", "version"].contains(&argument.get_id().as_str())
 }
 
-/// A command and those below it.
+/// Appends the reference for `command` and its subcommands to `text`.
 fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();
-    let arguments = command.get_arguments().filter(|one| is_told(one));
+    let arguments = command.get_arguments().filter(|argument| is_told(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
-    let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|one| common.has(one));
+    let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.has(argument));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
     if !own.is_empty() || !shared.is_empty() {
         let usage = command.clone().render_usage().to_string();
         let usage = usage.lines().next().unwrap_or_default();
         write!(text, "`{}`: ", usage.trim_start_matches("Usage: ")).unwrap();
     }
-    let stop = if about.ends_with('?') { "" } else { "." };
-    write!(text, "{about}{stop}").unwrap();
-    // Behind the examples, and before the way to other options.
-    let after = command.get_after_help().map(ToString::to_string);
-    let after = after.unwrap_or_default();
-    let notes = after.split("\n\n").filter(|part| {
+    let period = if about.ends_with('?') { "" } else { "." };
+    write!(text, "{about}{period}").unwrap();
+    // Keep only the notes between the examples and the pointer to global options.
+    let after_help = command.get_after_help().map(ToString::to_string);
+    let after_help = after_help.unwrap_or_default();
+    let notes = after_help.split("\n\n").filter(|part| {
         !part.starts_with("Examples:") && !part.starts_with("For more options, see ")
     });
     for note in notes.filter(|note| !note.is_empty()) {
@@ -174,13 +173,13 @@ fn entry(command: &Command, path: &str, common: &Common, text: &mut String) {
     if !examples.is_empty() && !about.starts_with("Alias for ") {
         writeln!(text, "- Examples: {}", examples.join(", ")).unwrap();
     }
-    for below in commands(command) {
-        let path = format!("{path} {}", below.get_name());
-        entry(below, &path, common, text);
+    for subcommand in commands(command) {
+        let path = format!("{path} {}", subcommand.get_name());
+        entry(subcommand, &path, common, text);
     }
 }
 
-/// What a command is given, one thing a line.
+/// Formats `arguments` as a Markdown list.
 fn list<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let mut text = String::new();
     for argument in arguments {
@@ -189,13 +188,13 @@ fn list<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
             Some(short) if argument.get_long().is_some() => format!("-{short}, {name}"),
             _ => name,
         };
-        let words = argument.get_help().map(ToString::to_string);
-        let mut words = words.unwrap_or_default();
+        let description = argument.get_help().map(ToString::to_string);
+        let mut description = description.unwrap_or_default();
         let takes_value = argument.get_action().takes_values();
         let possible = argument.get_possible_values();
         if takes_value && !possible.is_empty() && !argument.is_hide_possible_values_set() {
             let names: Vec<_> = possible.iter().map(PossibleValue::get_name).collect();
-            write!(words, " [one of {}]", names.join(", ")).unwrap();
+            write!(description, " [one of {}]", names.join(", ")).unwrap();
         }
         let default = argument.get_default_values();
         if takes_value && !default.is_empty() && !argument.is_hide_default_value_set() {
@@ -203,12 +202,12 @@ fn list<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
                 .iter()
                 .map(|value| value.to_string_lossy())
                 .collect();
-            write!(words, " [default: {}]", values.join(" ")).unwrap();
+            write!(description, " [default: {}]", values.join(" ")).unwrap();
         }
         if let Some(variable) = argument.get_env() {
-            write!(words, " [environment: `{}`]", variable.to_string_lossy()).unwrap();
+            write!(description, " [environment: `{}`]", variable.to_string_lossy()).unwrap();
         }
-        writeln!(text, "- `{name}`: {words}").unwrap();
+        writeln!(text, "- `{name}`: {description}").unwrap();
     }
     text
 }

@@ -1,4 +1,4 @@
-//! The demo's four small servers, inside the command's own process.
+//! The demo's four backend servers, which run inside the CLI process.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,16 +11,15 @@ use tokio::task::JoinSet;
 use super::missing;
 use crate::failure::Failure;
 
-/// The servers' names and the last byte of their addresses, as the demo's spec has them.
+/// The name and last address octet of each server, matching the default spec.
 const SERVERS: [(&str, u8); 4] = [("site1", 21), ("site2", 22), ("api1", 23), ("api2", 24)];
-/// The port of each.
 const PORT: u16 = 9000;
 
-/// Serves until the returned set is dropped.
+/// Starts the servers, which run until the returned set is dropped.
 pub(super) async fn serve() -> Result<JoinSet<()>, Failure> {
     let mut servers = JoinSet::new();
-    for (name, last) in SERVERS {
-        let address = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last));
+    for (name, last_octet) in SERVERS {
+        let address = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet));
         let listener = TcpListener::bind((address, PORT)).await.map_err(|error| {
             missing(
                 &format!("cannot bind {address}:{PORT} ({error})"),

@@ -1,4 +1,4 @@
-//! A directory that a demo keeps its files in, and that no other demo empties meanwhile.
+//! Locks a demo's directory, so that another demo cannot empty it while it is in use.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -11,22 +11,22 @@ use jiff::Timestamp;
 use super::at;
 use crate::failure::{Exit, Failure};
 
-/// Marks a directory as a demo's, so that it may be used again. It is locked as long as the demo runs, and says which
-/// that is.
+/// The file that marks a directory as reusable by later demos. The running demo locks the file and describes itself in
+/// it.
 const MARK: &str = ".hafleet-demo";
 
-/// A directory that is this demo's until this is dropped, or the process ends in any way.
+/// An exclusive lock on a demo directory, released on drop or when the process exits.
 pub(super) struct Claim {
     directory: PathBuf,
     _mark: File,
 }
 
 impl Claim {
-    /// Claims `directory`, which has to be new, empty or an earlier demo's, for load balancers on `addresses`. What is in
-    /// it stays.
+    /// Locks `directory` for a demo on `addresses`, without removing anything. The directory must be new, empty, or
+    /// left by an earlier demo.
     ///
     /// # Errors
-    /// When a demo runs there, or somebody else's files are there.
+    /// Fails if another demo is running there, or if the directory contains unrelated files.
     pub(super) fn of(
         directory: &Path,
         addresses: impl Iterator<Item = IpAddr>,
@@ -42,32 +42,32 @@ impl Claim {
             );
             return Err(Failure::invalid(message));
         }
-        let mut mark = at(&path, file::open_or_make(&path, file::PUBLIC))?;
-        match mark.try_lock() {
+        let mut marker = at(&path, file::open_or_make(&path, file::PUBLIC))?;
+        match marker.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(taken(&directory, &mut mark)),
+            Err(TryLockError::WouldBlock) => return Err(taken(&directory, &mut marker)),
             Err(TryLockError::Error(error)) => at(&path, Err(error))?,
         }
         let addresses: Vec<_> = addresses.map(|address| address.to_string()).collect();
-        let running = format!(
+        let description = format!(
             "process {}, since {:.0}, with load balancers on {}",
             std::process::id(),
             Timestamp::now(),
             addresses.join(", ")
         );
-        at(&path, describe(&mut mark, &running))?;
+        at(&path, describe(&mut marker, &description))?;
         Ok(Self {
             directory,
-            _mark: mark,
+            _mark: marker,
         })
     }
 
-    /// Where it is, as an absolute path.
+    /// Returns the directory's absolute path.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Removes all that an earlier demo left.
+    /// Removes the files of an earlier demo.
     pub(super) fn empty(&self) -> Result<(), Failure> {
         for entry in at(&self.directory, fs::read_dir(&self.directory))?.flatten() {
             if entry.file_name() != MARK {
@@ -79,24 +79,24 @@ impl Claim {
     }
 }
 
-/// Says in the mark which demo it is: `running` is its last line.
-fn describe(mark: &mut File, running: &str) -> std::io::Result<()> {
-    mark.set_len(0)?;
-    mark.rewind()?;
+/// Rewrites the marker file with `description` as its second line.
+fn describe(marker: &mut File, description: &str) -> std::io::Result<()> {
+    marker.set_len(0)?;
+    marker.rewind()?;
     writeln!(
-        mark,
-        "Created by `hafleet demo`, which empties this directory when it starts again\n{running}"
+        marker,
+        "Created by `hafleet demo`, which empties this directory when it starts again\n{description}"
     )
 }
 
-/// That another demo runs in `directory`, and which.
-fn taken(directory: &Path, mark: &mut File) -> Failure {
+/// Creates the error that identifies the demo already running in `directory`.
+fn taken(directory: &Path, marker: &mut File) -> Failure {
     let mut text = String::new();
-    // Which one it is may be written at this very moment; that there is one is certain.
-    let _ = mark.read_to_string(&mut text);
-    let running = text.lines().nth(1).unwrap_or("it is still starting");
+    // The other demo may still be writing its description, but the lock proves that it is running.
+    let _ = marker.read_to_string(&mut text);
+    let description = text.lines().nth(1).unwrap_or("it is still starting");
     let message = format!(
-        "a demo is already running in {}: {running}; stop it with Ctrl-C, or pass another directory to --dir",
+        "a demo is already running in {}: {description}; stop it with Ctrl-C, or pass another directory to --dir",
         directory.display()
     );
     Failure::new(Exit::Failed, message)
@@ -111,18 +111,18 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_emptied_for_its_next_demo_and_not_under_a_running_one() {
+    fn directory_is_reusable_only_after_the_demo_exits() {
         let parent = tempfile::tempdir().unwrap();
         let directory = parent.path().join("demo");
         let first = claim(&directory).unwrap();
         let file = directory.join("lb1");
         fs::write(&file, "what the demo knows").unwrap();
 
-        let refused = claim(&directory).err().unwrap().to_string();
+        let error = claim(&directory).err().unwrap().to_string();
         let process = format!("process {}", std::process::id());
         assert!(
-            refused.contains(&process) && refused.contains("127.0.0.11"),
-            "{refused}"
+            error.contains(&process) && error.contains("127.0.0.11"),
+            "{error}"
         );
         assert!(file.is_file());
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_with_other_files_is_nobodys() {
+    fn directory_with_unrelated_files_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("thesis.tex");
         fs::write(&file, "").unwrap();

@@ -1,6 +1,6 @@
-//! The demo's directory: an authority, a certificate and a file for each agent, and an administrator's identity.
+//! The demo's directory: a root CA, a certificate and configuration for each agent, and an admin identity.
 //!
-//! A directory that the user names is claimed first, and emptied only when nothing is in the demo's way.
+//! A directory given with `--dir` is locked first, and emptied only after the demo's prerequisites have been checked.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -21,51 +21,47 @@ use crate::commands::pki::{issuer, ledger};
 use crate::failure::Failure;
 use crate::options::Target;
 
-/// The port of traffic in the demo's spec.
+/// The frontend port in the default spec.
 const TRAFFIC_PORT: u16 = 8080;
-/// The last byte of the first load balancer's address.
+/// The last octet of the first node's address.
 const FIRST_ADDRESS: u8 = 11;
 
 /// One load balancer of the demo.
 pub(super) struct DemoNode {
-    /// Its name.
     pub(super) id: NodeId,
-    /// Its address, for traffic and for its agent.
+    /// The address of both its HAProxy and its agent.
     pub(super) address: IpAddr,
-    /// Its directory.
     pub(super) dir: PathBuf,
 }
 
 impl DemoNode {
-    /// The agent's file.
     pub(super) fn config(&self) -> PathBuf {
         self.dir.join("agent.toml")
     }
 
-    /// Where its agent's process id is kept.
     pub(super) fn pid_file(&self) -> PathBuf {
         self.dir.join("agent.pid")
     }
 }
 
-/// Where everything of the demo is.
+/// The paths and addresses of a demo fleet.
 pub(super) struct Layout {
     root: PathBuf,
-    /// Removed at the end, when the user named no directory.
+    /// The temporary directory, if `--dir` was not given.
     temporary: Option<TempDir>,
-    /// Of the directory, when the user named one.
+    /// The lock on the directory given with `--dir`.
     claim: Option<Claim>,
     nodes: Vec<DemoNode>,
 }
 
 impl Layout {
-    /// Claims the directory `dir`, or makes a temporary one. Nothing in it is touched yet.
+    /// Locks `dir`, or creates a temporary directory. Existing files are left untouched.
     pub(super) fn claim(count: u8, dir: Option<&Path>) -> Result<Self, Failure> {
         let addresses = (0..count).map(address);
-        let (root, temporary, claim) = match dir {
+        let (root, temporary, lock) = match dir {
             Some(dir) => {
-                let claim = Claim::of(dir, addresses.clone())?;
-                (claim.directory().to_owned(), None, Some(claim))
+                let lock = Claim::of(dir, addresses.clone())?;
+                (lock.directory().to_owned(), None, Some(lock))
             }
             None => {
                 let temporary = tempfile::Builder::new().prefix("hafleet-demo-").tempdir();
@@ -79,34 +75,32 @@ impl Layout {
             nodes: nodes.collect::<Result<_, _>>()?,
             root,
             temporary,
-            claim,
+            claim: lock,
         })
     }
 
-    /// Empties the directory of an earlier demo's files, and writes what the agents need.
+    /// Removes the files of any earlier demo, and writes the agents' files.
     pub(super) fn write(&self) -> Result<(), Failure> {
-        if let Some(claim) = &self.claim {
-            claim.empty()?;
+        if let Some(lock) = &self.claim {
+            lock.empty()?;
         }
         self.write_files().map_err(Failure::from)
     }
 
-    /// Where everything is.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The load balancers.
     pub(super) fn nodes(&self) -> &[DemoNode] {
         &self.nodes
     }
 
-    /// The administrator's identity.
+    /// Returns the directory of the admin identity.
     pub(super) fn admin(&self) -> PathBuf {
         self.root.join("admin")
     }
 
-    /// All agents, as the administrator.
+    /// Returns connection options for all agents, with the admin identity.
     pub(super) fn target(&self) -> Target {
         Target {
             endpoint: self
@@ -119,7 +113,7 @@ impl Layout {
         }
     }
 
-    /// The process id of the leader's agent.
+    /// Returns the PID of the leader's agent.
     pub(super) fn pid_of_leader(&self, status: &v1::FleetStatus) -> Option<u32> {
         let leader = &status.leadership.as_ref()?.leader;
         let node = self.nodes.iter().find(|node| node.id.as_str() == leader)?;
@@ -130,14 +124,14 @@ impl Layout {
             .ok()
     }
 
-    /// Says which address is taken before anything is started.
+    /// Fails if a node's agent port or frontend port is in use.
     pub(super) async fn find_taken_addresses(&self) -> Result<(), Failure> {
         for node in &self.nodes {
             for port in [DEFAULT_PORT, TRAFFIC_PORT] {
                 if let Err(error) = TcpListener::bind((node.address, port)).await {
-                    let what = format!("cannot bind {}:{port} ({error})", node.address);
+                    let problem = format!("cannot bind {}:{port} ({error})", node.address);
                     return Err(missing(
-                        &what,
+                        &problem,
                         "stop the process that listens there, which may be another demo",
                     ));
                 }
@@ -146,7 +140,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Removes the directory, unless the user named it.
+    /// Removes the directory if it is temporary.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         match self.temporary {
             Some(temporary) => temporary.close().context("cannot remove the demo directory"),
@@ -155,15 +149,15 @@ impl Layout {
     }
 
     fn write_files(&self) -> anyhow::Result<()> {
-        let authority = Authority::create(FleetName::new("demo")?)?;
+        let root_ca = Authority::create(FleetName::new("demo")?)?;
         let pki = self.root.join("pki");
         at(&pki, file::make_directory(&pki))?;
-        authority.save(&pki)?;
+        root_ca.save(&pki)?;
         let admin = Principal::Person {
             name: PersonName::new("demo")?,
             role: Role::Admin,
         };
-        let issue = |request: &IssueRequest, dir: &Path| issue(&authority, &pki, request, dir);
+        let issue = |request: &IssueRequest, dir: &Path| issue(&root_ca, &pki, request, dir);
         issue(&IssueRequest::new(admin), &self.admin())?;
         let seeds: Vec<_> = self
             .nodes
@@ -171,8 +165,8 @@ impl Layout {
             .map(|node| format!("\"{}:{DEFAULT_PORT}\"", node.address))
             .collect();
         let first = self.nodes.first().context("the demo has no nodes")?;
-        let issuer = issuer::make(&authority, &pki)?;
-        issuer::lay(&issuer, &first.dir.join("data/identity"))?;
+        let intermediate_ca = issuer::make(&root_ca, &pki)?;
+        issuer::lay(&intermediate_ca, &first.dir.join("data/identity"))?;
         for node in &self.nodes {
             let request = IssueRequest::node(node.id.clone(), vec![node.address]);
             issue(&request, &node.dir.join("identity"))?;
@@ -191,11 +185,11 @@ impl Layout {
     }
 }
 
-/// The address of the load balancer `index`, from 0.
+/// Returns the address of the node with the zero-based `index`.
 fn address(index: u8) -> IpAddr {
-    // 127.0.0.21 to 24 are the servers'.
-    let last = FIRST_ADDRESS + index + if index >= 10 { 14 } else { 0 };
-    IpAddr::V4(Ipv4Addr::new(127, 0, 0, last))
+    // Skip 127.0.0.21 to 127.0.0.24, which the backend servers use.
+    let last_octet = FIRST_ADDRESS + index + if index >= 10 { 14 } else { 0 };
+    IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet))
 }
 
 fn node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> {
@@ -208,15 +202,15 @@ fn node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> 
 }
 
 fn issue(
-    authority: &Authority,
+    root_ca: &Authority,
     pki: &Path,
     request: &IssueRequest,
     dir: &Path,
 ) -> anyhow::Result<()> {
     at(dir, file::make_directory(dir))?;
-    let issued = authority.issue(request)?;
+    let issued = root_ca.issue(request)?;
     ledger::note(pki, &issued)?;
-    issued.save(authority.certificate_pem(), dir)?;
+    issued.save(root_ca.certificate_pem(), dir)?;
     Ok(())
 }
 

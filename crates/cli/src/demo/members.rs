@@ -1,4 +1,4 @@
-//! The demo's agents, as processes of their own, and the end of their HAProxies.
+//! Starts, monitors and stops the demo's agent processes, and stops their HAProxy processes.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -18,16 +18,15 @@ use super::{at, missing};
 use crate::failure::{Exit, Failure};
 use crate::print;
 
-/// How long an agent may take to leave.
+/// The time allowed for an agent to exit after SIGTERM.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an HAProxy may take to finish its connections.
+/// The time allowed for HAProxy to finish its open connections.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two looks at the agents.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// How much of an agent's log is shown when it ends, in bytes.
+/// The amount of an agent's log to show if it exits during startup.
 const LOG_TAIL: u64 = 2_000;
 
-/// Says what to do when HAProxy is missing or too old, before anything is started.
+/// Fails with an installation hint if HAProxy is missing or too old.
 pub(super) async fn find_haproxy() -> Result<(), Failure> {
     match hafleet_haproxy::Binary::find(None).await {
         Ok(binary) => {
@@ -45,7 +44,7 @@ pub(super) async fn find_haproxy() -> Result<(), Failure> {
     }
 }
 
-/// The agents that were started, in the order of the nodes.
+/// The agent processes, in node order.
 pub(super) struct Members {
     agents: Vec<Agent>,
 }
@@ -60,17 +59,17 @@ struct Agent {
 impl Members {
     /// Starts one agent for each node.
     pub(super) async fn start(layout: &Layout) -> Result<Self, Failure> {
-        let program = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
+        let binary = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
         let agents = layout
             .nodes()
             .iter()
-            .map(|node| start(&program, node))
+            .map(|node| start(&binary, node))
             .collect::<anyhow::Result<Vec<_>>>()?;
         print::note(&format!("{} agents started", agents.len()));
         Ok(Self { agents })
     }
 
-    /// Fails with the end of its log when an agent has ended.
+    /// Fails with the tail of an agent's log if that agent has exited.
     pub(super) fn fail_if_ended(&mut self) -> Result<(), Failure> {
         for agent in &mut self.agents {
             if let Ok(Some(status)) = agent.child.try_wait() {
@@ -84,10 +83,10 @@ impl Members {
         Ok(())
     }
 
-    /// Lets time pass, and says it when an agent ends meanwhile.
-    pub(super) async fn watch_for(&mut self, time: Duration) {
-        let end = Instant::now().checked_add(time);
-        while end.is_none_or(|end| Instant::now() < end) {
+    /// Waits for `duration`, and reports agents that exit in the meantime.
+    pub(super) async fn watch_for(&mut self, duration: Duration) {
+        let deadline = Instant::now().checked_add(duration);
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             for agent in self.agents.iter_mut().filter(|agent| !agent.has_ended) {
                 if let Ok(Some(status)) = agent.child.try_wait() {
                     agent.has_ended = true;
@@ -97,14 +96,14 @@ impl Members {
                     ));
                 }
             }
-            let pause = end.map_or(LOOK_INTERVAL, |end| {
-                LOOK_INTERVAL.min(end.saturating_duration_since(Instant::now()))
+            let delay = deadline.map_or(LOOK_INTERVAL, |deadline| {
+                LOOK_INTERVAL.min(deadline.saturating_duration_since(Instant::now()))
             });
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// Ends the agents, then their HAProxies.
+    /// Stops the agents, then their HAProxy processes.
     pub(super) async fn end(mut self, layout: &Layout) {
         for agent in &self.agents {
             let pid = agent
@@ -113,7 +112,7 @@ impl Members {
                 .and_then(|pid| i32::try_from(pid).ok())
                 .and_then(Pid::from_raw);
             if let Some(pid) = pid {
-                // It may have ended by itself meanwhile.
+                // The agent may already have exited.
                 let _ = kill_process(pid, Signal::TERM);
             }
         }
@@ -126,7 +125,7 @@ impl Members {
                     "agent {} did not stop in time; killing it",
                     agent.id
                 ));
-                // Waits for the process too.
+                // `kill` also reaps the process.
                 let _ = agent.child.kill().await;
             }
         }
@@ -141,10 +140,10 @@ impl Members {
     }
 }
 
-fn start(program: &Path, node: &DemoNode) -> anyhow::Result<Agent> {
+fn start(binary: &Path, node: &DemoNode) -> anyhow::Result<Agent> {
     let log = node.dir.join("agent.log");
     let file = at(&log, file::create(&log, file::PUBLIC))?;
-    let child = Command::new(program)
+    let child = Command::new(binary)
         .arg("agent")
         .arg("--config")
         .arg(node.config())
@@ -153,11 +152,11 @@ fn start(program: &Path, node: &DemoNode) -> anyhow::Result<Agent> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(file)
-        // Ctrl-C in the terminal is for the demo, which ends the agents in order.
+        // A separate process group keeps Ctrl-C from reaching the agent, so that the demo controls the shutdown order.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .with_context(|| program.display().to_string())?;
+        .with_context(|| binary.display().to_string())?;
     let pid = child.id().unwrap_or_default();
     at(
         &node.pid_file(),

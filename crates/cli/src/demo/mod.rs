@@ -1,8 +1,7 @@
-//! `hafleet demo`: a whole fleet on this machine, to look at and to break.
+//! `hafleet demo`: runs a complete fleet on the local machine, for experiments.
 //!
-//! Each load balancer is an agent of its own process with an HAProxy of its own, on an address of its own from
-//! 127.0.0.11; four small servers stand behind them. Everything is below one directory, and everything ends with
-//! the command.
+//! Each node is an agent process with its own HAProxy, on its own loopback address starting at 127.0.0.11. Four small
+//! backend servers receive the traffic. All files are in one directory, and all processes stop when the command exits.
 
 mod backends;
 mod claim;
@@ -27,14 +26,12 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// The spec applied unless another is given.
 const SPEC: &str = include_str!("../../../../examples/demo.yaml");
-/// How long the fleet may take until it serves.
+/// The time limit for each startup phase: electing a leader, then applying the spec.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at a fleet that is not ready.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts the fleet, says how to use it, and ends it again.
+/// Starts the fleet, prints usage hints, and shuts the fleet down on a signal or after `--for`.
 pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     let spec = match &args.spec {
@@ -52,54 +49,54 @@ pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure>
     layout.find_taken_addresses().await?;
     layout.write()?;
     let _backends = backends::serve().await?;
-    let mut members = Members::start(&layout).await?;
+    let mut agents = Members::start(&layout).await?;
     let outcome = tokio::select! {
-        outcome = show(&layout, &mut members, &spec, &args, printer) => outcome,
+        outcome = show(&layout, &mut agents, &spec, &args, printer) => outcome,
         _ = tokio::signal::ctrl_c() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
     print::note("stopping the fleet");
-    members.end(&layout).await;
+    agents.end(&layout).await;
     layout.remove()?;
     outcome
 }
 
 async fn show(
     layout: &Layout,
-    members: &mut Members,
+    agents: &mut Members,
     spec: &str,
     args: &DemoArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
     let target = layout.target();
-    let mut client = until_led(&target, layout, members).await?;
+    let mut client = until_led(&target, layout, agents).await?;
     let request = client.request(v1::ApplySpecRequest {
         spec: spec.to_owned(),
         comment: "the demo's spec".into(),
         ..v1::ApplySpecRequest::default()
     });
-    let written = answer(client.admin.apply_spec(request).await)?;
-    let revision = written.revision.unwrap_or_default().revision;
-    let status = until_served(&mut client, &revision, members).await?;
+    let response = answer(client.admin.apply_spec(request).await)?;
+    let revision = response.revision.unwrap_or_default().revision;
+    let status = until_served(&mut client, &revision, agents).await?;
     let request = client.request(v1::CreateLoginRequest {});
     let login = answer(client.admin.create_login(request).await)?;
     printer.answer(&status, |status| ready_text(layout, status, &login.url))?;
     print::line("fleet ready")?;
-    let rest = args.run_for.0.unwrap_or(Duration::MAX);
-    members.watch_for(rest).await;
+    let run_time = args.run_for.0.unwrap_or(Duration::MAX);
+    agents.watch_for(run_time).await;
     Ok(())
 }
 
-/// Waits until every agent is live and one of them leads.
+/// Waits until every agent is live and a leader is elected.
 async fn until_led(
     target: &Target,
     layout: &Layout,
-    members: &mut Members,
+    agents: &mut Members,
 ) -> Result<Client, Failure> {
     let mut progress = Progress::begin("waiting for the agents to join the fleet");
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        members.fail_if_ended()?;
+        agents.fail_if_ended()?;
         if let Ok(mut client) = Client::connect(target).await {
             let request = client.request(v1::GetStatusRequest {});
             let status = answer(client.admin.get_status(request).await)?;
@@ -127,30 +124,30 @@ async fn until_led(
 async fn until_served(
     client: &mut Client,
     revision: &str,
-    members: &mut Members,
+    agents: &mut Members,
 ) -> Result<v1::FleetStatus, Failure> {
     let progress = Progress::begin(format!(
         "waiting for every HAProxy to apply revision {revision}"
     ));
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        members.fail_if_ended()?;
+        agents.fail_if_ended()?;
         let request = client.request(v1::GetStatusRequest {});
         let status = answer(client.admin.get_status(request).await)?;
         let states = status
             .nodes
             .iter()
             .map(|node| node.apply.clone().unwrap_or_default());
-        if let Some(refused) = states
+        if let Some(failed) = states
             .clone()
             .find(|apply| apply.state() == apply_status::State::Failed)
         {
-            return Err(anyhow!("HAProxy rejected the spec: {}", refused.error).into());
+            return Err(anyhow!("HAProxy rejected the spec: {}", failed.error).into());
         }
-        let serves = |apply: v1::ApplyStatus| {
+        let is_applied = |apply: v1::ApplyStatus| {
             apply.state() == apply_status::State::Applied && apply.revision == revision
         };
-        if states.clone().all(serves) {
+        if states.clone().all(is_applied) {
             progress.end(&format!("every HAProxy runs revision {revision}"));
             return Ok(status);
         }
@@ -221,10 +218,10 @@ fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard: &str) -> Str
     )
 }
 
-/// The line that puts this program into a shell's PATH, unless it is there.
+/// Returns the shell line that adds the binary's directory to `PATH`, or nothing if it is already there.
 fn path_export() -> String {
-    let program = std::env::current_exe().unwrap_or_default();
-    let directory = program.parent().unwrap_or(Path::new("."));
+    let binary = std::env::current_exe().unwrap_or_default();
+    let directory = binary.parent().unwrap_or(Path::new("."));
     let path = std::env::var_os("PATH").unwrap_or_default();
     if std::env::split_paths(&path).any(|entry| entry == directory) {
         return String::new();
@@ -232,15 +229,14 @@ fn path_export() -> String {
     format!("export PATH={}:$PATH\n  ", directory.display())
 }
 
-/// What is missing on this machine, in words that say how to get it.
-fn missing(what: &str, remedy: &str) -> Failure {
+/// Creates the error for an unmet prerequisite.
+fn missing(problem: &str, remedy: &str) -> Failure {
     Failure::new(
         Exit::Failed,
-        format!("cannot start the demo: {what}; {remedy}"),
+        format!("cannot start the demo: {problem}; {remedy}"),
     )
 }
 
-/// The same as an error of the file at `path`.
 fn at<T>(path: &Path, result: std::io::Result<T>) -> anyhow::Result<T> {
     result.with_context(|| path.display().to_string())
 }

@@ -1,4 +1,4 @@
-//! Files that a spec names by `from`, beside its own.
+//! Reads the local files that a spec's `files` entries reference with `from`.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,49 +11,51 @@ use super::text;
 use crate::commands::read_bytes;
 use crate::failure::Failure;
 
-/// The contents of the files that `loaded` names by `from`, by the names of their entries. `directory` is that of the spec. Where
-/// the spec has a digest, and the file is not there, one of the entry's own name does, as `hafleet spec get --into` writes it;
-/// without that it is left out, since the fleet may have it.
+/// Reads the files that `loaded` references, keyed by entry name. Paths are relative to `directory`, which holds the
+/// spec.
+///
+/// If an entry has a digest but no `from` file, a file with the entry's name and that digest is used, as written by
+/// `hafleet spec get --into`. Otherwise the entry is skipped, because the fleet may already have the content.
 ///
 /// # Errors
-/// When a file cannot be read, is none, or may not be a file of a spec.
+/// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
 pub(super) fn contents(
     directory: &Path,
     loaded: &LoadedSpec,
 ) -> Result<HashMap<String, String>, Failure> {
     let mut contents = HashMap::new();
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     for (name, file) in &loaded.spec.files {
         let SpecFile::Kept(KeptFile { from, sha256 }) = file else {
             continue;
         };
-        let there = from.as_ref().map(|from| (from, directory.join(from)));
-        let there = there.filter(|(_, path)| sha256.is_none() || path.exists());
-        let Some((from, path)) = there else {
+        let source = from.as_ref().map(|from| (from, directory.join(from)));
+        let source = source.filter(|(_, path)| sha256.is_none() || path.exists());
+        let Some((from, path)) = source else {
             let saved = directory.join(name);
             let saved = saved.is_file().then(|| read(&saved).ok()).flatten();
-            let is_it = |content: &String| Some(Digest::of(content.as_bytes())) == *sha256;
-            contents.extend(saved.filter(is_it).map(|content| (name.clone(), content)));
+            let matches_digest = |content: &String| Some(Digest::of(content.as_bytes())) == *sha256;
+            contents.extend(saved.filter(matches_digest).map(|content| (name.clone(), content)));
             continue;
         };
-        let refused =
+        let invalid =
             |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
-        let kind = path.metadata().map_err(|error| {
-            refused(&format!(
+        let metadata = path.metadata().map_err(|error| {
+            invalid(&format!(
                 "{error} (relative to {}, the directory of the spec file)",
                 directory_of(&directory.join("spec")).display()
             ))
         })?;
-        if kind.is_dir() {
-            return Err(refused("is a directory; specify a file"));
+        if metadata.is_dir() {
+            return Err(invalid("is a directory; specify a file"));
         }
-        if !kind.is_file() {
-            return Err(refused("not a regular file; copy its content to one"));
+        if !metadata.is_file() {
+            return Err(invalid("not a regular file; copy its content to one"));
         }
         let content = read(&path)
             .map_err(|failure| Failure::new(failure.exit, format!("files.{name}: {failure}")))?;
-        bytes += content.len();
-        if bytes > Texts::MAX_BYTES {
+        total_bytes += content.len();
+        if total_bytes > Texts::MAX_BYTES {
             return Err(Failure::invalid(format_args!(
                 "the spec's files exceed {} MiB in total; keep some of them on the nodes and reference those by path",
                 Texts::MAX_BYTES / (1024 * 1024)
@@ -64,11 +66,11 @@ pub(super) fn contents(
     Ok(contents)
 }
 
-/// The content of `path`, or of standard input for `-`, as a spec has it: in UTF-8, its lines ended by `\n`. A page with headers
-/// stays as it is, since these say how long it is.
+/// Reads `path`, or stdin for `-`, as UTF-8 with `\n` line endings. A raw HTTP response is left unchanged, because its
+/// headers state its length.
 ///
 /// # Errors
-/// When it cannot be read, or may not be a file of a spec.
+/// Fails if the file is unreadable or too large, or has content that a spec does not allow.
 pub(crate) fn read(path: &Path) -> Result<String, Failure> {
     let name = match path == Path::new("-") {
         true => "standard input".to_owned(),
@@ -81,16 +83,16 @@ pub(crate) fn read(path: &Path) -> Result<String, Failure> {
             SpecFile::MAX_BYTES / (1024 * 1024)
         )));
     }
-    let is_page = bytes.starts_with(b"HTTP/");
+    let is_http_response = bytes.starts_with(b"HTTP/");
     let content = match String::from_utf8(bytes) {
-        Ok(page) if is_page => page,
+        Ok(response) if is_http_response => response,
         Ok(text) => text::decoded(text.into_bytes())
-            .map_err(|fault| Failure::invalid(format_args!("{name}{fault}")))?,
+            .map_err(|problem| Failure::invalid(format_args!("{name}{problem}")))?,
         Err(error) => text::decoded(error.into_bytes())
-            .map_err(|fault| Failure::invalid(format_args!("{name}{fault}")))?,
+            .map_err(|problem| Failure::invalid(format_args!("{name}{problem}")))?,
     };
     match SpecFile::fault_of_content(&content) {
-        Some(fault) => Err(Failure::invalid(format_args!("{name}: {fault}"))),
+        Some(problem) => Err(Failure::invalid(format_args!("{name}: {problem}"))),
         None => Ok(content),
     }
 }
@@ -110,12 +112,12 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_people_save_them() {
+    fn text_is_normalized_except_in_http_responses() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.map");
         fs::write(&path, "\u{feff}a b\r\nc d\r\n").unwrap();
-        let read = of(directory.path(), "{from: ./a.map}").unwrap();
-        assert_eq!(read["a.map"], "a b\nc d\n");
+        let files = of(directory.path(), "{from: ./a.map}").unwrap();
+        assert_eq!(files["a.map"], "a b\nc d\n");
         let page = "HTTP/1.1 503 Busy\r\nContent-Length: 2\r\n\r\n\r\n";
         fs::write(&path, page).unwrap();
         assert_eq!(
@@ -125,32 +127,32 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_refused_with_its_name() {
+    fn invalid_files_are_rejected_by_name() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lists")).unwrap();
         fs::write(directory.path().join("latin"), b"stra\xdfe x\n").unwrap();
-        for (from, word) in [
+        for (from, expected) in [
             ("lists", "directory"),
             ("latin", "UTF-8"),
             ("none", "directory of the spec file"),
             ("/dev/null", "not a regular file"),
         ] {
             let error = of(directory.path(), &format!("{{from: {from}}}")).unwrap_err();
-            assert!(error.contains(word) && error.contains(from), "{error}");
+            assert!(error.contains(expected) && error.contains(from), "{error}");
             assert!(error.contains("files.a.map"), "{error}");
         }
         let digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-        let known = || {
+        let read_with_digest = || {
             of(
                 directory.path(),
                 &format!("{{from: none, sha256: {digest}}}"),
             )
         };
-        assert_eq!(known(), Ok(HashMap::new()), "the fleet may have the content");
+        assert_eq!(read_with_digest(), Ok(HashMap::new()), "the fleet may have the content");
         let saved = directory.path().join("a.map");
         fs::write(&saved, "another").unwrap();
-        assert_eq!(known(), Ok(HashMap::new()));
+        assert_eq!(read_with_digest(), Ok(HashMap::new()));
         fs::write(&saved, "").unwrap();
-        assert_eq!(known().unwrap()["a.map"], "", "the digest matches");
+        assert_eq!(read_with_digest().unwrap()["a.map"], "", "the digest matches");
     }
 }

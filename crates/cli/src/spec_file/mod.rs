@@ -1,6 +1,8 @@
-//! What people give as a spec: YAML or JSON, or a haproxy.cfg as it is, in one file, several, or a directory.
+//! Reads the spec named on the command line: one YAML or JSON file, or a haproxy.cfg in one file, several files or a
+//! directory.
 //!
-//! Of a haproxy.cfg a spec is made that is nothing else, and what is wrong with it is told at its own file and line.
+//! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files and
+//! lines.
 
 mod beside;
 mod text;
@@ -22,22 +24,22 @@ pub(crate) use beside::read as read_content;
 use crate::client::Client;
 use crate::failure::Failure;
 
-/// Where in a spec a whole haproxy.cfg stands.
+/// The spec field that holds a complete haproxy.cfg.
 const WHOLE: &str = "haproxy_cfg";
 
-/// The most characters that are shown of a line.
+/// The maximum number of characters of a source line that an error quotes.
 const MOST_SHOWN: usize = 120;
 
-/// A spec, and where it came from.
+/// A spec and the files that it was read from.
 #[derive(Debug)]
 pub(crate) struct SpecFile {
-    /// For the fleet.
+    /// The spec text to send to the fleet.
     pub(crate) text: String,
-    /// What the first file is called.
+    /// The display name of the first file.
     pub(crate) name: String,
-    /// Where that is.
+    /// The directory against which `from` paths are resolved.
     directory: PathBuf,
-    /// The files of a haproxy.cfg; none for a spec.
+    /// The files of a haproxy.cfg. Empty for a YAML or JSON spec.
     parts: Vec<Part>,
 }
 
@@ -49,10 +51,10 @@ struct Part {
 }
 
 impl SpecFile {
-    /// Reads what `paths` name: files, a directory, or standard input for `-`.
+    /// Reads `paths`, which are files, directories, or `-` for stdin.
     ///
     /// # Errors
-    /// When a file cannot be read, is no text, or is a spec beside others.
+    /// Fails if a file is unreadable or is not text, or if a spec is combined with other files.
     pub(crate) fn read(paths: &[PathBuf]) -> Result<Self, Failure> {
         let mut parts = Vec::new();
         for path in paths.iter().map(|path| files(path)) {
@@ -93,25 +95,24 @@ impl SpecFile {
         file
     }
 
-    /// Makes the spec of a haproxy.cfg, with what says nothing of HAProxy as in `before`.
-    fn wrap(&mut self, before: &Spec) {
-        let mut whole = String::new();
+    /// Wraps the haproxy.cfg in a spec, and copies the fields that are independent of HAProxy from `current`.
+    fn wrap(&mut self, current: &Spec) {
+        let mut joined = String::new();
         for part in &self.parts {
-            whole.push_str(&part.text);
-            // The last line of a file may have no end.
+            joined.push_str(&part.text);
+            // The file may lack a final newline.
             if !part.text.is_empty() && !part.text.ends_with('\n') {
-                whole.push('\n');
+                joined.push('\n');
             }
         }
-        self.text = spec::of_haproxy_cfg(&whole, before);
+        self.text = spec::of_haproxy_cfg(&joined, current);
     }
 
-    /// The names in DNS, the certificates that the fleet orders and the waves stay when a haproxy.cfg takes the place of the fleet's
-    /// spec, since it can say nothing of
-    /// them. Gives the revision from which they were taken, which has to be the newest still when this one is written.
+    /// Copies the settings that a haproxy.cfg cannot express, such as DNS records, ACME certificates and the rollout
+    /// policy, from the fleet's spec.
     ///
-    /// # Errors
-    /// When the fleet's spec cannot be had.
+    /// Returns the revision that they came from, which the write must expect to be current. Returns `None` if this is
+    /// not a haproxy.cfg or the fleet has no spec.
     pub(crate) async fn keep_names(
         &mut self,
         client: &mut Client,
@@ -126,39 +127,30 @@ impl SpecFile {
             Err(status) => return Err(status.into()),
         };
         let revision = current.revision.unwrap_or_default().revision;
-        let loaded = spec::load(&current.spec).map_err(|findings| {
+        let loaded = spec::load(&current.spec).map_err(|diagnostics| {
             Failure::invalid(format_args!(
                 "cannot preserve the DNS settings of the fleet's spec {revision}, because this CLI \
-                 cannot parse it: {findings}"
+                 cannot parse it: {diagnostics}"
             ))
         })?;
         self.wrap(&loaded.spec);
         Ok(Some(revision))
     }
 
-    /// Reads it as a spec.
-    ///
-    /// # Errors
-    /// What is wrong with it, at its place.
+    /// Parses and validates the spec. Errors include their file and line.
     pub(crate) fn load(&self) -> Result<LoadedSpec, Failure> {
         let loaded = spec::load(&self.text);
-        let examined = loaded.and_then(|loaded| elb::examine(&loaded).map(|()| loaded));
-        examined.map_err(|findings| self.failure(&findings))
+        let validated = loaded.and_then(|loaded| elb::examine(&loaded).map(|()| loaded));
+        validated.map_err(|diagnostics| self.failure(&diagnostics))
     }
 
-    /// The contents of the files that it names by `from` and that are at hand, by the names of their entries. `loaded` is what it
-    /// says.
-    ///
-    /// # Errors
-    /// When one cannot be read, or may not be a file of a spec.
+    /// Reads the locally available files that `loaded` references, keyed by entry name.
     pub(crate) fn contents(&self, loaded: &LoadedSpec) -> Result<HashMap<String, String>, Failure> {
         beside::contents(&self.directory, loaded)
     }
 
-    /// Puts these contents into `loaded` and converts its address lists, as an agent would, for use without a fleet.
-    ///
-    /// # Errors
-    /// As [`SpecFile::contents`].
+    /// Inlines the referenced files into `loaded` and converts its address lists, as an agent would, for use without a
+    /// fleet.
     pub(crate) fn fill(&self, loaded: &mut LoadedSpec) -> Result<(), Failure> {
         for (name, content) in self.contents(loaded)? {
             let content = spec::SpecFile::Text(content.into());
@@ -170,8 +162,8 @@ impl SpecFile {
                 continue;
             };
             let list = NetworkList::convert(text).map_err(|problems| {
-                let finding = Finding::new(format!("files.{name}"), problems);
-                self.failure(&loaded.locate(finding).into())
+                let diagnostic = Finding::new(format!("files.{name}"), problems);
+                self.failure(&loaded.locate(diagnostic).into())
             })?;
             converted.extend(list.map(|list| (name.to_owned(), spec::SpecFile::Text(list.into()))));
         }
@@ -179,66 +171,66 @@ impl SpecFile {
         Ok(())
     }
 
-    /// Faults, each with the file and the line where it stands.
-    pub(crate) fn failure(&self, findings: &Findings) -> Failure {
-        let lines: Vec<_> = findings
+    /// Formats `diagnostics` as one error, each with its file and line.
+    pub(crate) fn failure(&self, diagnostics: &Findings) -> Failure {
+        let lines: Vec<_> = diagnostics
             .0
             .iter()
-            .map(|finding| self.told(finding))
+            .map(|diagnostic| self.told(diagnostic))
             .collect();
         Failure::invalid(lines.join("\n"))
     }
 
-    /// A refused call that carried the spec.
+    /// Converts the error of an RPC that carried this spec, adding file names to its diagnostics.
     pub(crate) fn refused(&self, status: &Status) -> Failure {
-        let found = findings(status);
-        if status.code() == Code::InvalidArgument && !found.is_empty() {
-            return self.failure(&Findings(found));
+        let diagnostics = findings(status);
+        if status.code() == Code::InvalidArgument && !diagnostics.is_empty() {
+            return self.failure(&Findings(diagnostics));
         }
         Failure::from(status)
     }
 
-    /// A finding with the file and the line where it stands.
-    pub(crate) fn told(&self, finding: &Finding) -> String {
+    /// Formats `diagnostic` with its file and line.
+    pub(crate) fn told(&self, diagnostic: &Finding) -> String {
         if self.parts.is_empty() {
-            let told = Findings::from(finding.clone()).with_file(&self.name);
-            return format!("{told}{}", self.lines_at(finding));
+            let message = Findings::from(diagnostic.clone()).with_file(&self.name);
+            return format!("{message}{}", self.lines_at(diagnostic));
         }
-        let placed = (finding.path == WHOLE)
-            .then(|| finding.message.strip_prefix("line ")?.split_once(": "))
+        let location = (diagnostic.path == WHOLE)
+            .then(|| diagnostic.message.strip_prefix("line ")?.split_once(": "))
             .flatten()
-            .and_then(|(line, words)| Some((self.place(line.parse().ok()?)?, words)));
-        match placed {
-            Some(((name, line), words)) => format!("{name}:{line}: {words}"),
-            None => format!("{}: {}", self.name, finding.message),
+            .and_then(|(line, message)| Some((self.place(line.parse().ok()?)?, message)));
+        match location {
+            Some(((name, line), message)) => format!("{name}:{line}: {message}"),
+            None => format!("{}: {}", self.name, diagnostic.message),
         }
     }
 
-    /// The line at which the notation has a fault, and the one before it, where the reason may be.
-    fn lines_at(&self, finding: &Finding) -> String {
-        let (true, Some(line), Some(_)) = (finding.path.is_empty(), finding.line, finding.column)
+    /// For a syntax error, quotes the offending line and the line before it, which often holds the cause.
+    fn lines_at(&self, diagnostic: &Finding) -> String {
+        let (true, Some(line), Some(_)) = (diagnostic.path.is_empty(), diagnostic.line, diagnostic.column)
         else {
             return String::new();
         };
         let line = usize::try_from(line).unwrap_or(usize::MAX);
         let numbered = self.text.lines().zip(1_usize..);
-        let near = numbered.filter(|(_, number)| (line.saturating_sub(1)..=line).contains(number));
-        let shown = near.map(|(text, number)| {
+        let context = numbered.filter(|(_, number)| (line.saturating_sub(1)..=line).contains(number));
+        let quoted = context.map(|(text, number)| {
             let text: String = text.chars().take(MOST_SHOWN).collect();
             format!("\n{number:>6}  {text}")
         });
-        shown.collect()
+        quoted.collect()
     }
 
-    /// The file and the line in it of a line of the whole, both from 1.
+    /// Maps a line of the joined haproxy.cfg to a file name and a line in that file. Line numbers start at 1.
     fn place(&self, line: usize) -> Option<(&str, usize)> {
-        let mut before = 0;
+        let mut offset = 0;
         for part in &self.parts {
             let lines = part.text.lines().count();
-            if line <= before + lines {
-                return Some((&part.name, line.checked_sub(before)?));
+            if line <= offset + lines {
+                return Some((&part.name, line.checked_sub(offset)?));
             }
-            before += lines;
+            offset += lines;
         }
         None
     }
@@ -250,42 +242,43 @@ impl Part {
             true => "standard input".to_owned(),
             false => path.display().to_string(),
         };
-        // A text in UTF-16 has twice the bytes.
+        // Allow for UTF-16, which doubles the size.
         let bytes = super::commands::read_bytes(path, 2 * MAX_SPEC_BYTES)?;
         let text = text::decoded(bytes)
-            .map_err(|fault| Failure::invalid(format_args!("{name}{fault}")))?;
+            .map_err(|error| Failure::invalid(format_args!("{name}{error}")))?;
         Ok(Self { name, text })
     }
 }
 
-/// The files that `path` stands for: itself, or those of a directory that HAProxy would read there (Management Guide,
-/// section 3, `-f`).
+/// Expands a directory to the files that HAProxy would load from it (Management Guide, section 3, `-f`). Other paths
+/// are returned unchanged.
 fn files(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let shown = path.display();
+    let directory = path.display();
     let entries = fs::read_dir(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let entries = entries.map_err(|error| Failure::invalid(format_args!("{shown}: {error}")))?;
-    let is_read = |path: &PathBuf| {
+    let entries = entries.map_err(|error| Failure::invalid(format_args!("{directory}: {error}")))?;
+    let is_config = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.ends_with(".cfg") && !name.starts_with('.') && path.is_file()
     };
     let mut files: Vec<_> = entries
         .iter()
         .map(fs::DirEntry::path)
-        .filter(is_read)
+        .filter(is_config)
         .collect();
     files.sort();
     if files.is_empty() {
         return Err(Failure::invalid(format_args!(
-            "{shown}: the directory has no .cfg files; specify a file instead"
+            "{directory}: the directory has no .cfg files; specify a file instead"
         )));
     }
     Ok(files)
 }
 
-/// Whether `text` is HAProxy's own: it begins with one of its sections, or is called so and does not begin as a mapping.
+/// Returns whether `text` is a haproxy.cfg: it starts with a section keyword, or has a `.cfg` extension and does not
+/// start like a YAML or JSON mapping.
 fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
@@ -293,7 +286,7 @@ fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
         return false;
     };
     let is_mapping = word.ends_with(':') || word.starts_with('{') || word == "---";
-    begins_section(word) || (path.extension().is_some_and(|end| end == "cfg") && !is_mapping)
+    begins_section(word) || (path.extension().is_some_and(|extension| extension == "cfg") && !is_mapping)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ fn told(file: &SpecFile, line: usize) -> String {
 }
 
 #[test]
-fn a_haproxy_cfg_is_a_spec_and_its_faults_are_told_where_they_stand() {
+fn haproxy_cfg_errors_map_to_their_source_files() {
     let (dir, _) = written(&[
         ("10-global.cfg", "# ours\nglobal\n  maxconn 9"),
         ("20-web.cfg", "frontend web\n  bnid :80\n"),
@@ -31,41 +31,41 @@ fn a_haproxy_cfg_is_a_spec_and_its_faults_are_told_where_they_stand() {
         spec.haproxy_cfg.as_deref(),
         Some("# ours\nglobal\n  maxconn 9\nfrontend web\n  bnid :80\n")
     );
-    let place = |line| told(&file, line).replace(&format!("{}/", dir.path().display()), "");
-    assert_eq!(place(3), "10-global.cfg:3: unknown keyword");
-    assert_eq!(place(5), "20-web.cfg:2: unknown keyword");
+    let error_at = |line| told(&file, line).replace(&format!("{}/", dir.path().display()), "");
+    assert_eq!(error_at(3), "10-global.cfg:3: unknown keyword");
+    assert_eq!(error_at(5), "20-web.cfg:2: unknown keyword");
 }
 
 #[test]
-fn a_spec_stays_what_it_is_whatever_its_name() {
+fn spec_with_cfg_extension_is_still_a_spec() {
     let text = "# a comment\nglobal: {maxconn: 9}\nversion: 1\n";
     let (_dir, paths) = written(&[("spec.cfg", text)]);
     let file = SpecFile::read(&paths).unwrap();
     assert_eq!(file.text, text);
-    let told = file.told(&Finding::new("global", "it is wrong"));
-    assert!(told.ends_with("spec.cfg: global: it is wrong"), "{told}");
+    let message = file.told(&Finding::new("global", "it is wrong"));
+    assert!(message.ends_with("spec.cfg: global: it is wrong"), "{message}");
 }
 
 #[test]
-fn a_fault_of_the_notation_is_told_with_its_lines() {
+fn syntax_errors_quote_the_source() {
     let text = "version: 1\nfrontends:\n- binds: [{port: 80}\n  name: a\n";
     let (_dir, paths) = written(&[("spec.yaml", text)]);
     let file = SpecFile::read(&paths).unwrap();
-    let told = file.load().unwrap_err().to_string();
+    let message = file.load().unwrap_err().to_string();
     assert!(
-        told.ends_with("     3  - binds: [{port: 80}\n     4    name: a"),
-        "{told}"
+        message.ends_with("     3  - binds: [{port: 80}\n     4    name: a"),
+        "{message}"
     );
-    let told = file.told(&Finding::new("global", "it is wrong"));
-    assert!(!told.contains('\n'), "{told}");
+    let message = file.told(&Finding::new("global", "it is wrong"));
+    assert!(!message.contains('\n'), "{message}");
 }
 
 #[test]
-fn a_spec_beside_others_is_refused() {
+fn spec_cannot_be_combined_with_other_files() {
     let (_dir, paths) = written(&[("a.cfg", "global\n"), ("b.yaml", "version: 1\n")]);
-    let words = SpecFile::read(&paths).unwrap_err().to_string();
+    let error = SpecFile::read(&paths).unwrap_err().to_string();
     assert!(
-        words.contains("b.yaml is not a haproxy.cfg"),
-        "{words}"
+        error.contains("b.yaml is not a haproxy.cfg"),
+        "{error}"
     );
 }

@@ -1,19 +1,19 @@
-//! Text out of the bytes that editors, Windows and spreadsheets save.
+//! Normalises the text encodings and line endings that editors, Windows and spreadsheets produce.
 
 use std::fmt;
 
 use hafleet_haproxy::text::without_comment;
 
-/// Why bytes are no text; reads on behind the name of the file.
+/// A decoding error. Its message starts with a colon, because it is appended to a file name.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Bytes of a code page that nothing names.
+    /// A byte that is invalid in UTF-8, probably from a legacy code page.
     NotUtf8 {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
         byte: u8,
     },
-    /// It says to be UTF-16, and is not.
+    /// The file starts as UTF-16 but is not valid UTF-16.
     NotUtf16,
 }
 
@@ -32,12 +32,12 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The text of `bytes` in UTF-8 or UTF-16, without a byte order mark, its lines ended by `\n`.
+/// Decodes UTF-8 or UTF-16, strips the byte order mark, and converts line endings to `\n`.
 pub(super) fn decoded(bytes: Vec<u8>) -> Result<String, Fault> {
     let text = match *bytes.as_slice() {
         [0xff, 0xfe, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xfe, 0xff, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
-        // Without a mark: what people write begins with a character of ASCII.
+        // Without a BOM, assume that the first character is ASCII.
         [1..=0x7f, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
         [0, 1..=0x7f, ..] => utf16(&bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
@@ -45,12 +45,12 @@ pub(super) fn decoded(bytes: Vec<u8>) -> Result<String, Fault> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     Ok(match text.contains('\n') {
         true => text.replace("\r\n", "\n"),
-        // Of editors as old as their machines.
+        // Classic Mac OS line endings.
         false => text.replace('\r', "\n"),
     })
 }
 
-/// In a comment, which means nothing, bytes that are no UTF-8 are taken for Latin-1.
+/// Decodes UTF-8. Invalid bytes in comments are harmless, so they are decoded as Latin-1.
 fn utf8(bytes: Vec<u8>) -> Result<String, Fault> {
     let error = match String::from_utf8(bytes) {
         Ok(text) => return Ok(text),
@@ -62,15 +62,15 @@ fn utf8(bytes: Vec<u8>) -> Result<String, Fault> {
         .split_inclusive(|byte| *byte == b'\n')
         .enumerate()
     {
-        // Each byte is a character here, at the same place.
+        // Latin-1 maps each byte to one character, so character counts equal byte offsets.
         let latin: String = line.iter().map(|byte| char::from(*byte)).collect();
-        let behind = without_comment(&latin).chars().count();
-        let (words, comment) = line.split_at(behind);
-        let words = str::from_utf8(words).map_err(|error| Fault::NotUtf8 {
+        let comment_start = without_comment(&latin).chars().count();
+        let (content, comment) = line.split_at(comment_start);
+        let content = str::from_utf8(content).map_err(|error| Fault::NotUtf8 {
             line: index + 1,
-            byte: words.get(error.valid_up_to()).copied().unwrap_or_default(),
+            byte: content.get(error.valid_up_to()).copied().unwrap_or_default(),
         })?;
-        text.push_str(words);
+        text.push_str(content);
         match str::from_utf8(comment) {
             Ok(comment) => text.push_str(comment),
             Err(_) => text.extend(comment.iter().map(|byte| char::from(*byte))),
@@ -79,9 +79,9 @@ fn utf8(bytes: Vec<u8>) -> Result<String, Fault> {
     Ok(text)
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Fault> {
+fn utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, Fault> {
     let (pairs, rest) = bytes.as_chunks();
-    let units: Vec<_> = pairs.iter().map(|pair| unit(*pair)).collect();
+    let units: Vec<_> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
     match (rest.is_empty(), String::from_utf16(&units)) {
         (true, Ok(text)) => Ok(text),
         _ => Err(Fault::NotUtf16),
@@ -95,45 +95,45 @@ mod tests {
     const TEXT: &str = "global\n  # Größe\n";
 
     #[test]
-    fn whatever_an_editor_saves_reads_the_same() {
+    fn encodings_and_line_endings_are_normalized() {
         let windows = TEXT.replace('\n', "\r\n");
         let units = |text: &str| text.encode_utf16().collect::<Vec<_>>();
-        let little = |text: &str| units(text).into_iter().flat_map(u16::to_le_bytes).collect();
-        let big = |text: &str| units(text).into_iter().flat_map(u16::to_be_bytes).collect();
-        let marked = format!("\u{feff}{windows}");
-        let saved: [Vec<u8>; 8] = [
+        let utf16_le = |text: &str| units(text).into_iter().flat_map(u16::to_le_bytes).collect();
+        let utf16_be = |text: &str| units(text).into_iter().flat_map(u16::to_be_bytes).collect();
+        let with_bom = format!("\u{feff}{windows}");
+        let encoded: [Vec<u8>; 8] = [
             TEXT.into(),
             TEXT.replace('\n', "\r").into(),
             windows.clone().into(),
-            marked.clone().into(),
-            little(&marked),
-            big(&marked),
-            little(&windows),
-            big(&windows),
+            with_bom.clone().into(),
+            utf16_le(&with_bom),
+            utf16_be(&with_bom),
+            utf16_le(&windows),
+            utf16_be(&windows),
         ];
-        for bytes in saved {
+        for bytes in encoded {
             assert_eq!(decoded(bytes.clone()).as_deref(), Ok(TEXT), "{bytes:?}");
         }
         assert_eq!(decoded(Vec::new()).as_deref(), Ok(""));
     }
 
     #[test]
-    fn a_code_page_is_guessed_in_comments_alone() {
+    fn latin1_is_accepted_only_in_comments() {
         let mixed = b"global # \xc3\xb6\n  # Gr\xf6\xdfe\n".to_vec();
         assert_eq!(
             decoded(mixed).unwrap(),
             "global # \u{f6}\n  # Gr\u{f6}\u{df}e\n"
         );
         let latin = b"global\n  description \"# Gr\xf6\xdfe\" # \xe4\n".to_vec();
-        let fault = decoded(latin).unwrap_err();
+        let error = decoded(latin).unwrap_err();
         assert_eq!(
-            fault,
+            error,
             Fault::NotUtf8 {
                 line: 2,
                 byte: 0xf6
             }
         );
-        assert!(fault.to_string().contains("save the file as UTF-8"));
+        assert!(error.to_string().contains("save the file as UTF-8"));
         assert_eq!(decoded(vec![0xff, 0xfe, 0x41]), Err(Fault::NotUtf16));
     }
 }
