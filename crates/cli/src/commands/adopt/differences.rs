@@ -163,7 +163,7 @@ impl Parts {
 
     /// Each place with its number, its section, and what the nodes `all` have there.
     pub(super) fn shown(&self, all: &BTreeSet<String>) -> String {
-        let (mut shown, mut section, mut number) = (String::new(), "the beginning".to_owned(), 0);
+        let (mut shown, mut section, mut number) = (String::new(), "start of file".to_owned(), 0);
         for part in &self.0 {
             let variants = match part {
                 Part::Same(text) => {
@@ -194,7 +194,7 @@ impl Parts {
                     .filter(|line| !line.is_empty())
                     .collect();
                 let lines = match lines.is_empty() {
-                    true => vec!["nothing"],
+                    true => vec!["(absent)"],
                     false => lines,
                 };
                 for (index, line) in lines.iter().enumerate() {
@@ -401,7 +401,7 @@ mod tests {
         for (node, text) in &texts {
             assert_eq!(expanded(&template, node), *text, "{node}\n{template}");
         }
-        assert_eq!(expanded(&template, "lb9"), BASE, "what most have");
+        assert_eq!(expanded(&template, "lb9"), BASE, "an unknown node gets the most common text");
         assert_eq!(Parts::read(&template), parts);
     }
 
@@ -456,7 +456,7 @@ mod tests {
             "lb1, lb3: timeout server 50s",
             "2 backend site",
             "lb2: server b 2",
-            "lb1, lb3: nothing",
+            "lb1, lb3: (absent)",
         ];
         assert_eq!(shown, expected);
         assert!(parts.settle(2, "lb2"));

@@ -77,7 +77,7 @@ pub(super) fn take_in(own: &BTreeMap<String, OwnText>) -> TextsWithFiles {
         let variants = match variants(own, name, &nodes) {
             Ok(variants) => variants,
             Err(why) => {
-                remarks.push(format!("{name} stays a file of each node: {why}."));
+                remarks.push(format!("{name} is not copied into the spec: {why}."));
                 continue;
             }
         };
@@ -127,7 +127,7 @@ fn variants<'a>(
             Some(Found::Fault(why)) => return Err(format!("on {node}, {why}")),
             None => {
                 return Err(format!(
-                    "{node} has an older hafleet, which does not tell it"
+                    "{node} runs an older hafleet, which does not report its files"
                 ));
             }
         };
@@ -151,12 +151,12 @@ fn differences(name: &str, variants: &[Variant<'_>]) -> Option<String> {
         .iter()
         .map(|other| {
             let lines = changed_lines(most.content, other.content);
-            format!("\n  {} in place of that:{lines}", listed(&other.nodes))
+            format!("\n  {}:{lines}", listed(&other.nodes))
         })
         .collect();
     (!told.is_empty()).then(|| {
         format!(
-            "{name} is not the same on all nodes, and each keeps what it has. {} {} one;{}",
+            "{name} differs between nodes, and each node keeps its own version. Compared with the version that {} {}:{}",
             listed(&most.nodes),
             if most.nodes.len() == 1 { "has" } else { "have" },
             told.concat()
@@ -179,7 +179,7 @@ fn changed_lines(base: &str, other: &str) -> String {
     });
     let shown: String = lines.by_ref().take(SHOWN).collect();
     match (lines.count(), shown.is_empty()) {
-        (0, true) => "\n    (line ends alone differ)".to_owned(),
+        (0, true) => "\n    (only line endings differ)".to_owned(),
         (0, false) => shown,
         (more, _) => format!("{shown}\n    and {more} more"),
     }
@@ -242,8 +242,8 @@ mod tests {
         assert_eq!(taken.texts["lb2"], expected.replace("a.lst", "a-lb2.lst"));
         let told = taken.remarks.join("\n");
         for words in [
-            "/x/a.lst is not the same",
-            "lb1 and lb3 have one",
+            "/x/a.lst differs between nodes",
+            "version that lb1 and lb3 have",
             "    - 2\n    + 3",
             "on lb3, it is a directory",
         ] {
@@ -271,6 +271,6 @@ mod tests {
             |range: std::ops::Range<u32>| range.map(|n| format!("{n}\n")).collect::<String>();
         let shown = changed_lines(&lines(0..20), &lines(10..20));
         assert!(shown.contains("- 5\n    and 4 more"), "{shown}");
-        assert!(changed_lines("a\n", "a\r\n").contains("line ends"));
+        assert!(changed_lines("a\n", "a\r\n").contains("line endings"));
     }
 }

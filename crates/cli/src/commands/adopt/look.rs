@@ -72,13 +72,13 @@ impl Look {
         if files.is_empty() {
             return Err(Failure::new(
                 Exit::Refused,
-                format!("{} reads no file that can be read here", name_of(&serving)),
+                format!("{} has no readable configuration file", name_of(&serving)),
             ));
         }
         let file = SpecFile::read(&files)?;
         let Some(own) = file.load()?.spec.haproxy_cfg else {
             return Err(Failure::invalid(format_args!(
-                "{} is no haproxy.cfg",
+                "{} is not a haproxy.cfg",
                 file.name
             )));
         };
@@ -86,7 +86,7 @@ impl Look {
         if let Some(first) = files.first_mut().filter(|first| first.is_symlink()) {
             let there = fs::canonicalize(&first).map_err(anyhow::Error::from)?;
             remarks.push(format!(
-                "{} is a link, and stays one: hafleet writes {}.",
+                "{} is a symlink and will be preserved; hafleet writes to {}.",
                 first.display(),
                 there.display()
             ));
@@ -101,11 +101,12 @@ impl Look {
         if installed.version != running {
             remarks.push(match serving.inside {
                 None => format!(
-                    "HAProxy {} is installed, and {running} runs: a reload starts the installed one.",
+                    "HAProxy {} is installed, but {running} is running; a reload starts the installed version.",
                     installed.version
                 ),
                 Some(_) => format!(
-                    "This machine's HAProxy {} checks configurations for the container's {running}: what only the newer knows is refused.",
+                    "The host's HAProxy {} validates configurations for the container's {running}; \
+                     features that only the newer version supports are rejected.",
                     installed.version
                 ),
             });
@@ -127,8 +128,9 @@ impl Look {
         remarks.extend(match &servers {
             Some(servers) => servers.out_of_service().into_iter().map(stays).collect(),
             None if may_have_changed(&serving, &own) => vec![
-                "HAProxy does not say in which state its servers are: none of its runtime sockets and statistics pages answers. One that \
-                 somebody has taken out of service gets requests again, unless its line says `disabled`."
+                "Server states are unknown, because no runtime socket or stats page responds. \
+                 Drained servers and servers in maintenance will receive traffic again unless they \
+                 are configured as `disabled`."
                     .to_owned(),
             ],
             None => Vec::new(),
@@ -162,7 +164,7 @@ impl Look {
             .map(|path| path.display().to_string())
             .collect();
         format!(
-            "{} serves{}: HAProxy {} with {}",
+            "{} is running{}: HAProxy {} with {}",
             self.name,
             on_ports(&self.serving),
             self.version,
@@ -196,12 +198,12 @@ impl Look {
                 // Of a master it is known where it was started.
                 let remedy = match !self.serving.has_master && told.contains("failed to open") {
                     true => {
-                        "\n    Files are found here by names alone that begin with `/`: write them so"
+                        "\n    Relative paths cannot be resolved here; use absolute paths"
                     }
                     false => "",
                 };
                 self.obstacles.push(format!(
-                    "HAProxy would not start with its own files: {told}{remedy}"
+                    "HAProxy would not start with its current configuration: {told}{remedy}"
                 ));
                 Ok(String::new())
             }
@@ -231,8 +233,8 @@ impl Look {
 /// What becomes of a server that somebody has taken out of service.
 fn stays((server, state): (String, AdminState)) -> String {
     match state {
-        AdminState::Drain => format!("Server {server} drains, and goes on with it."),
-        _ => format!("Server {server} is in maintenance, and stays so."),
+        AdminState::Drain => format!("Server {server} is draining; this state is preserved."),
+        _ => format!("Server {server} is in maintenance; this state is preserved."),
     }
 }
 
@@ -257,8 +259,8 @@ async fn programs(serving: &Serving, socket: Option<&RuntimeSocket>) -> Result<P
     if serving.inside.is_some() {
         let installed = Binary::find(None).await.map_err(|_| {
             refused(
-                &"HAProxy checks each configuration before the container gets it, and this machine has none. Install its package; it need \
-                  not serve",
+                &"the host needs HAProxy to validate the container's configuration. Install the \
+                     HAProxy package; its service can stay disabled",
             )
         })?;
         let info = match socket {

@@ -40,7 +40,7 @@ impl FromStr for Settlement {
                 place,
                 node: node.trim().to_owned(),
             }),
-            _ => Err("write the number of a place and a node, such as 1=lb1".to_owned()),
+            _ => Err("expected the number of a difference and a node, such as 1=lb1".to_owned()),
         }
     }
 }
@@ -82,7 +82,7 @@ pub(super) async fn merge(
     }
     if own.is_empty() {
         return Err(Failure::invalid(
-            "no node has a configuration of its own: run `hafleet adopt` on each first",
+            "no node has a local configuration; run `hafleet adopt` on each node first",
         ));
     }
     let nodes: BTreeSet<_> = own.keys().cloned().collect();
@@ -107,7 +107,7 @@ pub(super) async fn merge(
     let mut warnings = passwords(&texts);
     if let Some(revision) = &expected {
         warnings.push(format!(
-            "The fleet has a spec, {revision}, whose place this one takes."
+            "This replaces the fleet's current spec, revision {revision}."
         ));
     }
     let others = before
@@ -115,7 +115,7 @@ pub(super) async fn merge(
         .iter()
         .filter(|node| !nodes.contains(&node.id) && !node.witness);
     warnings.extend(
-        others.map(|node| format!("{} has none of its own, and gets what most have.", node.id)),
+        others.map(|node| format!("{} has no local configuration and will use the most common one.", node.id)),
     );
     agree(&warnings, is_agreed, printer)?;
     let revision = write(
@@ -124,7 +124,7 @@ pub(super) async fn merge(
         current.as_ref(),
         of_spec(files),
         expected,
-        "what the nodes had of their own",
+        "merge the nodes' local configurations",
     )
     .await?;
     for node in &nodes {
@@ -177,12 +177,12 @@ pub(super) async fn settle(
         if !nodes.contains(&settlement.node) {
             let node = &settlement.node;
             return Err(Failure::invalid(format_args!(
-                "there is no node {node} in the fleet"
+                "the fleet has no node {node}"
             )));
         }
         if !parts.settle(settlement.place, &settlement.node) {
             return Err(Failure::invalid(format_args!(
-                "there is no place {}: the spec has {count} at which nodes differ",
+                "there is no difference {}; the spec has {count}",
                 settlement.place
             )));
         }
@@ -218,11 +218,11 @@ pub(super) async fn settle(
     };
     printer.answer(&merged, |merged| {
         let left = match merged.places {
-            0 => "All nodes have the same.".to_owned(),
-            _ => format!("Nodes still differ here:{}", parts.shown(&nodes)),
+            0 => "All nodes have the same configuration.".to_owned(),
+            _ => format!("Remaining differences:{}", parts.shown(&nodes)),
         };
         format!(
-            "Revision {} is the fleet's spec now. {left}",
+            "Revision {} is now the fleet's spec. {left}",
             merged.revision
         )
     })
@@ -245,7 +245,7 @@ async fn own_text(client: &mut Client, node: &str) -> Result<Option<OwnText>, Fa
     let loaded = spec::load(&own.spec).map_err(Failure::invalid)?;
     let Some(text) = loaded.spec.haproxy_cfg else {
         return Err(Failure::invalid(format_args!(
-            "what {node} has of its own is no haproxy.cfg, and cannot be merged"
+            "cannot merge the local configuration of {node}, because it is not a haproxy.cfg"
         )));
     };
     Ok(Some(OwnText {
@@ -402,7 +402,7 @@ async fn followed(
             return Err(Failure::new(
                 Exit::Failed,
                 format!(
-                    "{revision} is the fleet's spec, and not all nodes run it yet: `hafleet status` tells why"
+                    "{revision} is now the fleet's spec, but some nodes have not applied it yet; see `hafleet status`"
                 ),
             ));
         }
@@ -418,11 +418,11 @@ fn agree(warnings: &[String], is_agreed: bool, printer: Printer) -> Result<(), F
     }
     let words = warnings.join("\n");
     if !printer.can_ask() {
-        let message = format!("{words}\nNothing was changed; --yes continues");
+        let message = format!("{words}\nNothing was changed; pass --yes to continue");
         return Err(Failure::new(Exit::Refused, message));
     }
     print::note(&words);
-    question::confirm("Make it the fleet's spec?")
+    question::confirm("Apply the merged spec?")
 }
 
 /// Where passwords are, which whoever may look at the fleet could read from then on.
@@ -443,7 +443,7 @@ fn passwords(texts: &BTreeMap<String, String>) -> Vec<String> {
     match found.is_empty() {
         true => Vec::new(),
         false => vec![format!(
-            "Viewers can read the fleet's spec, and there are passwords in it: {}.",
+            "The spec contains passwords that viewers will be able to read: {}.",
             listed(&found)
         )],
     }
@@ -452,14 +452,14 @@ fn passwords(texts: &BTreeMap<String, String>) -> Vec<String> {
 fn alike(parts: &Parts, nodes: &BTreeSet<String>) -> String {
     let names = listed(&nodes.iter().cloned().collect::<Vec<_>>());
     match (parts.count(), nodes.len()) {
-        (0, 1) => format!("{names} has a configuration of its own."),
+        (0, 1) => format!("{names} has a local configuration."),
         (0, _) => format!("{names} have the same configuration."),
         (1, _) => format!(
-            "{names} have one configuration, but for 1 place:{}",
+            "{names} have the same configuration, with 1 difference:{}",
             parts.shown(nodes)
         ),
         (count, _) => format!(
-            "{names} have one configuration, but for {count} places:{}",
+            "{names} have the same configuration, with {count} differences:{}",
             parts.shown(nodes)
         ),
     }
@@ -468,25 +468,25 @@ fn alike(parts: &Parts, nodes: &BTreeSet<String>) -> String {
 /// That files come with the spec, before they do.
 fn coming(names: &[String]) -> String {
     format!(
-        "{} {} with the spec. HAProxy reloads once for it, and reads the files on its node no more. Where programs write those, \
-         --leave-files has it go on.",
+        "{} {} copied into the spec. HAProxy reloads once and no longer reads the local files. If \
+         local programs update them, pass --leave-files.",
         listed(names),
-        if names.len() == 1 { "comes" } else { "come" },
+        if names.len() == 1 { "is" } else { "are" },
     )
 }
 
 fn told(merged: &Merged, nodes: &BTreeSet<String>) -> String {
-    let mut text = format!("Revision {} is their spec now.", merged.revision);
+    let mut text = format!("Revision {} is now the fleet's spec.", merged.revision);
     if merged.places > 0 {
-        text.push_str(" In these places each node keeps what it has.");
+        text.push_str(" Each node keeps its own version of the differences.");
     }
     match merged.reloaded.is_empty() {
-        true => text.push_str(" None was reloaded."),
+        true => text.push_str(" No reload was needed."),
         false => text.push_str(&format!(" Reloaded: {}.", merged.reloaded.join(", "))),
     }
     if let (Some(first), true) = (nodes.first(), merged.places > 0) {
         text.push_str(&format!(
-            "\nTo give all nodes what {first} has in the first: hafleet adopt --settle 1={first}"
+            "\nTo use {first}'s version of difference 1 on all nodes: hafleet adopt --settle 1={first}"
         ));
     }
     text

@@ -71,14 +71,14 @@ pub(crate) async fn run(
     if !args.config.exists() {
         return Err(Failure::new(
             Exit::Refused,
-            "this machine is no node of a fleet yet. With a token of `hafleet node token`: hafleet init --join HOST. For a new \
-             fleet: hafleet init --fleet NAME",
+            "this machine is not part of a fleet yet. To join a fleet with a token from `hafleet \
+             node token`: hafleet init --join HOST. To create a fleet: hafleet init --fleet NAME",
         ));
     }
     let config = Config::load(&args.config).map_err(Failure::invalid)?;
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::invalid(
-            "HAProxy's files and its service are root's: run this as root",
+            "HAProxy's files and service belong to root; run this command as root",
         ));
     }
     if args.undo {
@@ -88,7 +88,7 @@ pub(crate) async fn run(
         return Err(Failure::new(
             Exit::Refused,
             format!(
-                "{} was taken over on {}. To go back: hafleet adopt --undo",
+                "{} was already adopted on {}. To revert: hafleet adopt --undo",
                 record.name,
                 date(record.at)
             ),
@@ -106,7 +106,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     let wanted = setting::read(&args.config, &wanted_file)?;
     let whole = look.check(&wanted).await?;
     if is_agent_left(config) {
-        let obstacle = "hafleet's agent runs here: stop it until HAProxy is taken over".to_owned();
+        let obstacle = "the hafleet agent is running; stop it until the adoption is complete".to_owned();
         look.obstacles.push(obstacle);
     }
     if printer.is_for_people() {
@@ -133,7 +133,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         print::line(&intentions(&look, &whole))?;
     }
     if !args.yes {
-        question::confirm("Take over now?")?;
+        question::confirm("Adopt this HAProxy now?")?;
     }
 
     let was_active = systemd::is_there() && systemd::is_active(systemd::AGENT);
@@ -172,7 +172,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     adopted.changed = true;
     let serves = as_before(&look).await;
     printer.answer(&adopted, |_| {
-        format!("{serves}\nTo go back: hafleet adopt --undo")
+        format!("{serves}\nTo revert: hafleet adopt --undo")
     })?;
     started
 }
@@ -184,7 +184,7 @@ async fn take_over(look: &Look, config: &Config, record: &Record) -> Result<u32,
     let out = look.only_shown.clone();
     let taken = hafleet_agent::take_over(config, &look.text, author(), out).await;
     taken.map(|taken| taken.pid).map_err(|error| {
-        let message = format!("HAProxy serves as before, with its own file: {error}");
+        let message = format!("adoption failed; HAProxy keeps serving its original configuration: {error}");
         Failure::new(Exit::Failed, message)
     })
 }
@@ -199,14 +199,14 @@ fn author() -> String {
     let person = ["SUDO_USER", "USER", "LOGNAME"].into_iter();
     let person = person.filter_map(|name| std::env::var(name).ok());
     let person = person.into_iter().find(|name| !name.is_empty());
-    format!("{} by `hafleet adopt`", person.unwrap_or("root".to_owned()))
+    format!("{} via `hafleet adopt`", person.unwrap_or("root".to_owned()))
 }
 
 /// Has the agent look after HAProxy from now on, with the rights that this takes.
 async fn start_agent(look: &Look, record: &mut Record) -> Result<(), Failure> {
     if !systemd::is_there() {
         print::note(
-            "There is no systemd here. Start the agent, and have it started at each boot: hafleet agent",
+            "This machine has no systemd. Start the agent, and configure it to start at boot: hafleet agent",
         );
         return Ok(());
     }
@@ -223,8 +223,8 @@ async fn start_agent(look: &Look, record: &mut Record) -> Result<(), Failure> {
 
 fn in_the_way(obstacles: &[String]) -> Failure {
     let head = match obstacles.len() {
-        1 => "Nothing was changed. One thing has to be done first:".to_owned(),
-        count => format!("Nothing was changed. {count} things have to be done first:"),
+        1 => "Nothing was changed. Fix this problem first:".to_owned(),
+        count => format!("Nothing was changed. Fix these {count} problems first:"),
     };
     let lines = obstacles.iter().map(|obstacle| format!("\n  {obstacle}"));
     Failure::new(
@@ -250,11 +250,11 @@ fn intentions(look: &Look, whole: &str) -> String {
     let first = look.files.first().map(|path| path.display().to_string());
     let mut text = match look.files.len() {
         1 => format!(
-            "hafleet will\n  keep a copy of that file for good: {}\n",
+            "hafleet will\n  back up this file as {}\n",
             copies.concat()
         ),
         _ => format!(
-            "hafleet will\n  keep copies of those files for good: {}\n  have them all in {}\n",
+            "hafleet will\n  back up these files as {}\n  merge them into {}\n",
             listed(&copies),
             first.unwrap_or_default()
         ),
@@ -267,18 +267,18 @@ fn intentions(look: &Look, whole: &str) -> String {
 }
 
 fn dry_run(look: &Look, whole: &str) -> String {
-    let mut text = "hafleet would keep a copy of that for good, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
+    let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
     let head = whole.lines().take_while(|line| !line.is_empty());
     let head = head.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
     head.for_each(|line| text.push_str(&format!("    {line}\n")));
     for (line, added) in &look.added {
-        text.push_str(&format!("  below line {line}, `defaults`\n"));
+        text.push_str(&format!("  after line {line} (`defaults`)\n"));
         added
             .iter()
             .for_each(|line| text.push_str(&format!("    {line}\n")));
     }
     text.push_str(&look.remarks.join("\n"));
-    text.push_str("\nNothing was changed. To take over: hafleet adopt --yes");
+    text.push_str("\nNothing was changed. To adopt: hafleet adopt --yes");
     text
 }
 
@@ -305,11 +305,11 @@ async fn as_before(look: &Look) -> String {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let ports = match missing.is_empty() {
-        true => format!("HAProxy serves as before{}", on_ports(&look.serving)),
-        false => format!("HAProxy does not listen on {} any more", listed(&missing)),
+        true => format!("HAProxy is still running{}", on_ports(&look.serving)),
+        false => format!("HAProxy no longer listens on {}", listed(&missing)),
     };
     match same {
-        Some((same, all)) => format!("{ports}; {same} of {all} servers are as they were."),
+        Some((same, all)) => format!("{ports}; {same} of {all} servers kept their state."),
         None => format!("{ports}."),
     }
 }

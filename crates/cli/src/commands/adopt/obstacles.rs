@@ -29,7 +29,7 @@ pub(super) fn way_to_reload(serving: &Serving, obstacles: &mut Vec<String>) -> P
         Starter::Unit(unit) if systemd::is_there() => {
             if systemd::property(unit, "NeedDaemonReload") == "yes" {
                 obstacles.push(format!(
-                    "{unit} was changed on disk, and systemd has not read it: systemctl daemon-reload"
+                    "{unit} has changed on disk, and systemd has not reloaded it: systemctl daemon-reload"
                 ));
             }
             if systemd::property(unit, "CanReload") == "yes" {
@@ -47,8 +47,8 @@ pub(super) fn way_to_reload(serving: &Serving, obstacles: &mut Vec<String>) -> P
     }
     if !serving.has_master {
         obstacles.push(
-            "it can only be restarted, which cuts every connection: it has no master, and no command that reloads it.\n    Start it \
-             with `haproxy -W`"
+            "HAProxy has no master process and no reload command, and a restart would drop all \
+             connections.\n    Start it with `haproxy -W`"
                 .to_owned(),
         );
     }
@@ -80,32 +80,32 @@ pub(super) fn look_at_home(serving: &Serving, obstacles: &mut Vec<String>) {
     let user = name_of(serving.user);
     let (why, remedy) = match hindrance {
         Hindrance::Missing => (
-            format!("it has no directory {HOME}"),
+            format!("{HOME} does not exist for HAProxy"),
             format!("install -d -o {user} {HOME}"),
         ),
         Hindrance::OfAnother(owner) => (
             format!(
-                "it runs as {user}, and {HOME} belongs to {}",
+                "HAProxy runs as {user}, but {HOME} belongs to {}",
                 name_of(owner)
             ),
             format!("chown {user} {HOME}"),
         ),
         Hindrance::Apart => (
-            format!("{HOME} is read-only for it, or another directory"),
+            format!("HAProxy sees {HOME} as read-only, or as a different directory"),
             match &serving.starter {
                 Starter::Unit(unit) => {
                     format!("Add `ReadWritePaths={HOME}` to the unit: systemctl edit {unit}")
                 }
-                _ => "Have whoever starts it let it write there".to_owned(),
+                _ => "Configure its process manager to allow writes to that directory".to_owned(),
             },
         ),
     };
     let remedy = match serving.inside {
-        Some(_) => format!("Start the container with a directory there that {user} may write to"),
+        Some(_) => format!("Start the container with a directory at that path that {user} can write to"),
         None => remedy,
     };
     obstacles.push(format!(
-        "{why}: hafleet's socket has its place there.\n    {remedy}"
+        "{why}; hafleet's runtime socket must be created there.\n    {remedy}"
     ));
 }
 
@@ -132,8 +132,8 @@ pub(super) fn look_at_files(
         let saved = fs::metadata(file).and_then(|metadata| metadata.modified());
         if saved.is_ok_and(|saved| saved > began + GRAIN) {
             obstacles.push(format!(
-                "{} was saved after HAProxy last read it.\n    To put it in force: {reload}. If you do not want it, take the change \
-                 back, and reload",
+                "{} was modified after HAProxy last loaded it.\n    To apply the change: {reload}. \
+                 To discard it, revert the file and reload",
                 file.display()
             ));
         }
@@ -158,11 +158,11 @@ pub(super) fn look_at_text(
                     let place = hafleet_model::spec::Finding::new(
                         "haproxy_cfg",
                         format!(
-                            "line {line}: `program {name}` starts the Data Plane API, which writes this file too"
+                            "line {line}: `program {name}` starts the Data Plane API, which also writes this file"
                         ),
                     );
                     obstacles.push(format!(
-                        "{}.\n    Remove that section, and reload",
+                        "{}.\n    Remove that section and reload",
                         file.told(&place)
                     ));
                 }
@@ -175,13 +175,13 @@ pub(super) fn look_at_text(
         }
     }
     remarks.push(match is_http && !has_idle_close {
-        true => "New connections are safe. A client with an open one may have to repeat a request."
+        true => "The reload drops no new connections. A keep-alive client may have to retry one request."
             .to_owned(),
-        false => "New connections are safe, and so are open ones.".to_owned(),
+        false => "The reload drops no connections.".to_owned(),
     });
     if !has_limit {
         remarks.push(
-            "There is no `hard-stop-after`: after a reload the old process stays for as long as a client does.".to_owned(),
+            "`hard-stop-after` is not set, so after a reload the old process runs until its last client disconnects.".to_owned(),
         );
     }
 }
@@ -196,15 +196,17 @@ pub(super) fn look_at_writers(
     for file in files {
         if let Some(manager) = manager_in(&text_of(file)) {
             remarks.push(format!(
-                "{manager} writes {}, as its first lines say. Take the file out of {manager} first: otherwise each undoes what the other did, \
-                 and HAProxy is reloaded for it each time.",
+                "{manager} manages {}, according to its header. Remove the file from {manager} \
+                 first, or {manager} and hafleet will keep overwriting each other and reloading \
+                 HAProxy.",
                 file.display()
             ));
         }
     }
     remarks.extend(serving.directories.iter().map(|directory| {
         format!(
-            "HAProxy reads each *.cfg in {}: hafleet does not know of files that are put there later. Change the fleet's spec instead.",
+            "HAProxy loads every *.cfg in {}, but hafleet does not track files that are added there \
+             later. Change the fleet's spec instead.",
             directory.display()
         )
     }));
@@ -216,12 +218,13 @@ pub(super) fn look_at_writers(
     for name in names.iter().filter(|name| WRITERS.contains(&name.as_str())) {
         match name.as_str() {
             "dataplaneapi" => obstacles.push(
-                "the Data Plane API runs here, and writes HAProxy's configuration too.\n    Stop it, and have what calls it call \
-                 hafleet"
+                "the Data Plane API is running and also writes HAProxy's configuration.\n    Stop \
+                 it, and migrate its clients to hafleet"
                     .to_owned(),
             ),
             _ => remarks.push(format!(
-                "{name} runs here. If it writes HAProxy's configuration, stop it first: each would undo what the other did."
+                "{name} is running. If it writes HAProxy's configuration, stop it first, or it will \
+                 conflict with hafleet."
             )),
         }
     }

@@ -36,8 +36,9 @@ impl Places {
         let shown = inside.directory.display();
         let Some(from) = &inside.mounted_from else {
             obstacles.push(format!(
-                "its configuration is part of its image, or mounted as a single file, and cannot be replaced.\n    Start it with a \
-                 directory mounted at {shown}"
+                "HAProxy's configuration is part of the container image or is mounted as a single \
+                 file, so it cannot be replaced.\n    Start the container with a directory mounted \
+                 at {shown}"
             ));
             return Self::default();
         };
@@ -46,8 +47,9 @@ impl Places {
             Ok(there) if fs::canonicalize(from).is_ok_and(|from| from == there) => None,
             Ok(_) => {
                 obstacles.push(format!(
-                    "{shown} is another directory on this machine than in the container, which has {} there.\n    Move it away, so that \
-                     both find the same files under the same name",
+                    "{shown} on the host differs from the container's, which is mounted from \
+                     {}.\n    Move the host directory away, so that paths refer to the same files on \
+                     the host and in the container",
                     from.display()
                 ));
                 None

@@ -30,7 +30,7 @@ pub(super) fn with_haproxy(text: &str, look: &Look) -> Result<String, Failure> {
     let haproxy = file.entry("haproxy").or_insert(Item::Table(Table::new()));
     let Some(haproxy) = haproxy.as_table_like_mut() else {
         return Err(Failure::invalid(
-            "haproxy in the agent's file is no section",
+            "`haproxy` in the agent configuration must be a table",
         ));
     };
     for key in OTHERS {
@@ -65,10 +65,10 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Config, Failure> {
     let mut trial = tempfile::Builder::new()
         .suffix(".toml")
         .tempfile()
-        .context("a temporary file")?;
+        .context("cannot create a temporary file")?;
     trial
         .write_all(text.as_bytes())
-        .context("a temporary file")?;
+        .context("cannot write a temporary file")?;
     Config::load(trial.path()).map_err(|error| {
         let trial = trial.path().display().to_string();
         Failure::invalid(

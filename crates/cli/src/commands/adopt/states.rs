@@ -134,7 +134,7 @@ pub(super) async fn changed_maps(socket: &RuntimeSocket) -> Vec<String> {
             .collect();
         if written != entries {
             changed.push(format!(
-                "HAProxy has other entries of {} than the file: they were changed while it ran, and a reload loses that.",
+                "{} was changed at runtime and differs from the file; a reload discards those changes.",
                 map.path.display()
             ));
         }

@@ -46,17 +46,17 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let Some(record) = Record::read(&config.data_dir)? else {
         return Err(Failure::invalid(
-            "nothing was taken over here by `hafleet adopt`: there is nothing to undo",
+            "nothing to undo: no HAProxy was adopted on this machine",
         ));
     };
     if super::is_agent_left(config) {
         return Err(Failure::new(
             Exit::Refused,
-            "hafleet's agent runs here: stop it first, and have it started no more",
+            "the hafleet agent is running; stop and disable it first",
         ));
     }
     let Some((first, copy)) = record.files.first() else {
-        return Err(Failure::invalid("the notes on the takeover name no file"));
+        return Err(Failure::invalid("the adoption record lists no files"));
     };
     let now = std::fs::read_to_string(first).with_context(|| first.display().to_string())?;
     let lost = later(&record.text, &now);
@@ -77,8 +77,9 @@ pub(super) async fn run(
         print::line(&announced(&record, &lost))?;
         if is_deaf && !out.is_empty() {
             print::line(&format!(
-                "Out of service now: {}. Your own file has no runtime socket by which HAProxy could be told, so they get requests again, unless \
-                 it says `disabled`.",
+                "Drained or in maintenance: {}. The original configuration has no runtime socket to \
+                 restore these states, so these servers will receive traffic again unless they are \
+                 configured as `disabled`.",
                 super::listed(&out.keys().cloned().collect::<Vec<_>>())
             ))?;
         }
@@ -86,11 +87,11 @@ pub(super) async fn run(
     if !args.yes && !printer.can_ask() {
         return Err(Failure::new(
             Exit::Refused,
-            "nothing was changed; --yes goes back",
+            "nothing was changed; pass --yes to revert the adoption",
         ));
     }
     if !args.yes {
-        question::confirm("Go back now?")?;
+        question::confirm("Revert the adoption now?")?;
     }
     if systemd::is_there() && systemd::has(systemd::AGENT) {
         systemd::order(&["disable", "--now", systemd::AGENT])?;
@@ -132,13 +133,13 @@ pub(super) async fn run(
         lost,
     };
     let agent = match systemd::is_there() {
-        true => " hafleet's agent is stopped and disabled here.",
+        true => " The hafleet agent is stopped and disabled.",
         false => "",
     };
     printer.answer(&undone, |_| {
         format!(
-            "HAProxy serves{ports} with your own file.{agent}\nThe fleet still counts {0}. An administrator ends that: hafleet node \
-             remove {0}",
+            "HAProxy is running{ports} with its original configuration.{agent}\n{0} is still a \
+             member of the fleet. An administrator can remove it: hafleet node remove {0}",
             config.node_id
         )
     })
@@ -169,20 +170,20 @@ fn announced(record: &Record, lost: &[String]) -> String {
         .map(|(path, _)| path.display().to_string())
         .collect();
     let verb = match names.len() {
-        1 => "comes",
-        _ => "come",
+        1 => "backup",
+        _ => "backups",
     };
     let mut text = format!(
-        "Your {} of {} {verb} back.",
+        "{} will be restored from the {verb} of {}.",
         super::listed(&names),
         date(record.at)
     );
     if !lost.is_empty() {
-        text.push_str(" What came later is not in it:");
+        text.push_str(" These later changes will be lost:");
         let shown = lost.iter().take(SHOWN);
         shown.for_each(|line| text.push_str(&format!("\n  {line}")));
         if let Some(more) = lost.len().checked_sub(SHOWN).filter(|more| *more > 0) {
-            text.push_str(&format!("\n  and {more} lines more"));
+            text.push_str(&format!("\n  and {more} more lines"));
         }
     }
     text
@@ -205,7 +206,7 @@ async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Fai
                 .ok()
                 .and_then(Pid::from_raw);
             let told = pid.map(|pid| kill_process(pid, Signal::USR2));
-            told.transpose().context("HAProxy's master")?;
+            told.transpose().context("cannot signal HAProxy's master process")?;
         }
     }
     let end = tokio::time::Instant::now() + RELOAD;
@@ -223,7 +224,7 @@ async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Fai
         if tokio::time::Instant::now() >= end {
             return Err(Failure::new(
                 Exit::Failed,
-                "HAProxy did not take its own file again, and keeps what it has: see its log",
+                "HAProxy did not load its original configuration and keeps the current one; see its log",
             ));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -248,7 +249,7 @@ async fn keep_out_of_service(text: &str, serving: &Serving, out: BTreeMap<String
         for (server, state) in others {
             if let Err(error) = set(&socket, server, state.as_str()).await {
                 print::note(&format!(
-                    "{server} was out of service, and may get requests now: {error}"
+                    "cannot restore the state of {server}, which may receive traffic again: {error}"
                 ));
                 return;
             }
@@ -258,7 +259,7 @@ async fn keep_out_of_service(text: &str, serving: &Serving, out: BTreeMap<String
     if agreeing < AGREEING && !out.is_empty() {
         let names: Vec<_> = out.into_keys().collect();
         print::note(&format!(
-            "{} had been taken out of service; see whether it is still",
+            "could not confirm the drain or maintenance state of {}; check it manually",
             super::listed(&names)
         ));
     }

@@ -29,7 +29,8 @@ pub(super) fn choose(
     meant.retain(|one| match one.program() {
         Err(error) if one.inside.is_none() => {
             remarks.push(format!(
-                "{} was not run: {error}. If it is the one that serves, install it where root alone writes, such as /usr/local/sbin.",
+                "{} was skipped: {error}. To adopt it, install its binary in a directory that only \
+                 root can write to, such as /usr/local/sbin.",
                 name_of(one)
             ));
             false
@@ -47,19 +48,20 @@ pub(super) fn choose(
                 format!("\n  --pid {pid}: {}{}", name_of(one), on_ports(one))
             });
             Err(Failure::invalid(format_args!(
-                "more than one HAProxy runs here; say which is meant, by --unit or --pid:{}",
+                "more than one HAProxy is running; select one with --unit or --pid:{}",
                 all.collect::<String>()
             )))
         }
         (None, _, _) if args.unit.is_some() || args.pid.is_some() => Err(Failure::invalid(
-            "no HAProxy runs here that --unit or --pid means: without them, `hafleet adopt --dry-run` shows what runs",
+            "no running HAProxy matches --unit or --pid; run `hafleet adopt --dry-run` without them \
+             to see what is running",
         )),
         (None, _, false) => Err(Failure::invalid(
-            "hafleet starts the HAProxy of this machine already: there is nothing to take over",
+            "nothing to adopt: hafleet already manages this machine's HAProxy",
         )),
         (None, _, true) => Err(Failure::invalid(
-            "no HAProxy runs here. Start the one that you have (`systemctl start haproxy`) and run this again; without one, hafleet \
-             starts its own as soon as the fleet has a spec",
+            "no HAProxy is running. Start your existing HAProxy (`systemctl start haproxy`) and \
+             retry. If you have none, hafleet starts its own once the fleet has a spec",
         )),
     }
 }
@@ -70,7 +72,7 @@ pub(super) fn name_of(serving: &Serving) -> String {
         Starter::Unit(unit) => unit.clone(),
         Starter::Container(Some(id)) => format!("Container {id}"),
         Starter::Container(None) => "A container".to_owned(),
-        Starter::Agent => "hafleet's own".to_owned(),
+        Starter::Agent => "hafleet's HAProxy".to_owned(),
         Starter::Unknown => format!("HAProxy (process {})", serving.process.pid),
     }
 }
@@ -79,7 +81,7 @@ pub(super) fn name_of(serving: &Serving) -> String {
 pub(super) fn on_ports(serving: &Serving) -> String {
     let ports: Vec<_> = serving.ports().iter().map(u16::to_string).collect();
     match ports.as_slice() {
-        [] => " no port yet".to_owned(),
+        [] => " without listening ports".to_owned(),
         [port] => format!(" on port {port}"),
         ports => format!(" on ports {}", listed(ports)),
     }
