@@ -1,4 +1,4 @@
-//! The command line of `hafleet adopt`.
+//! The options of `hafleet adopt`.
 
 use std::path::PathBuf;
 

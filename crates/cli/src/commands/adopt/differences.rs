@@ -1,5 +1,7 @@
-//! Texts that are alike but for some places, as one template; and the places of such a template, one of which can be settled. Where
-//! they differ in blanks alone they are alike: HAProxy does not see that.
+//! Merges similar configurations into one template, with a conditional for each difference, and resolves those
+//! differences.
+//!
+//! Differences in whitespace are ignored, because HAProxy ignores them too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,81 +10,81 @@ use std::ops::Range;
 use hafleet_haproxy::text::{begins_section, without_blanks};
 use similar::{Algorithm, DiffTag, capture_diff_slices};
 
-/// What a tag of the template engine begins with.
+/// The opening delimiters of template tags.
 const TAGS: [&str; 3] = ["{{", "{%", "{#"];
 
-/// What some nodes have at a place.
+/// One branch of a conditional: the text that a group of nodes has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Variant {
-    /// Which nodes; none of all that have no other.
+    /// The nodes that have this text, or `None` for the `else` branch.
     pub(super) nodes: Option<Vec<String>>,
-    /// Whole lines, as the template has them.
+    /// Complete lines, escaped for the template.
     pub(super) text: String,
 }
 
-/// A part of a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Part {
-    /// All nodes have it.
+    /// Text that all nodes share.
     Same(String),
-    /// Nodes differ here.
+    /// A conditional with one variant per group of nodes.
     Place(Vec<Variant>),
 }
 
-/// A template as its parts.
+/// A template, split into common text and differences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Parts(pub(super) Vec<Part>);
 
 impl Parts {
-    /// The texts that nodes have, in one.
+    /// Merges `texts`, which is keyed by node ID, by diffing each text against the most common one.
     pub(super) fn of(texts: &BTreeMap<String, String>) -> Self {
         let base = most_common(texts.values());
-        let (lines, meant) = (lines(&base), meaning(&base));
-        let others: BTreeMap<&str, Other<'_>> = texts
+        let (lines, normalized) = (lines(&base), meaning(&base));
+        let diffs: BTreeMap<&str, Other<'_>> = texts
             .values()
-            .map(|text| (text.as_str(), Other::of(text, &meant)))
-            .filter(|(_, other)| !other.changes.is_empty())
+            .map(|text| (text.as_str(), Other::of(text, &normalized)))
+            .filter(|(_, diff)| !diff.changes.is_empty())
             .collect();
-        let mut parts = Vec::new();
+        let mut segments = Vec::new();
         let mut end = 0;
-        for place in places(others.values()) {
-            let same = lines.get(end..place.start).unwrap_or_default().concat();
-            parts.extend((!same.is_empty()).then(|| Part::Same(quoted(&same))));
-            let own = lines.get(place.clone()).unwrap_or_default().concat();
+        for range in places(diffs.values()) {
+            let common = lines.get(end..range.start).unwrap_or_default().concat();
+            segments.extend((!common.is_empty()).then(|| Part::Same(quoted(&common))));
+            let base_text = lines.get(range.clone()).unwrap_or_default().concat();
             let mut variants: BTreeMap<Vec<String>, (String, Vec<String>)> = BTreeMap::new();
             for (node, text) in texts {
-                let has = others.get(text.as_str());
-                let has = has.map_or_else(|| own.clone(), |other| other.at(&place, &lines));
-                let (_, nodes) = variants.entry(meaning(&has)).or_insert((has, Vec::new()));
+                let variant = diffs.get(text.as_str());
+                let variant = variant.map_or_else(|| base_text.clone(), |diff| diff.at(&range, &lines));
+                let (_, nodes) = variants.entry(meaning(&variant)).or_insert((variant, Vec::new()));
                 nodes.push(node.clone());
             }
-            end = place.end;
-            parts.push(Part::Place(in_order(variants.into_values().collect())));
+            end = range.end;
+            segments.push(Part::Place(in_order(variants.into_values().collect())));
         }
         let rest = lines.get(end..).unwrap_or_default().concat();
-        parts.extend((!rest.is_empty()).then(|| Part::Same(quoted(&rest))));
-        Self(parts)
+        segments.extend((!rest.is_empty()).then(|| Part::Same(quoted(&rest))));
+        Self(segments)
     }
 
-    /// Those of a template that [`Self::template`] has written, also where somebody has changed other parts of it since.
+    /// Parses a template written by [`Self::to_template`]. The text outside its conditionals may have been edited
+    /// since.
     pub(super) fn read(template: &str) -> Self {
-        let mut parts = vec![Part::Same(String::new())];
-        let mut is_open = false;
+        let mut segments = vec![Part::Same(String::new())];
+        let mut in_conditional = false;
         for line in template.split_inclusive('\n') {
             let tag = line.trim();
-            if !is_open && let Some(nodes) = tag.strip_prefix("{% if ").and_then(nodes_in) {
-                is_open = true;
+            if !in_conditional && let Some(nodes) = tag.strip_prefix("{% if ").and_then(nodes_in) {
+                in_conditional = true;
                 let text = String::new();
-                parts.push(Part::Place(vec![Variant {
+                segments.push(Part::Place(vec![Variant {
                     nodes: Some(nodes),
                     text,
                 }]));
                 continue;
             }
-            let (Some(Part::Place(variants)), true) = (parts.last_mut(), is_open) else {
-                match parts.last_mut() {
+            let (Some(Part::Place(variants)), true) = (segments.last_mut(), in_conditional) else {
+                match segments.last_mut() {
                     Some(Part::Same(text)) => text.push_str(line),
-                    _ => parts.push(Part::Same(line.to_owned())),
+                    _ => segments.push(Part::Same(line.to_owned())),
                 }
                 continue;
             };
@@ -91,45 +93,45 @@ impl Parts {
                 let text = String::new();
                 variants.push(Variant { nodes: next, text });
             } else if tag == "{% endif %}" {
-                is_open = false;
+                in_conditional = false;
             } else if let Some(variant) = variants.last_mut() {
                 variant.text.push_str(line);
             }
         }
-        parts.retain(|part| *part != Part::Same(String::new()));
-        Self(parts)
+        segments.retain(|segment| *segment != Part::Same(String::new()));
+        Self(segments)
     }
 
-    /// How many places there are at which nodes differ.
     pub(super) fn count(&self) -> usize {
         self.places().count()
     }
 
     fn places(&self) -> impl Iterator<Item = &Vec<Variant>> {
-        self.0.iter().filter_map(|part| match part {
+        self.0.iter().filter_map(|segment| match segment {
             Part::Same(_) => None,
             Part::Place(variants) => Some(variants),
         })
     }
 
-    /// Has all nodes have at `place`, from 1, what `node` has there; whether there is such a place.
-    pub(super) fn settle(&mut self, place: usize, node: &str) -> bool {
-        let mut places = self
+    /// Resolves difference `number`, counted from 1, by using the variant of `node` everywhere. Returns whether the
+    /// difference exists.
+    pub(super) fn settle(&mut self, number: usize, node: &str) -> bool {
+        let mut differences = self
             .0
             .iter_mut()
-            .filter(|part| matches!(part, Part::Place(_)));
-        let Some(part) = place.checked_sub(1).and_then(|index| places.nth(index)) else {
+            .filter(|segment| matches!(segment, Part::Place(_)));
+        let Some(segment) = number.checked_sub(1).and_then(|index| differences.nth(index)) else {
             return false;
         };
-        if let Part::Place(variants) = part {
-            let is_its = |variant: &&Variant| {
+        if let Part::Place(variants) = segment {
+            let has_node = |variant: &&Variant| {
                 let nodes = variant.nodes.as_ref();
-                nodes.is_some_and(|nodes| nodes.iter().any(|one| one == node))
+                nodes.is_some_and(|nodes| nodes.iter().any(|id| id == node))
             };
-            let found = variants.iter().find(is_its);
-            let found = found.or_else(|| variants.iter().find(|variant| variant.nodes.is_none()));
-            *part = Part::Same(
-                found
+            let chosen = variants.iter().find(has_node);
+            let chosen = chosen.or_else(|| variants.iter().find(|variant| variant.nodes.is_none()));
+            *segment = Part::Same(
+                chosen
                     .map(|variant| variant.text.clone())
                     .unwrap_or_default(),
             );
@@ -137,11 +139,11 @@ impl Parts {
         true
     }
 
-    /// As a template.
+    /// Renders the template source.
     pub(super) fn template(&self) -> String {
         let mut template = String::new();
-        for part in &self.0 {
-            let variants = match part {
+        for segment in &self.0 {
+            let variants = match segment {
                 Part::Same(text) => {
                     template.push_str(text);
                     continue;
@@ -161,11 +163,11 @@ impl Parts {
         template
     }
 
-    /// Each place with its number, its section, and what the nodes `all` have there.
-    pub(super) fn shown(&self, all: &BTreeSet<String>) -> String {
-        let (mut shown, mut section, mut number) = (String::new(), "start of file".to_owned(), 0);
-        for part in &self.0 {
-            let variants = match part {
+    /// Formats each difference with its number, its section and the variants of `all_nodes`.
+    pub(super) fn shown(&self, all_nodes: &BTreeSet<String>) -> String {
+        let (mut output, mut section, mut number) = (String::new(), "start of file".to_owned(), 0);
+        for segment in &self.0 {
+            let variants = match segment {
                 Part::Same(text) => {
                     section = last_section(text).unwrap_or(section);
                     continue;
@@ -173,15 +175,15 @@ impl Parts {
                 Part::Place(variants) => variants,
             };
             number += 1;
-            let _ = write!(shown, "\n  {number}  {section}");
-            let named: BTreeSet<_> = variants
+            let _ = write!(output, "\n  {number}  {section}");
+            let explicit_nodes: BTreeSet<_> = variants
                 .iter()
-                .flat_map(|one| one.nodes.iter().flatten())
+                .flat_map(|variant| variant.nodes.iter().flatten())
                 .collect();
             for variant in variants {
                 let others = || {
-                    all.iter()
-                        .filter(|node| !named.contains(node))
+                    all_nodes.iter()
+                        .filter(|node| !explicit_nodes.contains(node))
                         .cloned()
                         .collect()
                 };
@@ -202,7 +204,7 @@ impl Parts {
                         0 => format!("{nodes}:"),
                         _ => String::new(),
                     };
-                    let _ = write!(shown, "\n       {nodes:<16} {line}");
+                    let _ = write!(output, "\n       {nodes:<16} {line}");
                 }
             }
             let last = variants
@@ -210,19 +212,19 @@ impl Parts {
                 .and_then(|variant| last_section(&variant.text));
             section = last.unwrap_or(section);
         }
-        shown
+        output
     }
 }
 
-/// A text with how it differs from the common one.
+/// A text and its differences from the base text.
 struct Other<'t> {
     lines: Vec<&'t str>,
-    /// Ranges of lines of the common one, with those that stand there in this one.
+    /// Pairs of a line range in the base text and the range that replaces it in this text.
     changes: Vec<(Range<usize>, Range<usize>)>,
 }
 
 impl<'t> Other<'t> {
-    /// `base` is what the lines of the common one mean.
+    /// Diffs `text` against the normalised lines of the base text.
     fn of(text: &'t str, base: &[String]) -> Self {
         let lines = lines(text);
         let changes = capture_diff_slices(Algorithm::Myers, base, &meaning(text));
@@ -237,38 +239,39 @@ impl<'t> Other<'t> {
         }
     }
 
-    /// What stands here at `place`, a range of lines of the common text, of which no change crosses a border.
-    fn at(&self, place: &Range<usize>, base: &[&str]) -> String {
-        let (mut text, mut from) = (String::new(), place.start);
+    /// Returns this text's version of `range`, a line range in the base text. No change may cross the range's
+    /// boundaries.
+    fn at(&self, range: &Range<usize>, base: &[&str]) -> String {
+        let (mut text, mut from) = (String::new(), range.start);
         let inside = self.changes.iter();
-        let inside = inside.filter(|(old, _)| place.start <= old.start && old.end <= place.end);
+        let inside = inside.filter(|(old, _)| range.start <= old.start && old.end <= range.end);
         for (old, new) in inside {
             text.push_str(&base.get(from..old.start).unwrap_or_default().concat());
             text.push_str(&self.lines.get(new.clone()).unwrap_or_default().concat());
             from = old.end;
         }
-        text.push_str(&base.get(from..place.end).unwrap_or_default().concat());
+        text.push_str(&base.get(from..range.end).unwrap_or_default().concat());
         text
     }
 }
 
-/// The lines of `text`, each with the empty ones behind it.
+/// Splits `text` into lines, attaching blank lines to the preceding line.
 fn lines(text: &str) -> Vec<&str> {
-    let (mut lines, mut start, mut end, mut has_words) = (Vec::new(), 0, 0, false);
+    let (mut lines, mut start, mut end, mut has_content) = (Vec::new(), 0, 0, false);
     for line in text.split_inclusive('\n') {
         let is_empty = line.trim().is_empty();
-        if !is_empty && has_words {
+        if !is_empty && has_content {
             lines.extend(text.get(start..end));
             start = end;
         }
-        has_words |= !is_empty;
+        has_content |= !is_empty;
         end += line.len();
     }
     lines.extend(text.get(start..).filter(|rest| !rest.is_empty()));
     lines
 }
 
-/// What HAProxy sees of each of them.
+/// Returns the lines of `text` with whitespace normalised.
 fn meaning(text: &str) -> Vec<String> {
     lines(text)
         .into_iter()
@@ -276,52 +279,52 @@ fn meaning(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// The ranges of lines of the common text in which any other differs. Those that touch are one.
-fn places<'o>(others: impl Iterator<Item = &'o Other<'o>>) -> Vec<Range<usize>> {
-    let mut changed: Vec<_> = others
-        .flat_map(|other| other.changes.iter().map(|(old, _)| old.clone()))
+/// Returns the line ranges of the base text that any diff changes, merging ranges that overlap or touch.
+fn places<'o>(diffs: impl Iterator<Item = &'o Other<'o>>) -> Vec<Range<usize>> {
+    let mut changed: Vec<_> = diffs
+        .flat_map(|diff| diff.changes.iter().map(|(old, _)| old.clone()))
         .collect();
     changed.sort_by_key(|range| (range.start, range.end));
-    let mut places: Vec<Range<usize>> = Vec::new();
+    let mut merged: Vec<Range<usize>> = Vec::new();
     for range in changed {
-        match places.last_mut() {
+        match merged.last_mut() {
             Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-            _ => places.push(range),
+            _ => merged.push(range),
         }
     }
-    places
+    merged
 }
 
 fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
     let mut counts: BTreeMap<Vec<String>, (&String, usize)> = BTreeMap::new();
     texts.for_each(|text| counts.entry(meaning(text)).or_insert((text, 0)).1 += 1);
-    let most = counts.into_values().max_by_key(|(_, count)| *count);
-    most.map(|(text, _)| text.clone()).unwrap_or_default()
+    let most_frequent = counts.into_values().max_by_key(|(_, count)| *count);
+    most_frequent.map(|(text, _)| text.clone()).unwrap_or_default()
 }
 
-/// The variants with their nodes; what most have stands last, and is for all others.
-fn in_order(mut all: Vec<(String, Vec<String>)>) -> Vec<Variant> {
-    all.sort_by_key(|(_, nodes)| nodes.len());
-    let count = all.len();
-    let all = all.into_iter().enumerate();
-    all.map(|(index, (text, nodes))| Variant {
+/// Orders the variants by their number of nodes. The most common variant comes last and becomes the `else` branch.
+fn in_order(mut groups: Vec<(String, Vec<String>)>) -> Vec<Variant> {
+    groups.sort_by_key(|(_, nodes)| nodes.len());
+    let count = groups.len();
+    let groups = groups.into_iter().enumerate();
+    groups.map(|(index, (text, nodes))| Variant {
         nodes: (index + 1 < count).then_some(nodes),
         text: quoted(&text),
     })
     .collect()
 }
 
-/// `text` as it stands in a template that gives just that.
+/// Escapes template delimiters, so that the template reproduces `text` literally.
 fn quoted(text: &str) -> String {
-    let mut quoted = String::new();
+    let mut escaped = String::new();
     let mut rest = text;
-    while let Some(at) = TAGS.iter().filter_map(|tag| rest.find(tag)).min() {
-        let (before, tag) = rest.split_at(at);
+    while let Some(position) = TAGS.iter().filter_map(|tag| rest.find(tag)).min() {
+        let (before, tag) = rest.split_at(position);
         let (tag, after) = tag.split_at(2);
-        let _ = write!(quoted, "{before}{{{{ \"{tag}\" }}}}");
+        let _ = write!(escaped, "{before}{{{{ \"{tag}\" }}}}");
         rest = after;
     }
-    quoted + rest
+    escaped + rest
 }
 
 fn condition(nodes: &[String]) -> String {
@@ -331,7 +334,7 @@ fn condition(nodes: &[String]) -> String {
     }
 }
 
-/// The nodes of a condition as [`condition`] writes it, with the end of its tag.
+/// Parses the node IDs from a [`condition`] that is followed by the closing `%}`.
 fn nodes_in(tag: &str) -> Option<Vec<String>> {
     let condition = tag.strip_suffix("%}")?.trim();
     let names = condition.strip_prefix("node.id ")?;
@@ -344,7 +347,7 @@ fn nodes_in(tag: &str) -> Option<Vec<String>> {
     names.collect()
 }
 
-/// The header of the last section that begins in `text`.
+/// Returns the header of the last section that starts in `text`.
 fn last_section(text: &str) -> Option<String> {
     let mut lines = text.lines().rev();
     let header = lines.find(|line| line.split_whitespace().next().is_some_and(begins_section))?;
@@ -365,8 +368,8 @@ mod tests {
 
     const BASE: &str = "defaults\n  timeout server 50s\nfrontend web\n  log-format \"%{+Q}o {{x}}\"\nbackend site\n  server a 1\n";
 
-    fn texts(all: &[(&str, String)]) -> BTreeMap<String, String> {
-        all.iter()
+    fn texts(entries: &[(&str, String)]) -> BTreeMap<String, String> {
+        entries.iter()
             .map(|(node, text)| ((*node).to_owned(), text.clone()))
             .collect()
     }
@@ -381,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_gets_the_very_text_that_it_had() {
+    fn template_reproduces_each_nodes_text() {
         let texts = texts(&[
             ("lb1", BASE.to_owned()),
             ("lb2", BASE.replace("50s", "30s") + "  server b 2\n"),
@@ -396,31 +399,31 @@ mod tests {
                 BASE.replace("  server a 1\n", "  server c 3\n  server a 1\n"),
             ),
         ]);
-        let parts = Parts::of(&texts);
-        let template = parts.template();
+        let merged = Parts::of(&texts);
+        let template = merged.template();
         for (node, text) in &texts {
             assert_eq!(expanded(&template, node), *text, "{node}\n{template}");
         }
         assert_eq!(expanded(&template, "lb9"), BASE, "an unknown node gets the most common text");
-        assert_eq!(Parts::read(&template), parts);
+        assert_eq!(Parts::read(&template), merged);
     }
 
     #[test]
-    fn what_differs_in_blanks_alone_is_the_same() {
-        let written_anew = BASE.replace("  ", "\t").replace("frontend", "\n\nfrontend") + "\n";
+    fn whitespace_differences_are_ignored() {
+        let reformatted = BASE.replace("  ", "\t").replace("frontend", "\n\nfrontend") + "\n";
         let texts = texts(&[
             ("lb1", BASE.to_owned()),
-            ("lb2", written_anew.clone()),
-            ("lb3", written_anew.replace("50s", "30s")),
+            ("lb2", reformatted.clone()),
+            ("lb3", reformatted.replace("50s", "30s")),
             (
                 "lb4",
                 BASE.replace("timeout server 50s", "timeout  server  30s"),
             ),
             ("lb5", BASE.to_owned()),
         ]);
-        let parts = Parts::of(&texts);
-        assert_eq!(parts.count(), 1, "{parts:?}");
-        let template = parts.template();
+        let merged = Parts::of(&texts);
+        assert_eq!(merged.count(), 1, "{merged:?}");
+        let template = merged.template();
         let without_tabs = |node: &str| expanded(&template, node).replace('\t', "  ");
         for node in ["lb1", "lb2"] {
             assert_eq!(expanded(&template, node), BASE, "{node}");
@@ -436,16 +439,16 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_shown_and_settled() {
+    fn differences_are_listed_and_settled() {
         let texts = texts(&[
             ("lb1", BASE.to_owned()),
             ("lb2", BASE.replace("50s", "30s") + "  server b 2\n"),
             ("lb3", BASE.to_owned()),
         ]);
-        let mut parts = Parts::of(&texts);
-        assert_eq!(parts.count(), 2);
-        let shown = parts.shown(&texts.keys().cloned().collect());
-        let shown: Vec<_> = shown
+        let mut merged = Parts::of(&texts);
+        assert_eq!(merged.count(), 2);
+        let listing = merged.shown(&texts.keys().cloned().collect());
+        let listing: Vec<_> = listing
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .collect();
@@ -458,12 +461,12 @@ mod tests {
             "lb2: server b 2",
             "lb1, lb3: (absent)",
         ];
-        assert_eq!(shown, expected);
-        assert!(parts.settle(2, "lb2"));
-        assert!(!parts.settle(2, "lb2"));
-        assert!(parts.settle(1, "lb1"));
+        assert_eq!(listing, expected);
+        assert!(merged.settle(2, "lb2"));
+        assert!(!merged.settle(2, "lb2"));
+        assert!(merged.settle(1, "lb1"));
         for node in ["lb1", "lb2"] {
-            let settled = expanded(&parts.template(), node);
+            let settled = expanded(&merged.template(), node);
             assert_eq!(settled, format!("{BASE}  server b 2\n"));
         }
     }

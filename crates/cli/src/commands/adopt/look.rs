@@ -1,4 +1,4 @@
-//! Which HAProxy serves on this machine, what it has, and what stands in the way of taking it over. Nothing is changed here.
+//! Inspects the running HAProxy and collects the problems that block its adoption. This module changes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,46 +20,48 @@ use super::which::{choose, listed, name_of, on_ports};
 use crate::failure::{Exit, Failure};
 use crate::spec_file::SpecFile;
 
-/// A directory that every package of HAProxy makes, and in which it may make sockets.
+/// The directory for hafleet's runtime socket. Every HAProxy package creates it and allows HAProxy to create sockets
+/// there.
 pub(super) const HOME: &str = "/var/lib/haproxy";
 
-/// An HAProxy that can perhaps be taken over.
+/// The result of inspecting an HAProxy for adoption.
 pub(super) struct Look {
     pub(super) serving: Serving,
-    /// How people call it, such as `haproxy.service`.
+    /// The display name, such as `haproxy.service`.
     pub(super) name: String,
-    /// What its files say together, and which they are.
+    /// The joined content of `files`.
     pub(super) file: SpecFile,
     pub(super) files: Vec<PathBuf>,
-    /// What it gets, with the lines that were added behind others.
+    /// The configuration with the lines in `added` inserted.
     pub(super) text: String,
+    /// The inserted lines, each group with the number of the original line that it follows.
     pub(super) added: Vec<(usize, Vec<String>)>,
     pub(super) version: String,
+    /// The HAProxy binary, if it differs from the one that the agent would find by default.
     pub(super) binary: Option<PathBuf>,
-    /// How it is reloaded.
+    /// The method of reloading HAProxy.
     pub(super) process: ProcessMode,
-    /// Where hafleet keeps what HAProxy reads besides.
     pub(super) places: Places,
-    /// What has to be done first, each with its remedy.
+    /// The problems that prevent adoption, each with its remedy.
     pub(super) obstacles: Vec<String>,
-    /// What people should know before they agree.
+    /// Notes to show before the confirmation prompt.
     pub(super) remarks: Vec<String>,
-    /// The state of each server, as HAProxy says it; none where it cannot be asked.
+    /// The state of each server, or `None` if HAProxy cannot be queried.
     pub(super) servers: Option<States>,
-    /// The servers out of service of which no runtime socket tells, but a statistics page.
+    /// The drained and maintenance servers, if they are known only from a stats page and not from a runtime socket.
     pub(super) only_shown: BTreeMap<String, AdminState>,
 }
 
 impl Look {
-    /// Finds the HAProxy that `args` mean.
+    /// Selects and inspects the HAProxy that `args` identify.
     ///
     /// # Errors
-    /// When there is none, or more than one, or its files cannot be read.
+    /// Fails unless exactly one HAProxy matches and its files are readable.
     pub(super) async fn take(args: &AdoptArgs) -> Result<Self, Failure> {
-        let mut obstacles = Vec::new();
+        let mut blockers = Vec::new();
         let mut remarks = Vec::new();
         let mut serving = choose(Serving::find(), args, &mut remarks)?;
-        let process = way_to_reload(&serving, &mut obstacles);
+        let process = way_to_reload(&serving, &mut blockers);
         if begins_as_root(&serving, &process) {
             serving.user = 0;
         }
@@ -76,23 +78,23 @@ impl Look {
             ));
         }
         let file = SpecFile::read(&files)?;
-        let Some(own) = file.load()?.spec.haproxy_cfg else {
+        let Some(original) = file.load()?.spec.haproxy_cfg else {
             return Err(Failure::invalid(format_args!(
                 "{} is not a haproxy.cfg",
                 file.name
             )));
         };
-        // A link stays one: hafleet writes what it leads to.
+        // Preserve a symlink by writing to its target.
         if let Some(first) = files.first_mut().filter(|first| first.is_symlink()) {
-            let there = fs::canonicalize(&first).map_err(anyhow::Error::from)?;
+            let link_target = fs::canonicalize(&first).map_err(anyhow::Error::from)?;
             remarks.push(format!(
                 "{} is a symlink and will be preserved; hafleet writes to {}.",
                 first.display(),
-                there.display()
+                link_target.display()
             ));
-            *first = there;
+            *first = link_target;
         }
-        let socket = serving.answering(&own).await;
+        let socket = serving.answering(&original).await;
         let Programs {
             running,
             installed,
@@ -111,23 +113,23 @@ impl Look {
                 ),
             });
         }
-        let usual = Binary::find(None).await.ok().map(|usual| usual.path);
-        let (text, added) = suited(&own, installed.has_idle_close);
-        look_at_files(&serving, &files, &process, &mut obstacles);
-        look_at_text(&own, &file, &mut obstacles, &mut remarks);
-        look_at_writers(&serving, &files, &mut obstacles, &mut remarks);
-        look_at_home(&serving, &mut obstacles);
-        let places = Places::of(&serving, &mut obstacles);
+        let default_binary = Binary::find(None).await.ok().map(|default_binary| default_binary.path);
+        let (text, added) = suited(&original, installed.has_idle_close);
+        look_at_files(&serving, &files, &process, &mut blockers);
+        look_at_text(&original, &file, &mut blockers, &mut remarks);
+        look_at_writers(&serving, &files, &mut blockers, &mut remarks);
+        look_at_home(&serving, &mut blockers);
+        let files_dir = Places::of(&serving, &mut blockers);
         let servers = match &socket {
             Some(socket) => States::told(socket).await,
-            None => States::shown(&serving, &own).await,
+            None => States::shown(&serving, &original).await,
         };
         if let Some(socket) = &socket {
             remarks.extend(changed_maps(socket).await);
         }
         remarks.extend(match &servers {
             Some(servers) => servers.out_of_service().into_iter().map(stays).collect(),
-            None if may_have_changed(&serving, &own) => vec![
+            None if may_have_changed(&serving, &original) => vec![
                 "Server states are unknown, because no runtime socket or stats page responds. \
                  Drained servers and servers in maintenance will receive traffic again unless they \
                  are configured as `disabled`."
@@ -138,15 +140,15 @@ impl Look {
         Ok(Self {
             name: name_of(&serving),
             version: running.to_string(),
-            places,
-            binary: program.filter(|program| usual.as_ref() != Some(program)),
+            places: files_dir,
+            binary: program.filter(|program| default_binary.as_ref() != Some(program)),
             serving,
             file,
             files,
             text,
             added,
             process,
-            obstacles,
+            obstacles: blockers,
             remarks,
             only_shown: match (socket, &servers) {
                 (None, Some(servers)) => servers.out_of_service(),
@@ -156,7 +158,7 @@ impl Look {
         })
     }
 
-    /// What it is and where it serves, in one line.
+    /// Formats a one-line summary of the process, its ports, version and files.
     pub(super) fn title(&self) -> String {
         let names: Vec<_> = self
             .files
@@ -172,38 +174,39 @@ impl Look {
         )
     }
 
-    /// Sees whether HAProxy takes its own configuration from hafleet: the whole file that it becomes, or one more obstacle.
+    /// Validates the configuration as hafleet would render it, and returns the rendered file. If HAProxy rejects it,
+    /// adds a blocker and returns an empty string.
     pub(super) async fn check(&mut self, config: &Config) -> Result<String, Failure> {
-        // The link is made when somebody has agreed.
+        // The symlink is created only after confirmation, so use its target for now.
         let text = match &self.places.link {
-            Some((link, from)) => {
+            Some((link, link_target)) => {
                 let name = |path: &Path| path.display().to_string();
-                self.text.replace(&name(link), &name(from))
+                self.text.replace(&name(link), &name(link_target))
             }
             None => self.text.clone(),
         };
         match hafleet_agent::check_taking_over(config, &text).await {
-            Ok(whole) => Ok(whole),
-            Err(hafleet_agent::TakeOverError::Invalid(findings)) => {
-                let told: Vec<_> = findings
+            Ok(rendered) => Ok(rendered),
+            Err(hafleet_agent::TakeOverError::Invalid(diagnostics)) => {
+                let errors: Vec<_> = diagnostics
                     .0
                     .iter()
-                    .map(|finding| {
-                        let message = self.own_line(&finding.message);
-                        let own = hafleet_model::spec::Finding::new(finding.path.clone(), message);
-                        self.file.told(&own)
+                    .map(|diagnostic| {
+                        let message = self.own_line(&diagnostic.message);
+                        let relocated = hafleet_model::spec::Finding::new(diagnostic.path.clone(), message);
+                        self.file.told(&relocated)
                     })
                     .collect();
-                let told = told.join("\n    ");
-                // Of a master it is known where it was started.
-                let remedy = match !self.serving.has_master && told.contains("failed to open") {
+                let errors = errors.join("\n    ");
+                // Relative paths work with a master process, whose working directory is known.
+                let remedy = match !self.serving.has_master && errors.contains("failed to open") {
                     true => {
                         "\n    Relative paths cannot be resolved here; use absolute paths"
                     }
                     false => "",
                 };
                 self.obstacles.push(format!(
-                    "HAProxy would not start with its current configuration: {told}{remedy}"
+                    "HAProxy would not start with its current configuration: {errors}{remedy}"
                 ));
                 Ok(String::new())
             }
@@ -211,26 +214,26 @@ impl Look {
         }
     }
 
-    /// `message` with the number that its line has without those that were added.
+    /// Rewrites the line number in `message` to refer to the original file, without the inserted lines.
     fn own_line(&self, message: &str) -> String {
-        let parted = message
+        let parts = message
             .strip_prefix("line ")
             .and_then(|rest| rest.split_once(": "));
-        let Some((Ok(line), words)) = parted.map(|(line, words)| (line.parse::<usize>(), words))
+        let Some((Ok(line), detail)) = parts.map(|(line, detail)| (line.parse::<usize>(), detail))
         else {
             return message.to_owned();
         };
-        let mut before = 0;
-        for (place, lines) in &self.added {
-            if place + before < line {
-                before += lines.len().min(line - place - before);
+        let mut inserted = 0;
+        for (after_line, lines) in &self.added {
+            if after_line + inserted < line {
+                inserted += lines.len().min(line - after_line - inserted);
             }
         }
-        format!("line {}: {words}", line - before)
+        format!("line {}: {detail}", line - inserted)
     }
 }
 
-/// What becomes of a server that somebody has taken out of service.
+/// Formats the note that a server keeps its drain or maintenance state.
 fn stays((server, state): (String, AdminState)) -> String {
     match state {
         AdminState::Drain => format!("Server {server} is draining; this state is preserved."),
@@ -238,14 +241,14 @@ fn stays((server, state): (String, AdminState)) -> String {
     }
 }
 
-/// Whether something in the file counts: an empty one, or comments alone, are nothing to take over.
+/// Returns whether the file contains more than blank lines and comments.
 fn has_lines(path: &Path) -> bool {
     let bytes = fs::read(path).unwrap_or_default();
     let mut lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
     lines.any(|line| !line.is_empty() && !line.starts_with(b"#"))
 }
 
-/// HAProxy as it runs, and as it would be started.
+/// The running HAProxy version, and the binary that a reload would start.
 struct Programs {
     running: Version,
     installed: Binary,
@@ -253,12 +256,12 @@ struct Programs {
 }
 
 async fn programs(serving: &Serving, socket: Option<&RuntimeSocket>) -> Result<Programs, Failure> {
-    let refused = |error: &dyn std::fmt::Display| {
+    let to_failure = |error: &dyn std::fmt::Display| {
         Failure::new(Exit::Refused, format!("{}: {error}", name_of(serving)))
     };
     if serving.inside.is_some() {
         let installed = Binary::find(None).await.map_err(|_| {
-            refused(
+            to_failure(
                 &"the host needs HAProxy to validate the container's configuration. Install the \
                      HAProxy package; its service can stay disabled",
             )
@@ -274,14 +277,14 @@ async fn programs(serving: &Serving, socket: Option<&RuntimeSocket>) -> Result<P
             program: None,
         });
     }
-    let program = serving.program().map_err(|error| refused(&error))?;
+    let program = serving.program().map_err(|error| to_failure(&error))?;
     let running = Binary::find(Some(&program.running())).await;
-    let running = running.map_err(|error| refused(&error))?.version;
+    let running = running.map_err(|error| to_failure(&error))?.version;
     let program = Some(program.path).filter(|path| path.is_file());
     let installed = Binary::find(program.as_deref()).await;
     Ok(Programs {
         running,
-        installed: installed.map_err(|error| refused(&error))?,
+        installed: installed.map_err(|error| to_failure(&error))?,
         program,
     })
 }

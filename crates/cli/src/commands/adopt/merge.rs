@@ -1,5 +1,7 @@
-//! `hafleet adopt --merge` and `--settle`: what nodes have of their own becomes the spec of the fleet. What they share is written
-//! once; where they differ, each keeps what it has until somebody decides.
+//! `hafleet adopt --merge` and `--settle`: combines the nodes' local configurations into the fleet's spec.
+//!
+//! Shared lines are written once. Each difference becomes a template conditional, so every node keeps its own version
+//! until a user settles the difference.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -22,7 +24,7 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::question;
 
-/// What all nodes are to have at a place: that of a node.
+/// A `--settle` argument: the number of a difference, and the node whose version to use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Settlement {
     place: usize,
@@ -33,11 +35,11 @@ impl FromStr for Settlement {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parted = text.split_once('=');
-        let place = parted.and_then(|(place, _)| place.trim().parse().ok());
-        match place.zip(parted) {
-            Some((place, (_, node))) if place > 0 && !node.trim().is_empty() => Ok(Self {
-                place,
+        let parts = text.split_once('=');
+        let number = parts.and_then(|(number, _)| number.trim().parse().ok());
+        match number.zip(parts) {
+            Some((number, (_, node))) if number > 0 && !node.trim().is_empty() => Ok(Self {
+                place: number,
                 node: node.trim().to_owned(),
             }),
             _ => Err("expected the number of a difference and a node, such as 1=lb1".to_owned()),
@@ -45,62 +47,62 @@ impl FromStr for Settlement {
     }
 }
 
-/// The spec that came of it.
+/// The JSON output of `--merge` and `--settle`.
 #[derive(Serialize)]
 struct Merged {
     revision: String,
     nodes: Vec<String>,
-    /// How many places are left at which they differ.
+    /// The number of remaining differences.
     places: usize,
-    /// Those whose HAProxy was reloaded for it.
+    /// The nodes whose HAProxy was reloaded.
     reloaded: Vec<String>,
-    /// The files that came with it.
+    /// The names of the files in the spec.
     files: Vec<String>,
-    /// Where nodes differ in a file, and which files stay where they are.
+    /// Notes on files that differ between nodes or were not copied into the spec.
     remarks: Vec<String>,
 }
 
-/// Makes one spec of what the nodes have, and has them follow it.
+/// Merges the nodes' local configurations into one spec, applies it, and switches those nodes to it.
 pub(super) async fn merge(
-    is_agreed: bool,
-    leaves_files: bool,
+    skip_prompt: bool,
+    leave_files: bool,
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let before = status(&mut client).await?;
-    let mut own = BTreeMap::new();
-    // Each is asked itself: what it has may be news to the others.
+    let mut local_configs = BTreeMap::new();
+    // Query each node directly, because gossip may not yet show its local configuration.
     let live = before
         .nodes
         .iter()
         .filter(|node| node.liveness() == Liveness::Live && !node.witness);
     for node in live {
-        if let Some(has) = own_text(&mut client, &node.id).await? {
-            own.insert(node.id.clone(), has);
+        if let Some(config) = own_text(&mut client, &node.id).await? {
+            local_configs.insert(node.id.clone(), config);
         }
     }
-    if own.is_empty() {
+    if local_configs.is_empty() {
         return Err(Failure::invalid(
             "no node has a local configuration; run `hafleet adopt` on each node first",
         ));
     }
-    let nodes: BTreeSet<_> = own.keys().cloned().collect();
+    let nodes: BTreeSet<_> = local_configs.keys().cloned().collect();
     let TextsWithFiles {
         texts,
         files,
         remarks,
-    } = match leaves_files {
-        true => TextsWithFiles::without(own),
-        false => files::take_in(&own),
+    } = match leave_files {
+        true => TextsWithFiles::without(local_configs),
+        false => files::take_in(&local_configs),
     };
-    let parts = Parts::of(&texts);
+    let template = Parts::of(&texts);
     let (current, expected) = newest(&mut client).await?;
-    let names: Vec<_> = files.keys().cloned().collect();
+    let file_names: Vec<_> = files.keys().cloned().collect();
     if printer.is_for_people() {
-        print::line(&alike(&parts, &nodes))?;
-        if !names.is_empty() {
-            print::line(&coming(&names))?;
+        print::line(&alike(&template, &nodes))?;
+        if !file_names.is_empty() {
+            print::line(&coming(&file_names))?;
         }
     }
     remarks.iter().for_each(|remark| print::note(remark));
@@ -117,10 +119,10 @@ pub(super) async fn merge(
     warnings.extend(
         others.map(|node| format!("{} has no local configuration and will use the most common one.", node.id)),
     );
-    agree(&warnings, is_agreed, printer)?;
+    agree(&warnings, skip_prompt, printer)?;
     let revision = write(
         &mut client,
-        &parts,
+        &template,
         current.as_ref(),
         of_spec(files),
         expected,
@@ -141,18 +143,18 @@ pub(super) async fn merge(
     let reloaded = nodes
         .iter()
         .filter(|node| pid(&before, node) != pid(&after, node));
-    let merged = Merged {
+    let report = Merged {
         revision,
-        places: parts.count(),
+        places: template.count(),
         reloaded: reloaded.cloned().collect(),
         nodes: nodes.iter().cloned().collect(),
-        files: names,
+        files: file_names,
         remarks,
     };
-    printer.answer(&merged, |merged| told(merged, &nodes))
+    printer.answer(&report, |report| told(report, &nodes))
 }
 
-/// Has all nodes have at some places what one has there.
+/// Resolves the given differences and applies the resulting spec.
 pub(super) async fn settle(
     settlements: &[Settlement],
     target: &Target,
@@ -168,10 +170,10 @@ pub(super) async fn settle(
     let (current, expected) = newest(&mut client).await?;
     let template = current.as_ref().and_then(|spec| spec.template.as_ref());
     let template = template.map_or("", String::as_str);
-    let mut parts = Parts::read(template);
-    let count = parts.count();
+    let mut merged_template = Parts::read(template);
+    let count = merged_template.count();
     let mut settlements = settlements.to_vec();
-    // From the last to the first, so that those before keep their numbers.
+    // Settle from last to first, so that the earlier differences keep their numbers.
     settlements.sort_by_key(|settlement| std::cmp::Reverse(settlement.place));
     for settlement in &settlements {
         if !nodes.contains(&settlement.node) {
@@ -180,50 +182,50 @@ pub(super) async fn settle(
                 "the fleet has no node {node}"
             )));
         }
-        if !parts.settle(settlement.place, &settlement.node) {
+        if !merged_template.settle(settlement.place, &settlement.node) {
             return Err(Failure::invalid(format_args!(
                 "there is no difference {}; the spec has {count}",
                 settlement.place
             )));
         }
     }
-    let words: Vec<_> = settlements
+    let arguments: Vec<_> = settlements
         .iter()
         .rev()
-        .map(|one| format!("{}={}", one.place, one.node))
+        .map(|settlement| format!("{}={}", settlement.place, settlement.node))
         .collect();
-    let comment = format!("settled {}", words.join(" "));
-    // Those go that nobody has any more.
+    let comment = format!("settled {}", arguments.join(" "));
+    // Drop the files that are no longer referenced.
     let mut files = current.as_ref().map(|spec| spec.files.clone());
     let files = files.get_or_insert_default();
-    let settled = parts.template();
+    let settled = merged_template.template();
     let names = |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
-    let gone: BTreeSet<_> = &names(template) - &names(&settled);
-    files.retain(|name, _| !gone.contains(name.as_str()));
-    let merged = Merged {
+    let unreferenced: BTreeSet<_> = &names(template) - &names(&settled);
+    files.retain(|name, _| !unreferenced.contains(name.as_str()));
+    let report = Merged {
         files: files.keys().cloned().collect(),
         remarks: Vec::new(),
         revision: write(
             &mut client,
-            &parts,
+            &merged_template,
             current.as_ref(),
             (std::mem::take(files), HashMap::new()),
             expected,
             &comment,
         )
         .await?,
-        places: parts.count(),
+        places: merged_template.count(),
         reloaded: Vec::new(),
         nodes: nodes.iter().cloned().collect(),
     };
-    printer.answer(&merged, |merged| {
-        let left = match merged.places {
+    printer.answer(&report, |report| {
+        let remaining = match report.places {
             0 => "All nodes have the same configuration.".to_owned(),
-            _ => format!("Remaining differences:{}", parts.shown(&nodes)),
+            _ => format!("Remaining differences:{}", merged_template.shown(&nodes)),
         };
         format!(
-            "Revision {} is now the fleet's spec. {left}",
-            merged.revision
+            "Revision {} is now the fleet's spec. {remaining}",
+            report.revision
         )
     })
 }
@@ -233,16 +235,16 @@ async fn status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
     answer(client.admin.get_status(request).await)
 }
 
-/// The haproxy.cfg that a node has of its own, if it has one.
+/// Fetches the local haproxy.cfg of `node`, if it has one.
 async fn own_text(client: &mut Client, node: &str) -> Result<Option<OwnText>, Failure> {
     let request = client.request(v1::GetOwnConfigurationRequest {
         node_id: node.to_owned(),
     });
-    let own = answer(client.admin.get_own_configuration(request).await)?;
-    if own.spec.is_empty() {
+    let response = answer(client.admin.get_own_configuration(request).await)?;
+    if response.spec.is_empty() {
         return Ok(None);
     }
-    let loaded = spec::load(&own.spec).map_err(Failure::invalid)?;
+    let loaded = spec::load(&response.spec).map_err(Failure::invalid)?;
     let Some(text) = loaded.spec.haproxy_cfg else {
         return Err(Failure::invalid(format_args!(
             "cannot merge the local configuration of {node}, because it is not a haproxy.cfg"
@@ -250,11 +252,12 @@ async fn own_text(client: &mut Client, node: &str) -> Result<Option<OwnText>, Fa
     };
     Ok(Some(OwnText {
         text,
-        files: own.files,
+        files: response.files,
     }))
 }
 
-/// `files` as the spec has them, and the contents of long ones, which the fleet keeps beside it.
+/// Converts `files` to spec entries. Short files are inlined; long files are referenced by digest, and their contents
+/// are returned separately.
 fn of_spec(
     files: BTreeMap<String, String>,
 ) -> (BTreeMap<String, SpecFile>, HashMap<String, String>) {
@@ -273,7 +276,7 @@ fn of_spec(
     (entries, contents)
 }
 
-/// The fleet's spec and its revision, if it has one.
+/// Fetches the fleet's spec and its revision, if it has one.
 async fn newest(client: &mut Client) -> Result<(Option<Spec>, Option<String>), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
     match client.admin.get_spec(request).await {
@@ -288,28 +291,29 @@ async fn newest(client: &mut Client) -> Result<(Option<Spec>, Option<String>), F
     }
 }
 
-/// Makes `parts` the fleet's spec, with `files` and the names in DNS that it has; its revision.
+/// Applies `merged` as the fleet's spec and returns the new revision. The DNS, ACME and rollout settings of `current`
+/// are preserved.
 async fn write(
     client: &mut Client,
-    parts: &Parts,
+    merged: &Parts,
     current: Option<&Spec>,
     (mut files, contents): (BTreeMap<String, SpecFile>, HashMap<String, String>),
     expected: Option<String>,
     comment: &str,
 ) -> Result<String, Failure> {
-    let kept = current.cloned().unwrap_or_default();
-    files.extend(kept.files_of_issuers());
-    let template = parts.template();
+    let previous = current.cloned().unwrap_or_default();
+    files.extend(previous.files_of_issuers());
+    let template = merged.template();
     let mut spec = Spec {
         version: Spec::VERSION,
-        dns: kept.dns,
-        certificates: kept.certificates,
+        dns: previous.dns,
+        certificates: previous.certificates,
         files,
         rollout: current.and_then(|spec| spec.rollout.clone()),
         ..Spec::default()
     };
-    // Without tags it says what it is.
-    match parts.count() == 0 && !template.contains("{{ \"") {
+    // Without conditionals or escaped tags, the template is a plain haproxy.cfg.
+    match merged.count() == 0 && !template.contains("{{ \"") {
         true => spec.haproxy_cfg = Some(template),
         false => spec.template = Some(template),
     }
@@ -324,14 +328,14 @@ async fn write(
         now: true,
         ..v1::ApplySpecRequest::default()
     });
-    let written = answer(client.admin.apply_spec(request).await)?;
-    if !written.committed {
-        Failure::not_committed(written.stored_by.len(), written.known_nodes, false)?;
+    let response = answer(client.admin.apply_spec(request).await)?;
+    if !response.committed {
+        Failure::not_committed(response.stored_by.len(), response.known_nodes, false)?;
     }
-    Ok(written.revision.unwrap_or_default().revision)
+    Ok(response.revision.unwrap_or_default().revision)
 }
 
-/// A spec that is a template or a haproxy.cfg, as people read it; as JSON where YAML cannot hold it.
+/// Serialises a spec with a template or haproxy.cfg as readable YAML, or as JSON if the YAML would not round-trip.
 fn text_of(spec: &Spec) -> Result<String, Failure> {
     if let (Some(configuration), true) = (&spec.haproxy_cfg, spec.files.is_empty()) {
         return Ok(spec::of_haproxy_cfg(configuration, spec));
@@ -354,14 +358,14 @@ fn text_of(spec: &Spec) -> Result<String, Failure> {
         let files = serde_json::json!({"files": &spec.files});
         text.push_str(&serde_saphyr::to_string(&files).map_err(anyhow::Error::from)?);
     }
-    let whole = [
+    let block = [
         ("haproxy_cfg", &spec.haproxy_cfg),
         ("template", &spec.template),
     ];
-    for (key, whole) in whole {
-        let Some(whole) = whole else { continue };
+    for (key, block) in block {
+        let Some(block) = block else { continue };
         text.push_str(&format!("{key}: |2+\n"));
-        for line in whole.lines() {
+        for line in block.lines() {
             let line = match line.is_empty() {
                 true => "\n".to_owned(),
                 false => format!("  {line}\n"),
@@ -381,10 +385,10 @@ async fn followed(
     nodes: &BTreeSet<String>,
     revision: &str,
 ) -> Result<v1::FleetStatus, Failure> {
-    let end = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
         let status = status(client).await?;
-        let runs = |node: &&v1::NodeStatus| {
+        let runs_revision = |node: &&v1::NodeStatus| {
             let apply = node.apply.clone().unwrap_or_default();
             let is_applied = apply.state() == v1::apply_status::State::Applied;
             node.own_configuration.is_none() && is_applied && apply.revision == revision
@@ -393,12 +397,12 @@ async fn followed(
             .nodes
             .iter()
             .filter(|node| nodes.contains(&node.id))
-            .filter(runs)
+            .filter(runs_revision)
             .count();
         if count == nodes.len() {
             return Ok(status);
         }
-        if tokio::time::Instant::now() >= end {
+        if tokio::time::Instant::now() >= deadline {
             return Err(Failure::new(
                 Exit::Failed,
                 format!(
@@ -410,62 +414,62 @@ async fn followed(
     }
 }
 
-/// Asks whether to go on where there is something to know first.
-fn agree(warnings: &[String], is_agreed: bool, printer: Printer) -> Result<(), Failure> {
-    if warnings.is_empty() || is_agreed {
+/// Prints `warnings` and, if there are any, prompts for confirmation.
+fn agree(warnings: &[String], skip_prompt: bool, printer: Printer) -> Result<(), Failure> {
+    if warnings.is_empty() || skip_prompt {
         warnings.iter().for_each(|warning| print::note(warning));
         return Ok(());
     }
-    let words = warnings.join("\n");
+    let text = warnings.join("\n");
     if !printer.can_ask() {
-        let message = format!("{words}\nNothing was changed; pass --yes to continue");
+        let message = format!("{text}\nNothing was changed; pass --yes to continue");
         return Err(Failure::new(Exit::Refused, message));
     }
-    print::note(&words);
+    print::note(&text);
     question::confirm("Apply the merged spec?")
 }
 
-/// Where passwords are, which whoever may look at the fleet could read from then on.
+/// Warns about passwords in `texts`, which every viewer could read in the spec.
 fn passwords(texts: &BTreeMap<String, String>) -> Vec<String> {
-    let mut found = BTreeSet::new();
+    let mut directives = BTreeSet::new();
     for line in texts.values().flat_map(|text| text.lines()) {
         let words = split(line);
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words.as_slice() {
-            ["stats", "auth", ..] => found.insert("`stats auth`".to_owned()),
+            ["stats", "auth", ..] => directives.insert("`stats auth`".to_owned()),
             ["user", name, "password" | "insecure-password", ..] => {
-                found.insert(format!("`user {name}`"))
+                directives.insert(format!("`user {name}`"))
             }
             _ => false,
         };
     }
-    let found: Vec<_> = found.into_iter().collect();
-    match found.is_empty() {
+    let directives: Vec<_> = directives.into_iter().collect();
+    match directives.is_empty() {
         true => Vec::new(),
         false => vec![format!(
             "The spec contains passwords that viewers will be able to read: {}.",
-            listed(&found)
+            listed(&directives)
         )],
     }
 }
 
-fn alike(parts: &Parts, nodes: &BTreeSet<String>) -> String {
+fn alike(merged: &Parts, nodes: &BTreeSet<String>) -> String {
     let names = listed(&nodes.iter().cloned().collect::<Vec<_>>());
-    match (parts.count(), nodes.len()) {
+    match (merged.count(), nodes.len()) {
         (0, 1) => format!("{names} has a local configuration."),
         (0, _) => format!("{names} have the same configuration."),
         (1, _) => format!(
             "{names} have the same configuration, with 1 difference:{}",
-            parts.shown(nodes)
+            merged.shown(nodes)
         ),
         (count, _) => format!(
             "{names} have the same configuration, with {count} differences:{}",
-            parts.shown(nodes)
+            merged.shown(nodes)
         ),
     }
 }
 
-/// That files come with the spec, before they do.
+/// Formats the notice that files will be copied into the spec.
 fn coming(names: &[String]) -> String {
     format!(
         "{} {} copied into the spec. HAProxy reloads once and no longer reads the local files. If \
@@ -475,16 +479,16 @@ fn coming(names: &[String]) -> String {
     )
 }
 
-fn told(merged: &Merged, nodes: &BTreeSet<String>) -> String {
-    let mut text = format!("Revision {} is now the fleet's spec.", merged.revision);
-    if merged.places > 0 {
+fn told(report: &Merged, nodes: &BTreeSet<String>) -> String {
+    let mut text = format!("Revision {} is now the fleet's spec.", report.revision);
+    if report.places > 0 {
         text.push_str(" Each node keeps its own version of the differences.");
     }
-    match merged.reloaded.is_empty() {
+    match report.reloaded.is_empty() {
         true => text.push_str(" No reload was needed."),
-        false => text.push_str(&format!(" Reloaded: {}.", merged.reloaded.join(", "))),
+        false => text.push_str(&format!(" Reloaded: {}.", report.reloaded.join(", "))),
     }
-    if let (Some(first), true) = (nodes.first(), merged.places > 0) {
+    if let (Some(first), true) = (nodes.first(), report.places > 0) {
         text.push_str(&format!(
             "\nTo use {first}'s version of difference 1 on all nodes: hafleet adopt --settle 1={first}"
         ));
@@ -497,7 +501,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_is_read_as_it_was_written() {
+    fn serialized_template_round_trips() {
         let file = |text: &str| SpecFile::Text(text.into());
         let files = [
             ("a.map", "a b\n\n"),
@@ -527,17 +531,17 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_named_and_not_told() {
+    fn password_warning_omits_the_passwords() {
         let text =
             "listen s\n  stats auth ada:secret\nuserlist u\n  user bob insecure-password hush\n";
         let texts = [("lb1".to_owned(), text.to_owned())].into();
-        let told = passwords(&texts).concat();
-        assert!(told.contains("`stats auth` and `user bob`"), "{told}");
-        assert!(!told.contains("secret") && !told.contains("hush"));
+        let warning = passwords(&texts).concat();
+        assert!(warning.contains("`stats auth` and `user bob`"), "{warning}");
+        assert!(!warning.contains("secret") && !warning.contains("hush"));
     }
 
     #[test]
-    fn a_settlement_is_a_number_and_a_node() {
+    fn settlement_requires_a_number_and_a_node() {
         let expected = Settlement {
             place: 1,
             node: "lb1".to_owned(),

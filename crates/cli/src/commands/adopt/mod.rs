@@ -1,8 +1,9 @@
-//! `hafleet adopt`: takes over the HAProxy that serves on this machine, without an outage, and gives it back.
+//! `hafleet adopt`: takes over a running HAProxy with zero downtime.
 //!
-//! [`look`] finds out all about it: [`which`] one is meant, what [`obstacles`] there are, the [`states`] of its servers, and the
-//! [`places`] that it can read. [`mod@text`] is what its configuration gets, [`setting`] what the agent is told, and [`record`] keeps
-//! what was changed, for [`undo`]. What nodes have of their own then becomes the fleet's spec in [`merge`].
+//! [`inspection`] gathers the facts: it selects the process ([`selection`]), runs the [`preflight`] checks, reads the
+//! [`server_states`], and chooses a directory that HAProxy can read ([`files_dir`]). Adoption then extends HAProxy's
+//! [`defaults`] sections, updates the [`agent_config`], and saves a [`record`] of the changes for [`undo`]. Afterwards,
+//! [`merge`] combines the nodes' local configurations into the fleet's spec.
 
 pub(crate) mod args;
 mod differences;
@@ -37,26 +38,26 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::{question, systemd};
 
-/// How long servers may take to be found as they were.
+/// The time allowed for ports and server states to recover after the reload.
 const SERVERS_COME_BACK: Duration = Duration::from_secs(5);
 
-/// What was found, and what was done with it.
+/// The JSON output of `adopt`.
 #[derive(Serialize)]
 struct Adopted {
     name: String,
     version: String,
     ports: Vec<u16>,
     files: Vec<PathBuf>,
-    /// Where the copies are that stay.
+    /// The paths of the backups.
     kept: Vec<PathBuf>,
-    /// The process that serves.
+    /// The PID of the serving HAProxy process.
     pid: u32,
     remarks: Vec<String>,
-    /// Whether anything was changed.
+    /// False for a dry run.
     changed: bool,
 }
 
-/// Does what `args` say.
+/// Adopts the local HAProxy, or runs `--merge`, `--settle` or `--undo`.
 pub(crate) async fn run(
     args: &AdoptArgs,
     target: &Target,
@@ -99,38 +100,38 @@ pub(crate) async fn run(
 
 async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<(), Failure> {
     systemd::program_for_unit()?;
-    let mut look = Look::take(args).await?;
-    let agent_file =
+    let mut inspection = Look::take(args).await?;
+    let old_agent_toml =
         std::fs::read_to_string(&args.config).with_context(|| args.config.display().to_string())?;
-    let wanted_file = setting::with_haproxy(&agent_file, &look)?;
-    let wanted = setting::read(&args.config, &wanted_file)?;
-    let whole = look.check(&wanted).await?;
+    let new_agent_toml = setting::with_haproxy(&old_agent_toml, &inspection)?;
+    let new_config = setting::read(&args.config, &new_agent_toml)?;
+    let rendered = inspection.check(&new_config).await?;
     if is_agent_left(config) {
-        let obstacle = "the hafleet agent is running; stop it until the adoption is complete".to_owned();
-        look.obstacles.push(obstacle);
+        let blocker = "the hafleet agent is running; stop it until the adoption is complete".to_owned();
+        inspection.obstacles.push(blocker);
     }
     if printer.is_for_people() {
-        print::line(&look.title())?;
+        print::line(&inspection.title())?;
     }
-    if !look.obstacles.is_empty() {
-        return Err(in_the_way(&look.obstacles));
+    if !inspection.obstacles.is_empty() {
+        return Err(in_the_way(&inspection.obstacles));
     }
-    let dry = args.dry_run || !(args.yes || printer.can_ask());
-    let mut adopted = Adopted {
-        name: look.name.clone(),
-        version: look.version.clone(),
-        ports: look.serving.ports().into_iter().collect(),
-        files: look.files.clone(),
+    let is_dry_run = args.dry_run || !(args.yes || printer.can_ask());
+    let mut report = Adopted {
+        name: inspection.name.clone(),
+        version: inspection.version.clone(),
+        ports: inspection.serving.ports().into_iter().collect(),
+        files: inspection.files.clone(),
         kept: Vec::new(),
-        pid: look.serving.worker.pid,
-        remarks: look.remarks.clone(),
+        pid: inspection.serving.worker.pid,
+        remarks: inspection.remarks.clone(),
         changed: false,
     };
-    if dry {
-        return printer.answer(&adopted, |_| dry_run(&look, &whole));
+    if is_dry_run {
+        return printer.answer(&report, |_| dry_run(&inspection, &rendered));
     }
     if printer.is_for_people() {
-        print::line(&intentions(&look, &whole))?;
+        print::line(&intentions(&inspection, &rendered))?;
     }
     if !args.yes {
         question::confirm("Adopt this HAProxy now?")?;
@@ -140,21 +141,21 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     let mut record = Record {
         version: 1,
         at: jiff::Timestamp::now().as_second(),
-        name: look.name.clone(),
-        text: look.text.clone(),
-        link: look.places.link.as_ref().map(|(link, _)| link.clone()),
-        agent_file: (args.config.clone(), agent_file),
+        name: inspection.name.clone(),
+        text: inspection.text.clone(),
+        link: inspection.places.link.as_ref().map(|(link, _)| link.clone()),
+        agent_file: (args.config.clone(), old_agent_toml),
         ..Record::default()
     };
-    for file in &look.files {
+    for file in &inspection.files {
         record.add(file)?;
     }
     record.write(&config.data_dir)?;
     if was_active {
         systemd::order(&["stop", systemd::AGENT])?;
     }
-    match take_over(&look, &wanted, &record).await {
-        Ok(pid) => adopted.pid = pid,
+    match take_over(&inspection, &new_config, &record).await {
+        Ok(pid) => report.pid = pid,
         Err(failure) => {
             record.restore_files()?;
             record.remove_link()?;
@@ -165,45 +166,45 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
             return Err(failure);
         }
     }
-    setting::write(&args.config, &wanted_file)?;
-    let started = start_agent(&look, &mut record).await;
+    setting::write(&args.config, &new_agent_toml)?;
+    let start_result = start_agent(&inspection, &mut record).await;
     record.write(&config.data_dir)?;
-    adopted.kept = record.files.into_iter().map(|(_, copy)| copy).collect();
-    adopted.changed = true;
-    let serves = as_before(&look).await;
-    printer.answer(&adopted, |_| {
-        format!("{serves}\nTo revert: hafleet adopt --undo")
+    report.kept = record.files.into_iter().map(|(_, backup)| backup).collect();
+    report.changed = true;
+    let summary = as_before(&inspection).await;
+    printer.answer(&report, |_| {
+        format!("{summary}\nTo revert: hafleet adopt --undo")
     })?;
-    started
+    start_result
 }
 
-/// Has HAProxy serve its own configuration under hafleet; the process that does.
-async fn take_over(look: &Look, config: &Config, record: &Record) -> Result<u32, Failure> {
-    look.places.make()?;
-    record.join_files(&look.text)?;
-    let out = look.only_shown.clone();
-    let taken = hafleet_agent::take_over(config, &look.text, author(), out).await;
-    taken.map(|taken| taken.pid).map_err(|error| {
+/// Reloads HAProxy with its existing configuration under hafleet's management, and returns the new PID.
+async fn take_over(inspection: &Look, config: &Config, record: &Record) -> Result<u32, Failure> {
+    inspection.places.make()?;
+    record.join_files(&inspection.text)?;
+    let out_of_service = inspection.only_shown.clone();
+    let adoption = hafleet_agent::take_over(config, &inspection.text, author(), out_of_service).await;
+    adoption.map(|adoption| adoption.pid).map_err(|error| {
         let message = format!("adoption failed; HAProxy keeps serving its original configuration: {error}");
         Failure::new(Exit::Failed, message)
     })
 }
 
-/// Whether an agent runs that nobody can be told to stop: there is no systemd.
+/// Returns whether an agent is running that this command cannot stop, because the machine has no systemd.
 fn is_agent_left(config: &Config) -> bool {
     !systemd::is_there() && is_in_use(&config.haproxy.files_in(&config.data_dir))
 }
 
-/// Who adopts, as the node says it later.
+/// Returns the author to record for the node's local configuration.
 fn author() -> String {
-    let person = ["SUDO_USER", "USER", "LOGNAME"].into_iter();
-    let person = person.filter_map(|name| std::env::var(name).ok());
-    let person = person.into_iter().find(|name| !name.is_empty());
-    format!("{} via `hafleet adopt`", person.unwrap_or("root".to_owned()))
+    let user = ["SUDO_USER", "USER", "LOGNAME"].into_iter();
+    let user = user.filter_map(|name| std::env::var(name).ok());
+    let user = user.into_iter().find(|name| !name.is_empty());
+    format!("{} via `hafleet adopt`", user.unwrap_or("root".to_owned()))
 }
 
-/// Has the agent look after HAProxy from now on, with the rights that this takes.
-async fn start_agent(look: &Look, record: &mut Record) -> Result<(), Failure> {
+/// Starts the agent service, after granting it the privileges that it needs to manage the adopted HAProxy.
+async fn start_agent(inspection: &Look, record: &mut Record) -> Result<(), Failure> {
     if !systemd::is_there() {
         print::note(
             "This machine has no systemd. Start the agent, and configure it to start at boot: hafleet agent",
@@ -211,9 +212,9 @@ async fn start_agent(look: &Look, record: &mut Record) -> Result<(), Failure> {
         return Ok(());
     }
     systemd::install_agent()?;
-    let has = |name: &str, free: &[&str]| free.contains(&&*systemd::property(systemd::AGENT, name));
-    if !has("User", &["", "root", "0"]) || !has("ProtectSystem", &["", "no"]) {
-        let text = setting::rights(look);
+    let property_is = |name: &str, values: &[&str]| values.contains(&&*systemd::property(systemd::AGENT, name));
+    if !property_is("User", &["", "root", "0"]) || !property_is("ProtectSystem", &["", "no"]) {
+        let text = setting::rights(inspection);
         record.drop_in = Some(systemd::add_to(systemd::AGENT, "adopted.conf", &text)?);
         systemd::vrrp_as_root()?;
         systemd::order(&["daemon-reload"])?;
@@ -221,100 +222,101 @@ async fn start_agent(look: &Look, record: &mut Record) -> Result<(), Failure> {
     systemd::start_agent().await
 }
 
-fn in_the_way(obstacles: &[String]) -> Failure {
-    let head = match obstacles.len() {
+fn in_the_way(blockers: &[String]) -> Failure {
+    let heading = match blockers.len() {
         1 => "Nothing was changed. Fix this problem first:".to_owned(),
         count => format!("Nothing was changed. Fix these {count} problems first:"),
     };
-    let lines = obstacles.iter().map(|obstacle| format!("\n  {obstacle}"));
+    let lines = blockers.iter().map(|blocker| format!("\n  {blocker}"));
     Failure::new(
         Exit::Refused,
-        format!("{head}{}", lines.collect::<String>()),
+        format!("{heading}{}", lines.collect::<String>()),
     )
 }
 
-/// What will be done, before it is.
-fn intentions(look: &Look, whole: &str) -> String {
-    let copies: Vec<_> = look
+/// Formats the planned changes for the confirmation prompt. `rendered` is the new haproxy.cfg.
+fn intentions(inspection: &Look, rendered: &str) -> String {
+    let backups: Vec<_> = inspection
         .files
         .iter()
         .map(|path| record::kept_name(path))
         .collect();
-    let before = look
+    let original = inspection
         .file
         .load()
         .ok()
         .and_then(|loaded| loaded.spec.haproxy_cfg);
-    let before = before.unwrap_or_default().lines().count();
-    let lines = whole.lines().count().saturating_sub(before);
-    let first = look.files.first().map(|path| path.display().to_string());
-    let mut text = match look.files.len() {
+    let original = original.unwrap_or_default().lines().count();
+    let added_lines = rendered.lines().count().saturating_sub(original);
+    let first = inspection.files.first().map(|path| path.display().to_string());
+    let mut text = match inspection.files.len() {
         1 => format!(
             "hafleet will\n  back up this file as {}\n",
-            copies.concat()
+            backups.concat()
         ),
         _ => format!(
             "hafleet will\n  back up these files as {}\n  merge them into {}\n",
-            listed(&copies),
+            listed(&backups),
             first.unwrap_or_default()
         ),
     };
     text.push_str(&format!(
-        "  add {lines} lines (--dry-run shows them) and reload HAProxy once\n"
+        "  add {added_lines} lines (--dry-run shows them) and reload HAProxy once\n"
     ));
-    text.push_str(&look.remarks.join("\n"));
+    text.push_str(&inspection.remarks.join("\n"));
     text
 }
 
-fn dry_run(look: &Look, whole: &str) -> String {
+fn dry_run(inspection: &Look, rendered: &str) -> String {
     let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
-    let head = whole.lines().take_while(|line| !line.is_empty());
-    let head = head.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
-    head.for_each(|line| text.push_str(&format!("    {line}\n")));
-    for (line, added) in &look.added {
+    let header = rendered.lines().take_while(|line| !line.is_empty());
+    let header = header.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
+    header.for_each(|line| text.push_str(&format!("    {line}\n")));
+    for (line, added) in &inspection.added {
         text.push_str(&format!("  after line {line} (`defaults`)\n"));
         added
             .iter()
             .for_each(|line| text.push_str(&format!("    {line}\n")));
     }
-    text.push_str(&look.remarks.join("\n"));
+    text.push_str(&inspection.remarks.join("\n"));
     text.push_str("\nNothing was changed. To adopt: hafleet adopt --yes");
     text
 }
 
-/// Says whether ports and servers are as they were, which servers may take a moment for.
-async fn as_before(look: &Look) -> String {
-    let end = tokio::time::Instant::now() + SERVERS_COME_BACK;
-    let (mut missing, mut same) = (Vec::new(), None);
-    while tokio::time::Instant::now() < end {
-        let now = look.serving.as_it_is_now();
-        let ports = now.as_ref().map(Serving::ports).unwrap_or_default();
-        let lost = look.serving.ports();
-        missing = lost.difference(&ports).map(u16::to_string).collect();
-        // hafleet's own socket is there by now, whatever there was before.
-        let text = look.files.first().map(|first| text_of(first));
-        let servers = match &now {
-            Some(now) => States::of(now, &text.unwrap_or_default()).await,
+/// Waits up to [`RECOVERY_TIMEOUT`] for the ports and server states to match those before the adoption, and summarises
+/// the result.
+async fn as_before(inspection: &Look) -> String {
+    let deadline = tokio::time::Instant::now() + SERVERS_COME_BACK;
+    let (mut missing, mut unchanged) = (Vec::new(), None);
+    while tokio::time::Instant::now() < deadline {
+        let current = inspection.serving.as_it_is_now();
+        let ports = current.as_ref().map(Serving::ports).unwrap_or_default();
+        let previous_ports = inspection.serving.ports();
+        missing = previous_ports.difference(&ports).map(u16::to_string).collect();
+        // hafleet's runtime socket exists by now, even if HAProxy had none before.
+        let text = inspection.files.first().map(|first| text_of(first));
+        let servers = match &current {
+            Some(current) => States::of(current, &text.unwrap_or_default()).await,
             None => None,
         };
-        let before = look.servers.as_ref();
-        same = before.zip(servers).map(|(before, now)| before.alike(&now));
-        if missing.is_empty() && same.is_none_or(|(same, all)| same == all) {
+        let before = inspection.servers.as_ref();
+        unchanged = before.zip(servers).map(|(before, current)| before.alike(&current));
+        if missing.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let ports = match missing.is_empty() {
-        true => format!("HAProxy is still running{}", on_ports(&look.serving)),
+        true => format!("HAProxy is still running{}", on_ports(&inspection.serving)),
         false => format!("HAProxy no longer listens on {}", listed(&missing)),
     };
-    match same {
-        Some((same, all)) => format!("{ports}; {same} of {all} servers kept their state."),
+    match unchanged {
+        Some((unchanged, total)) => format!("{ports}; {unchanged} of {total} servers kept their state."),
         None => format!("{ports}."),
     }
 }
 
-/// The day of a time in seconds since 1970.
+/// Formats a Unix timestamp as a date.
 fn date(seconds: i64) -> String {
     let at = jiff::Timestamp::from_second(seconds).unwrap_or_default();
     at.strftime("%-d %B %Y").to_string()

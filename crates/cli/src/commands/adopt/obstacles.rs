@@ -1,4 +1,5 @@
-//! What stands in the way of taking an HAProxy over, each with its remedy, and what people should know before they agree.
+//! Preflight checks for adoption. They add *blockers*, which prevent the adoption and include a remedy, and *remarks*,
+//! which are shown before the confirmation prompt.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,21 +15,22 @@ use super::states::text_of;
 use crate::spec_file::SpecFile;
 use crate::systemd;
 
-/// Where the script is that starts HAProxy on machines without systemd.
+/// HAProxy's init script on machines without systemd.
 const SCRIPT: &str = "/etc/init.d/haproxy";
-/// Programs that write HAProxy's configuration themselves.
+/// Daemons that generate HAProxy's configuration.
 const WRITERS: [&str; 3] = ["dataplaneapi", "confd", "consul-template"];
-/// Those that write it now and then, and say so in its first lines.
+/// Configuration management tools, which identify themselves in a file's header comment.
 const MANAGERS: [&str; 4] = ["Puppet", "Ansible", "Salt", "Chef"];
-/// How much older than a file the process may be that has read it: times have their grain.
+/// The tolerance when comparing a file's modification time with a process's start time, both of which have limited
+/// resolution.
 const GRAIN: Duration = Duration::from_millis(50);
 
-/// How it is reloaded, without which nothing can be taken over.
-pub(super) fn way_to_reload(serving: &Serving, obstacles: &mut Vec<String>) -> ProcessMode {
+/// Determines how to reload HAProxy, and adds a blocker if it cannot be reloaded.
+pub(super) fn way_to_reload(serving: &Serving, blockers: &mut Vec<String>) -> ProcessMode {
     match &serving.starter {
         Starter::Unit(unit) if systemd::is_there() => {
             if systemd::property(unit, "NeedDaemonReload") == "yes" {
-                obstacles.push(format!(
+                blockers.push(format!(
                     "{unit} has changed on disk, and systemd has not reloaded it: systemctl daemon-reload"
                 ));
             }
@@ -36,7 +38,7 @@ pub(super) fn way_to_reload(serving: &Serving, obstacles: &mut Vec<String>) -> P
                 return ProcessMode::Systemd { unit: unit.clone() };
             }
         }
-        // One with a master is told by a signal, whoever has started it.
+        // An HAProxy with a master process is reloaded by signal instead, however it was started.
         Starter::Unit(_) | Starter::Unknown
             if !serving.has_master && Path::new(SCRIPT).exists() && !systemd::is_there() =>
         {
@@ -46,7 +48,7 @@ pub(super) fn way_to_reload(serving: &Serving, obstacles: &mut Vec<String>) -> P
         _ => {}
     }
     if !serving.has_master {
-        obstacles.push(
+        blockers.push(
             "HAProxy has no master process and no reload command, and a restart would drop all \
              connections.\n    Start it with `haproxy -W`"
                 .to_owned(),
@@ -55,7 +57,7 @@ pub(super) fn way_to_reload(serving: &Serving, obstacles: &mut Vec<String>) -> P
     ProcessMode::Signal
 }
 
-/// Whether root starts the process that takes the place of this one, which may have given root up since it began.
+/// Returns whether a reload starts the new process as root, even if the current process has dropped its privileges.
 pub(super) fn begins_as_root(serving: &Serving, process: &ProcessMode) -> bool {
     !serving.has_master
         && match process {
@@ -67,18 +69,18 @@ pub(super) fn begins_as_root(serving: &Serving, process: &ProcessMode) -> bool {
         }
 }
 
-/// HAProxy has to be able to make hafleet's socket.
-pub(super) fn look_at_home(serving: &Serving, obstacles: &mut Vec<String>) {
-    let Some(hindrance) = serving.hindrance_at(Path::new(HOME)) else {
+/// Checks that HAProxy can create hafleet's runtime socket in [`HAPROXY_HOME`].
+pub(super) fn look_at_home(serving: &Serving, blockers: &mut Vec<String>) {
+    let Some(problem) = serving.hindrance_at(Path::new(HOME)) else {
         return;
     };
-    let name_of = |uid: u32| {
+    let user_name = |uid: u32| {
         let mut accounts = Account::all().into_iter();
         let account = accounts.find(|account| account.uid == uid);
         account.map_or_else(|| uid.to_string(), |account| account.name)
     };
-    let user = name_of(serving.user);
-    let (why, remedy) = match hindrance {
+    let user = user_name(serving.user);
+    let (reason, remedy) = match problem {
         Hindrance::Missing => (
             format!("{HOME} does not exist for HAProxy"),
             format!("install -d -o {user} {HOME}"),
@@ -86,7 +88,7 @@ pub(super) fn look_at_home(serving: &Serving, obstacles: &mut Vec<String>) {
         Hindrance::OfAnother(owner) => (
             format!(
                 "HAProxy runs as {user}, but {HOME} belongs to {}",
-                name_of(owner)
+                user_name(owner)
             ),
             format!("chown {user} {HOME}"),
         ),
@@ -104,24 +106,24 @@ pub(super) fn look_at_home(serving: &Serving, obstacles: &mut Vec<String>) {
         Some(_) => format!("Start the container with a directory at that path that {user} can write to"),
         None => remedy,
     };
-    obstacles.push(format!(
-        "{why}; hafleet's runtime socket must be created there.\n    {remedy}"
+    blockers.push(format!(
+        "{reason}; hafleet's runtime socket must be created there.\n    {remedy}"
     ));
 }
 
-/// What was saved and never loaded would come into force by the takeover.
+/// Checks for configuration changes that HAProxy has not loaded, which the adoption would activate.
 pub(super) fn look_at_files(
     serving: &Serving,
     files: &[PathBuf],
     process: &ProcessMode,
-    obstacles: &mut Vec<String>,
+    blockers: &mut Vec<String>,
 ) {
     let reload = match process {
         ProcessMode::Systemd { unit } => format!("systemctl reload {unit}"),
         ProcessMode::Sysvinit { script } => format!("{} reload", script.display()),
         _ => format!("kill -USR2 {}", serving.process.pid),
     };
-    let Some(began) = serving
+    let Some(started_at) = serving
         .worker
         .age()
         .and_then(|age| SystemTime::now().checked_sub(age))
@@ -129,9 +131,9 @@ pub(super) fn look_at_files(
         return;
     };
     for file in files {
-        let saved = fs::metadata(file).and_then(|metadata| metadata.modified());
-        if saved.is_ok_and(|saved| saved > began + GRAIN) {
-            obstacles.push(format!(
+        let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|modified| modified > started_at + GRAIN) {
+            blockers.push(format!(
                 "{} was modified after HAProxy last loaded it.\n    To apply the change: {reload}. \
                  To discard it, revert the file and reload",
                 file.display()
@@ -140,13 +142,14 @@ pub(super) fn look_at_files(
     }
 }
 
+/// Checks for a `program` section that runs the Data Plane API, and describes the effect of a reload on connections.
 pub(super) fn look_at_text(
     text: &str,
     file: &SpecFile,
-    obstacles: &mut Vec<String>,
+    blockers: &mut Vec<String>,
     remarks: &mut Vec<String>,
 ) {
-    let (mut has_limit, mut has_idle_close, mut is_http) = (false, false, false);
+    let (mut has_hard_stop, mut has_idle_close, mut is_http) = (false, false, false);
     let mut program = None;
     for (index, line) in text.lines().enumerate() {
         let words = split(line);
@@ -155,19 +158,19 @@ pub(super) fn look_at_text(
             ["program", name] => program = Some((index + 1, (*name).to_owned())),
             ["command", command, ..] if command.ends_with("dataplaneapi") => {
                 if let Some((line, name)) = &program {
-                    let place = hafleet_model::spec::Finding::new(
+                    let diagnostic = hafleet_model::spec::Finding::new(
                         "haproxy_cfg",
                         format!(
                             "line {line}: `program {name}` starts the Data Plane API, which also writes this file"
                         ),
                     );
-                    obstacles.push(format!(
+                    blockers.push(format!(
                         "{}.\n    Remove that section and reload",
-                        file.told(&place)
+                        file.told(&diagnostic)
                     ));
                 }
             }
-            ["hard-stop-after", ..] => has_limit = true,
+            ["hard-stop-after", ..] => has_hard_stop = true,
             ["option", "idle-close-on-response"] => has_idle_close = true,
             ["mode", "http"] => is_http = true,
             [first, ..] if begins_section(first) => program = None,
@@ -179,18 +182,18 @@ pub(super) fn look_at_text(
             .to_owned(),
         false => "The reload drops no connections.".to_owned(),
     });
-    if !has_limit {
+    if !has_hard_stop {
         remarks.push(
             "`hard-stop-after` is not set, so after a reload the old process runs until its last client disconnects.".to_owned(),
         );
     }
 }
 
-/// Other programs that write the file: each would undo what the other did.
+/// Checks for other programs that write the configuration and would conflict with hafleet.
 pub(super) fn look_at_writers(
     serving: &Serving,
     files: &[PathBuf],
-    obstacles: &mut Vec<String>,
+    blockers: &mut Vec<String>,
     remarks: &mut Vec<String>,
 ) {
     for file in files {
@@ -217,7 +220,7 @@ pub(super) fn look_at_writers(
     names.dedup();
     for name in names.iter().filter(|name| WRITERS.contains(&name.as_str())) {
         match name.as_str() {
-            "dataplaneapi" => obstacles.push(
+            "dataplaneapi" => blockers.push(
                 "the Data Plane API is running and also writes HAProxy's configuration.\n    Stop \
                  it, and migrate its clients to hafleet"
                     .to_owned(),
@@ -230,23 +233,23 @@ pub(super) fn look_at_writers(
     }
 }
 
-/// Which program has written `text`, if its first lines say so, such as `# This file is managed by Puppet`.
+/// Detects a configuration manager from a header comment such as `# This file is managed by Puppet`.
 fn manager_in(text: &str) -> Option<&'static str> {
-    let head = text.lines().map(str::trim);
-    let head = head.take_while(|line| line.is_empty() || line.starts_with('#'));
-    let head = head.collect::<Vec<_>>().join(" ").to_ascii_lowercase();
-    let has = |word: &str| {
-        let mut words = head.split(|c: char| !c.is_ascii_alphanumeric());
-        words.any(|found| found.starts_with(word))
+    let header = text.lines().map(str::trim);
+    let header = header.take_while(|line| line.is_empty() || line.starts_with('#'));
+    let header = header.collect::<Vec<_>>().join(" ").to_ascii_lowercase();
+    let mentions = |word: &str| {
+        let mut words = header.split(|c: char| !c.is_ascii_alphanumeric());
+        words.any(|candidate| candidate.starts_with(word))
     };
     if !["managed", "generated", "autogenerated", "maintained"]
         .iter()
-        .any(|word| has(word))
+        .any(|word| mentions(word))
     {
         return None;
     }
     let mut managers = MANAGERS.into_iter();
-    managers.find(|manager| has(&manager.to_ascii_lowercase()))
+    managers.find(|manager| mentions(&manager.to_ascii_lowercase()))
 }
 
 #[cfg(test)]
@@ -254,8 +257,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_say_whose_they_are() {
-        for (head, manager) in [
+    fn config_manager_is_detected_from_the_header() {
+        for (header, manager) in [
             (
                 "# This file is managed by Puppet. Changes will be lost.\n",
                 Some("Puppet"),
@@ -266,7 +269,7 @@ mod tests {
             ("# Ask the chef\n", None),
             ("global\n# managed by Puppet\n", None),
         ] {
-            assert_eq!(manager_in(&format!("{head}global\n")), manager, "{head}");
+            assert_eq!(manager_in(&format!("{header}global\n")), manager, "{header}");
         }
     }
 }

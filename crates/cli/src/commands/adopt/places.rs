@@ -1,4 +1,5 @@
-//! Where hafleet keeps what HAProxy reads besides its configuration, where HAProxy could not read it in the agent's own directory.
+//! Chooses the directory for the maps and certificates that hafleet writes, if HAProxy cannot read the agent's data
+//! directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,71 +10,71 @@ use hafleet_kit::file;
 
 use super::look::HOME;
 
-/// Where hafleet keeps what HAProxy reads, for one that cannot read what root has for itself.
+/// The location of hafleet's files for an HAProxy that is unprivileged, confined by SELinux or in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Places {
-    /// The directory, as HAProxy has it; in the agent's own if absent.
+    /// The directory as HAProxy sees it, or `None` to use the agent's data directory.
     pub(super) files: Option<PathBuf>,
-    /// A link that is needed here, and where it leads: what a container has is found under the same name.
+    /// A symlink to create on the host, and its target, so that the container's paths also resolve on the host.
     pub(super) link: Option<(PathBuf, PathBuf)>,
-    /// Whose it is.
+    /// The UID that owns the directory.
     user: u32,
 }
 
 impl Places {
-    pub(super) fn of(serving: &Serving, obstacles: &mut Vec<String>) -> Self {
-        let user = serving.user;
-        let Some(inside) = &serving.inside else {
-            // SELinux lets HAProxy read what has the label of its own directory, and that is passed on to what is made there.
-            let is_labelled = Path::new("/sys/fs/selinux/enforce").exists();
-            let files = (user != 0 || is_labelled).then(|| Path::new(HOME).join("hafleet"));
+    pub(super) fn of(serving: &Serving, blockers: &mut Vec<String>) -> Self {
+        let owner = serving.user;
+        let Some(container) = &serving.inside else {
+            // SELinux lets HAProxy read files with the label of its home directory, which new files there inherit.
+            let has_selinux = Path::new("/sys/fs/selinux/enforce").exists();
+            let files = (owner != 0 || has_selinux).then(|| Path::new(HOME).join("hafleet"));
             return Self {
                 files,
                 link: None,
-                user,
+                user: owner,
             };
         };
-        let shown = inside.directory.display();
-        let Some(from) = &inside.mounted_from else {
-            obstacles.push(format!(
+        let directory = container.directory.display();
+        let Some(host_dir) = &container.mounted_from else {
+            blockers.push(format!(
                 "HAProxy's configuration is part of the container image or is mounted as a single \
                  file, so it cannot be replaced.\n    Start the container with a directory mounted \
-                 at {shown}"
+                 at {directory}"
             ));
             return Self::default();
         };
-        let is_there = fs::canonicalize(&inside.directory);
-        let link = match is_there {
-            Ok(there) if fs::canonicalize(from).is_ok_and(|from| from == there) => None,
+        let resolved = fs::canonicalize(&container.directory);
+        let link = match resolved {
+            Ok(existing) if fs::canonicalize(host_dir).is_ok_and(|host_dir| host_dir == existing) => None,
             Ok(_) => {
-                obstacles.push(format!(
-                    "{shown} on the host differs from the container's, which is mounted from \
+                blockers.push(format!(
+                    "{directory} on the host differs from the container's, which is mounted from \
                      {}.\n    Move the host directory away, so that paths refer to the same files on \
                      the host and in the container",
-                    from.display()
+                    host_dir.display()
                 ));
                 None
             }
-            Err(_) => Some((inside.directory.clone(), from.clone())),
+            Err(_) => Some((container.directory.clone(), host_dir.clone())),
         };
         Self {
-            files: Some(inside.directory.join("hafleet")),
+            files: Some(container.directory.join("hafleet")),
             link,
-            user,
+            user: owner,
         }
     }
 
-    /// Makes them.
+    /// Creates the symlink and the directory, if needed.
     pub(super) fn make(&self) -> anyhow::Result<()> {
-        if let Some((link, from)) = &self.link {
+        if let Some((link, link_target)) = &self.link {
             let parent = link.parent().unwrap_or(Path::new("/"));
             file::make_directory(parent).with_context(|| parent.display().to_string())?;
-            file::point_to(from, link).with_context(|| link.display().to_string())?;
+            file::point_to(link_target, link).with_context(|| link.display().to_string())?;
         }
         if let Some(files) = &self.files {
-            let made = file::make_directory_with(files, 0o750);
-            let given = made.and_then(|()| file::give(files, self.user, None));
-            given.with_context(|| files.display().to_string())?;
+            let created = file::make_directory_with(files, 0o750);
+            let result = created.and_then(|()| file::give(files, self.user, None));
+            result.with_context(|| files.display().to_string())?;
         }
         Ok(())
     }

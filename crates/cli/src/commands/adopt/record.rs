@@ -1,4 +1,4 @@
-//! What an adoption has changed on this machine, so that it can be undone.
+//! Records the changes that an adoption makes, and backs up HAProxy's files, so that `--undo` can revert it.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _};
@@ -8,30 +8,30 @@ use anyhow::Context as _;
 use hafleet_kit::file;
 use serde::{Deserialize, Serialize};
 
-/// What the names of files end in that stay for ever.
+/// The suffix of backups, which hafleet never deletes.
 const KEPT: &str = "before-hafleet";
 
-/// The notes, in the agent's data directory.
+/// The content of `adopted.json` in the agent's data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// The version of this form; 1.
+    /// The format version, currently 1.
     pub(super) version: u32,
-    /// When, in seconds since 1970.
+    /// The time of the adoption, in Unix seconds.
     pub(super) at: i64,
-    /// How HAProxy is called, such as `haproxy.service`.
+    /// The display name of the HAProxy, such as `haproxy.service`.
     pub(super) name: String,
-    /// Its files, each with the copy that stays. The first is the one that hafleet writes from now on.
+    /// Each configuration file and its backup. hafleet manages the first file.
     pub(super) files: Vec<(PathBuf, PathBuf)>,
-    /// Those among them that are links, each with what it says.
+    /// The entries of `files` that are symlinks, each with its target.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) links: Vec<(PathBuf, PathBuf)>,
-    /// What hafleet was given of them: the text of all, with what it takes.
+    /// The adopted configuration: all files joined, plus the added directives.
     pub(super) text: String,
-    /// The agent's file as it was.
+    /// The path and original content of the agent configuration.
     pub(super) agent_file: (PathBuf, String),
-    /// What was added to the agent's unit.
+    /// The drop-in file that was added to the agent's unit.
     pub(super) drop_in: Option<PathBuf>,
-    /// A link by which this machine finds a container's files under the container's name.
+    /// The symlink through which the container's paths resolve on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<PathBuf>,
 }
@@ -41,7 +41,7 @@ impl Record {
         data_dir.join("adopted.json")
     }
 
-    /// That in `data_dir`; none where nothing was adopted.
+    /// Reads the record, or returns `None` if nothing was adopted.
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = Self::path(data_dir);
         let text = match fs::read_to_string(&path) {
@@ -64,33 +64,33 @@ impl Record {
         file::remove(&path).with_context(|| path.display().to_string())
     }
 
-    /// Keeps a copy of the file `path` for good.
+    /// Backs up `path` and adds it to the record.
     pub(super) fn add(&mut self, path: &Path) -> anyhow::Result<()> {
-        if let Ok(leads) = fs::read_link(path) {
-            self.links.push((path.to_owned(), leads));
+        if let Ok(link_target) = fs::read_link(path) {
+            self.links.push((path.to_owned(), link_target));
         }
         self.files.push((path.to_owned(), keep(path)?));
         Ok(())
     }
 
-    /// Puts the files back as they were, by their copies, which stay. What links lead to was never touched.
+    /// Restores the original files from their backups, which are kept. Symlinks are only recreated, because their
+    /// targets were never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // What is joined in the first goes before the others come back.
-        for (path, copy) in &self.files {
+        // The first file holds the joined configuration, so it must be restored before the others reappear.
+        for (path, backup) in &self.files {
             let mut links = self.links.iter();
-            if let Some((_, leads)) = links.find(|(link, _)| link == path) {
+            if let Some((_, link_target)) = links.find(|(link, _)| link == path) {
                 if !path.is_symlink() {
-                    file::point_to(leads, path).with_context(|| path.display().to_string())?;
+                    file::point_to(link_target, path).with_context(|| path.display().to_string())?;
                 }
                 continue;
             }
-            let (text, like) = read(copy)?;
-            put(path, &text, &like)?;
+            let (text, metadata) = read(backup)?;
+            put(path, &text, &metadata)?;
         }
         Ok(())
     }
 
-    /// Removes the link, if there is one.
     pub(super) fn remove_link(&self) -> anyhow::Result<()> {
         match &self.link {
             Some(link) if link.is_symlink() => {
@@ -100,16 +100,17 @@ impl Record {
         }
     }
 
-    /// Leaves HAProxy the first of its files alone, with the text of all.
+    /// Writes the joined configuration `text` to the first file and removes the others. Does nothing if there is only
+    /// one file.
     pub(super) fn join_files(&self, text: &str) -> anyhow::Result<()> {
-        let [(first, copy), others @ ..] = self.files.as_slice() else {
+        let [(first, backup), others @ ..] = self.files.as_slice() else {
             return Ok(());
         };
         if others.is_empty() {
             return Ok(());
         }
-        let (_, like) = read(copy)?;
-        put(first, text.as_bytes(), &like)?;
+        let (_, metadata) = read(backup)?;
+        put(first, text.as_bytes(), &metadata)?;
         for (path, _) in others {
             file::remove(path).with_context(|| path.display().to_string())?;
         }
@@ -117,9 +118,10 @@ impl Record {
     }
 }
 
-/// Keeps a copy of the file `path` beside it for good, under a name that nobody has; the one that there is, where it is the same.
+/// Copies `path` to an unused backup name in the same directory, or reuses an identical backup. Returns the backup's
+/// path.
 fn keep(path: &Path) -> anyhow::Result<PathBuf> {
-    let (text, like) = read(path)?;
+    let (text, metadata) = read(path)?;
     let mut number = 1;
     loop {
         let mut name = path.as_os_str().to_owned();
@@ -127,26 +129,26 @@ fn keep(path: &Path) -> anyhow::Result<PathBuf> {
         if number > 1 {
             name.push(format!("-{number}"));
         }
-        let copy = PathBuf::from(name);
-        match fs::read(&copy) {
-            Ok(there) if there == text => return Ok(copy),
+        let backup = PathBuf::from(name);
+        match fs::read(&backup) {
+            Ok(existing) if existing == text => return Ok(backup),
             Ok(_) => number += 1,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                put(&copy, &text, &like)?;
-                return Ok(copy);
+                put(&backup, &text, &metadata)?;
+                return Ok(backup);
             }
-            Err(error) => return Err(error).with_context(|| copy.display().to_string()),
+            Err(error) => return Err(error).with_context(|| backup.display().to_string()),
         }
     }
 }
 
-/// What the copy of `path` would be called.
+/// Returns the default file name of the backup of `path`.
 pub(super) fn kept_name(path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     format!("{name}.{KEPT}")
 }
 
-/// What is in the file `path`, and whose that is: of one and the same file, whatever has its name a moment later.
+/// Reads a file's content and metadata through one handle, so that both belong to the same file even if it is replaced.
 fn read(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
     let read = || -> io::Result<(Vec<u8>, Metadata)> {
         let mut file = File::open(path)?;
@@ -157,9 +159,9 @@ fn read(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
     read().with_context(|| path.display().to_string())
 }
 
-/// Writes `path`, which then belongs to whom the file with the metadata `like` does, and may be read by the same.
-fn put(path: &Path, text: &[u8], like: &Metadata) -> anyhow::Result<()> {
-    file::write_like(path, text, like).with_context(|| path.display().to_string())
+/// Writes `path` with the owner and permissions in `metadata`.
+fn put(path: &Path, text: &[u8], metadata: &Metadata) -> anyhow::Result<()> {
+    file::write_like(path, text, metadata).with_context(|| path.display().to_string())
 }
 
 #[cfg(test)]
@@ -167,40 +169,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_stay_for_good_and_files_come_back() {
+    fn files_are_restored_and_backups_are_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::write(at("haproxy.cfg"), "one\n").unwrap();
-        fs::write(at("shop.cfg"), "two\n").unwrap();
-        fs::write(at("elsewhere"), "three\n").unwrap();
-        std::os::unix::fs::symlink("elsewhere", at("linked.cfg")).unwrap();
+        let path = |name: &str| dir.path().join(name);
+        fs::write(path("haproxy.cfg"), "one\n").unwrap();
+        fs::write(path("shop.cfg"), "two\n").unwrap();
+        fs::write(path("elsewhere"), "three\n").unwrap();
+        std::os::unix::fs::symlink("elsewhere", path("linked.cfg")).unwrap();
         let mut record = Record {
             version: 1,
             ..Record::default()
         };
         for name in ["haproxy.cfg", "shop.cfg", "linked.cfg"] {
-            record.add(&at(name)).unwrap();
+            record.add(&path(name)).unwrap();
         }
         let files = record.files.clone();
-        assert_eq!(files[0].1, at("haproxy.cfg.before-hafleet"));
+        assert_eq!(files[0].1, path("haproxy.cfg.before-hafleet"));
         record.write(dir.path()).unwrap();
         record.join_files("one\ntwo\n").unwrap();
-        assert_eq!(fs::read_to_string(at("haproxy.cfg")).unwrap(), "one\ntwo\n");
-        assert!(!at("shop.cfg").exists() && !at("linked.cfg").is_symlink());
-        // A second adoption of another text leaves the copy of the first.
+        assert_eq!(fs::read_to_string(path("haproxy.cfg")).unwrap(), "one\ntwo\n");
+        assert!(!path("shop.cfg").exists() && !path("linked.cfg").is_symlink());
+        // A second adoption with different content must not overwrite the first backup.
         assert_eq!(
-            keep(&at("haproxy.cfg")).unwrap(),
-            at("haproxy.cfg.before-hafleet-2")
+            keep(&path("haproxy.cfg")).unwrap(),
+            path("haproxy.cfg.before-hafleet-2")
         );
         let record = Record::read(dir.path()).unwrap().unwrap();
         record.restore_files().unwrap();
-        assert_eq!(fs::read_to_string(at("haproxy.cfg")).unwrap(), "one\n");
-        assert_eq!(fs::read_to_string(at("shop.cfg")).unwrap(), "two\n");
+        assert_eq!(fs::read_to_string(path("haproxy.cfg")).unwrap(), "one\n");
+        assert_eq!(fs::read_to_string(path("shop.cfg")).unwrap(), "two\n");
         assert_eq!(
-            fs::read_link(at("linked.cfg")).unwrap(),
+            fs::read_link(path("linked.cfg")).unwrap(),
             Path::new("elsewhere")
         );
-        assert_eq!(fs::read_to_string(at("linked.cfg")).unwrap(), "three\n");
-        assert_eq!(keep(&at("shop.cfg")).unwrap(), files[1].1);
+        assert_eq!(fs::read_to_string(path("linked.cfg")).unwrap(), "three\n");
+        assert_eq!(keep(&path("shop.cfg")).unwrap(), files[1].1);
     }
 }

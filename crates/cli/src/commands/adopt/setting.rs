@@ -1,4 +1,5 @@
-//! What the agent is told about the HAProxy that it looks after from now on: the part `haproxy` of its file, and rights.
+//! Configures the agent for an adopted HAProxy: the `[haproxy]` section of `agent.toml`, and the privileges of the
+//! agent's unit.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -12,7 +13,8 @@ use toml_edit::{DocumentMut, Item, Table, value};
 use super::look::{HOME, Look};
 use crate::failure::Failure;
 
-/// Keys that belong to other ways of starting HAProxy, or to directories that are gone after a boot.
+/// The keys to remove, because they belong to another process mode or may name directories that do not survive a
+/// reboot.
 const OTHERS: [&str; 8] = [
     "binary",
     "unit",
@@ -24,10 +26,10 @@ const OTHERS: [&str; 8] = [
     "files_dir",
 ];
 
-/// The agent's file `text` for the HAProxy of `look`. All else in it stays as it was written.
-pub(super) fn with_haproxy(text: &str, look: &Look) -> Result<String, Failure> {
-    let mut file: DocumentMut = text.parse().map_err(Failure::invalid)?;
-    let haproxy = file.entry("haproxy").or_insert(Item::Table(Table::new()));
+/// Updates the `[haproxy]` section of the agent configuration `text`, preserving all other content and formatting.
+pub(super) fn with_haproxy(text: &str, inspection: &Look) -> Result<String, Failure> {
+    let mut document: DocumentMut = text.parse().map_err(Failure::invalid)?;
+    let haproxy = document.entry("haproxy").or_insert(Item::Table(Table::new()));
     let Some(haproxy) = haproxy.as_table_like_mut() else {
         return Err(Failure::invalid(
             "`haproxy` in the agent configuration must be a table",
@@ -36,62 +38,62 @@ pub(super) fn with_haproxy(text: &str, look: &Look) -> Result<String, Failure> {
     for key in OTHERS {
         haproxy.remove(key);
     }
-    let shown = |path: &Path| value(path.display().to_string());
-    haproxy.insert("process", value(look.process.as_str()));
-    match &look.process {
+    let path_value = |path: &Path| value(path.display().to_string());
+    haproxy.insert("process", value(inspection.process.as_str()));
+    match &inspection.process {
         ProcessMode::Systemd { unit } => drop(haproxy.insert("unit", value(unit))),
-        ProcessMode::Sysvinit { script } => drop(haproxy.insert("script", shown(script))),
+        ProcessMode::Sysvinit { script } => drop(haproxy.insert("script", path_value(script))),
         _ => {}
     }
-    if let Some(first) = look.files.first() {
-        haproxy.insert("config_file", shown(first));
+    if let Some(first) = inspection.files.first() {
+        haproxy.insert("config_file", path_value(first));
     }
-    if let Some(socket) = &look.serving.master_socket {
-        haproxy.insert("master_socket", shown(socket));
+    if let Some(socket) = &inspection.serving.master_socket {
+        haproxy.insert("master_socket", path_value(socket));
     }
-    if let Some(binary) = &look.binary {
-        haproxy.insert("binary", shown(binary));
+    if let Some(binary) = &inspection.binary {
+        haproxy.insert("binary", path_value(binary));
     }
-    if let Some(files) = &look.places.files {
-        haproxy.insert("files_dir", shown(files));
+    if let Some(files) = &inspection.places.files {
+        haproxy.insert("files_dir", path_value(files));
     }
-    // On disk: HAProxy starts before the agent after a boot, and needs the directory then.
+    // The directory must be persistent, because HAProxy starts before the agent at boot and needs it then.
     haproxy.insert("runtime_dir", value(HOME));
-    Ok(file.to_string())
+    Ok(document.to_string())
 }
 
-/// What the file at `path` would mean if it were `text`.
+/// Parses `text` as an agent configuration, reporting errors against `path`.
 pub(super) fn read(path: &Path, text: &str) -> Result<Config, Failure> {
-    let mut trial = tempfile::Builder::new()
+    let mut temporary = tempfile::Builder::new()
         .suffix(".toml")
         .tempfile()
         .context("cannot create a temporary file")?;
-    trial
+    temporary
         .write_all(text.as_bytes())
         .context("cannot write a temporary file")?;
-    Config::load(trial.path()).map_err(|error| {
-        let trial = trial.path().display().to_string();
+    Config::load(temporary.path()).map_err(|error| {
+        let temporary = temporary.path().display().to_string();
         Failure::invalid(
             error
                 .to_string()
-                .replace(&trial, &path.display().to_string()),
+                .replace(&temporary, &path.display().to_string()),
         )
     })
 }
 
-/// Writes the agent's file, for whom it was readable before.
+/// Replaces the content of `path`, preserving its owner and permissions.
 pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let before = std::fs::metadata(path);
-    let written = before.and_then(|before| file::write_like(path, text.as_bytes(), &before));
-    Ok(written.with_context(|| path.display().to_string())?)
+    let metadata = std::fs::metadata(path);
+    let result = metadata.and_then(|metadata| file::write_like(path, text.as_bytes(), &metadata));
+    Ok(result.with_context(|| path.display().to_string())?)
 }
 
-/// What the agent's unit needs where it confines the agent: HAProxy's files, socket and service are root's, and what it checks it reads
-/// as somebody else.
-pub(super) fn rights(look: &Look) -> String {
-    let directory = look.files.first().and_then(|path| path.parent());
+/// Returns the drop-in that relaxes a hardened agent unit. HAProxy's files, socket and service belong to root, and the
+/// agent switches to another user to validate configurations.
+pub(super) fn rights(inspection: &Look) -> String {
+    let directory = inspection.files.first().and_then(|path| path.parent());
     let directory = directory.unwrap_or(Path::new("/etc/haproxy"));
-    let homes = match is_in_homes(directory) || names_homes(&look.text) {
+    let protect_home = match is_in_homes(directory) || names_homes(&inspection.text) {
         true => "ProtectHome=read-only\n",
         false => "",
     };
@@ -99,20 +101,20 @@ pub(super) fn rights(look: &Look) -> String {
         "# Written by `hafleet adopt`: the agent looks after an HAProxy whose files, socket and service are root's.\n[Service]\n\
          User=root\nGroup=root\n\
          CapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_CHOWN CAP_FOWNER CAP_KILL CAP_SETUID CAP_SETGID\n\
-         SystemCallFilter=@chown @setuid\n{homes}ReadWritePaths={} {HOME}\n\
+         SystemCallFilter=@chown @setuid\n{protect_home}ReadWritePaths={} {HOME}\n\
          UnsetEnvironment=HAFLEET_AGENT_HAPROXY__RUNTIME_DIR HAFLEET_AGENT_HAPROXY__SECRETS_DIR\n",
         directory.display()
     )
 }
 
-/// Whether `path` is where the agent's unit finds nothing (`ProtectHome=`, systemd.exec(5)).
+/// Returns whether `path` is in a directory that `ProtectHome=` hides from the agent (systemd.exec(5)).
 fn is_in_homes(path: &Path) -> bool {
     ["/home", "/root", "/run/user"]
         .iter()
         .any(|home| path.starts_with(home))
 }
 
-/// Whether the configuration `text` names something that is there.
+/// Returns whether the configuration `text` references an existing path that `ProtectHome=` hides.
 fn names_homes(text: &str) -> bool {
     let mut words = text.split(|c: char| c.is_whitespace() || "\"'(),".contains(c));
     words.any(|word| is_in_homes(Path::new(word)) && Path::new(word).exists())

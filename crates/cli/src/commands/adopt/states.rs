@@ -1,4 +1,4 @@
-//! In which state each server is, as HAProxy says itself: on a runtime socket, or on its statistics page.
+//! Reads server states from a running HAProxy, through a runtime socket or a stats page.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,15 +14,14 @@ use hafleet_query::{RowKind, Statistics};
 use crate::commands::questions::source::Page;
 use crate::commands::questions::transport::{Secure, page};
 
-/// How long a statistics page may take.
 const PAGE: Duration = Duration::from_secs(3);
 
-/// The state of each server, such as `UP` of `site/site1`.
+/// The status of each server, such as `UP`, keyed by `BACKEND/SERVER`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct States(BTreeMap<String, String>);
 
 impl States {
-    /// Those of the servers of `serving`, whose configuration is `text`; none where it cannot be asked.
+    /// Queries `serving`, whose configuration is `text`. Returns `None` if it does not respond.
     pub(super) async fn of(serving: &Serving, text: &str) -> Option<Self> {
         match serving.answering(text).await {
             Some(socket) => Self::told(&socket).await,
@@ -30,7 +29,6 @@ impl States {
         }
     }
 
-    /// Those that HAProxy tells on `socket`.
     pub(super) async fn told(socket: &RuntimeSocket) -> Option<Self> {
         socket
             .servers_stat()
@@ -39,25 +37,25 @@ impl States {
             .map(|stat| Self::read(&stat))
     }
 
-    /// Those that it shows on a statistics page.
+    /// Queries the first stats page that responds.
     pub(super) async fn shown(serving: &Serving, text: &str) -> Option<Self> {
-        for found in serving.pages(text) {
-            let found = asked(found);
+        for stats_page in serving.pages(text) {
+            let stats_page = asked(stats_page);
             let secure = Secure::new(None);
-            let text = tokio::time::timeout(PAGE, page(&found, &secure)).await;
+            let text = tokio::time::timeout(PAGE, page(&stats_page, &secure)).await;
             if let Ok(Ok(text)) = text
-                && let Ok(shown) = Statistics::parse(&text)
+                && let Ok(statistics) = Statistics::parse(&text)
             {
-                return Some(Self::read(&shown));
+                return Some(Self::read(&statistics));
             }
         }
         None
     }
 
-    fn read(stat: &Statistics) -> Self {
-        let servers = stat.rows().filter(|row| row.kind() == RowKind::Server);
+    fn read(statistics: &Statistics) -> Self {
+        let servers = statistics.rows().filter(|row| row.kind() == RowKind::Server);
         let states = servers.map(|row| {
-            // Such as `UP 1/3`, which is a moment's.
+            // Strip the transient check counter from a status such as `UP 1/3`.
             let status = row.status();
             let state = match status.split_once(' ') {
                 Some((state, rest)) if rest.contains('/') && !rest.starts_with('(') => state,
@@ -69,9 +67,9 @@ impl States {
         Self(states.collect())
     }
 
-    /// The servers that somebody has taken out of service, with what they are to be.
+    /// Returns the servers that an operator has drained or put into maintenance.
     pub(super) fn out_of_service(&self) -> BTreeMap<String, AdminState> {
-        let out = self.0.iter().filter_map(|(server, state)| {
+        let servers = self.0.iter().filter_map(|(server, state)| {
             let state = match state.as_str() {
                 "MAINT" => AdminState::Maint,
                 "DRAIN" => AdminState::Drain,
@@ -79,14 +77,14 @@ impl States {
             };
             Some((server.clone(), state))
         });
-        out.collect()
+        servers.collect()
     }
 
-    /// How many servers are `now` in the state that they were in, and how many there were.
-    pub(super) fn alike(&self, now: &Self) -> (usize, usize) {
-        let same = self.0.iter();
-        let same = same.filter(|(server, state)| now.0.get(*server) == Some(state));
-        (same.count(), self.0.len())
+    /// Returns the number of servers whose state is the same in `current`, and the total number.
+    pub(super) fn alike(&self, current: &Self) -> (usize, usize) {
+        let unchanged = self.0.iter();
+        let unchanged = unchanged.filter(|(server, state)| current.0.get(*server) == Some(state));
+        (unchanged.count(), self.0.len())
     }
 }
 
@@ -100,25 +98,25 @@ fn asked(page: StatisticsPage) -> Page {
     }
 }
 
-/// Whether somebody can have taken a server out of service while an HAProxy ran with the configuration `text`: a page may let them,
-/// and whoever reaches a runtime socket.
+/// Returns whether server states can be changed at runtime, through a runtime socket or a stats page with `stats
+/// admin`.
 pub(super) fn may_have_changed(serving: &Serving, text: &str) -> bool {
-    let lets = |line: &str| {
+    let grants_access = |line: &str| {
         let words = split(line);
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         matches!(words.as_slice(), ["stats", "admin" | "socket", ..])
     };
-    serving.can_be_asked(text) || text.lines().any(lets)
+    serving.can_be_asked(text) || text.lines().any(grants_access)
 }
 
-/// What the file `path` says, whatever its comments are written in.
+/// Reads a file, tolerating comments that are not UTF-8. An unreadable file yields an empty string.
 pub(super) fn text_of(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// Maps that somebody has changed while HAProxy ran: the next process reads the files.
+/// Warns about maps that were changed at runtime, because the next process loads them from their files.
 pub(super) async fn changed_maps(socket: &RuntimeSocket) -> Vec<String> {
-    let mut changed = Vec::new();
+    let mut warnings = Vec::new();
     for map in socket.maps().await.unwrap_or_default() {
         let (Ok(entries), Ok(text)) = (socket.map(map.id).await, fs::read_to_string(&map.path))
         else {
@@ -126,20 +124,20 @@ pub(super) async fn changed_maps(socket: &RuntimeSocket) -> Vec<String> {
         };
         let lines = text.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let written: Vec<_> = lines
+        let on_disk: Vec<_> = lines
             .map(|line| {
                 let (key, value) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
                 (key.to_owned(), value.trim().to_owned())
             })
             .collect();
-        if written != entries {
-            changed.push(format!(
+        if on_disk != entries {
+            warnings.push(format!(
                 "{} was changed at runtime and differs from the file; a reload discards those changes.",
                 map.path.display()
             ));
         }
     }
-    changed
+    warnings
 }
 
 #[cfg(test)]
@@ -147,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_somebody_did_is_told_from_what_checks_say() {
+    fn admin_states_are_distinguished_from_check_results() {
         let rows = [
             ("a", "UP 1/3"),
             ("b", "MAINT"),
@@ -155,21 +153,21 @@ mod tests {
             ("d", "MAINT (via x/y)"),
             ("e", "no check"),
         ];
-        let head = "# pxname,svname,status,type,\n".to_owned();
-        let page = rows.iter().fold(head, |page, (server, status)| {
+        let header = "# pxname,svname,status,type,\n".to_owned();
+        let page = rows.iter().fold(header, |page, (server, status)| {
             page + &format!("app,{server},{status},2,\n")
         });
         let states = States::read(&Statistics::parse(&page).unwrap());
         assert_eq!(states.0["app/a"], "UP");
         assert_eq!(states.0["app/e"], "no check");
-        let out: Vec<_> = states.out_of_service().into_iter().collect();
+        let out_of_service: Vec<_> = states.out_of_service().into_iter().collect();
         let expected = [("app/b", AdminState::Maint), ("app/c", AdminState::Drain)];
         assert_eq!(
-            out,
+            out_of_service,
             expected.map(|(server, state)| (server.to_owned(), state))
         );
-        let mut now = states.clone();
-        now.0.insert("app/b".to_owned(), "UP".to_owned());
-        assert_eq!(states.alike(&now), (4, 5));
+        let mut current = states.clone();
+        current.0.insert("app/b".to_owned(), "UP".to_owned());
+        assert_eq!(states.alike(&current), (4, 5));
     }
 }

@@ -1,4 +1,4 @@
-//! `hafleet adopt --undo`: HAProxy gets its own configuration back, and the agent ends.
+//! `hafleet adopt --undo`: restores HAProxy's original configuration and stops the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -24,18 +24,17 @@ use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
 use crate::{question, systemd};
 
-/// How many lines are shown that go with the configuration that HAProxy has now.
+/// The maximum number of discarded lines to show.
 const SHOWN: usize = 20;
-/// So many answers in a row are taken for those of the new process alone.
+/// The number of consecutive matching responses after which the old process is assumed to have stopped responding.
 const AGREEING: usize = 5;
-/// How long a reload may take.
 const RELOAD: Duration = Duration::from_secs(15);
 
-/// What was given back.
+/// The JSON output of `adopt --undo`.
 #[derive(Serialize)]
 struct Undone {
     name: String,
-    /// The lines that came after the takeover, and that are not in force any more.
+    /// The lines that were added after the adoption and are now discarded.
     lost: Vec<String>,
 }
 
@@ -55,32 +54,32 @@ pub(super) async fn run(
             "the hafleet agent is running; stop and disable it first",
         ));
     }
-    let Some((first, copy)) = record.files.first() else {
+    let Some((first, backup)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
-    let now = std::fs::read_to_string(first).with_context(|| first.display().to_string())?;
-    let lost = later(&record.text, &now);
+    let current = std::fs::read_to_string(first).with_context(|| first.display().to_string())?;
+    let lost = later(&record.text, &current);
     let serving = Serving::find()
         .into_iter()
-        .find(|one| one.reads(first) && one.is_haproxy());
+        .find(|candidate| candidate.reads(first) && candidate.is_haproxy());
     let servers = match &serving {
-        Some(serving) => States::of(serving, &now).await,
+        Some(serving) => States::of(serving, &current).await,
         None => None,
     };
-    let out = servers.as_ref().map(States::out_of_service);
-    let out = out.unwrap_or_default();
-    let own = text_of(copy);
-    let is_deaf = serving
+    let out_of_service = servers.as_ref().map(States::out_of_service);
+    let out_of_service = out_of_service.unwrap_or_default();
+    let original = text_of(backup);
+    let lacks_socket = serving
         .as_ref()
-        .is_some_and(|serving| !serving.can_be_asked(&own));
+        .is_some_and(|serving| !serving.can_be_asked(&original));
     if printer.is_for_people() {
         print::line(&announced(&record, &lost))?;
-        if is_deaf && !out.is_empty() {
+        if lacks_socket && !out_of_service.is_empty() {
             print::line(&format!(
                 "Drained or in maintenance: {}. The original configuration has no runtime socket to \
                  restore these states, so these servers will receive traffic again unless they are \
                  configured as `disabled`.",
-                super::listed(&out.keys().cloned().collect::<Vec<_>>())
+                super::listed(&out_of_service.keys().cloned().collect::<Vec<_>>())
             ))?;
         }
     }
@@ -100,18 +99,18 @@ pub(super) async fn run(
     let mut ports = String::new();
     if let Some(serving) = serving {
         match reload(&serving, &config.haproxy.process()).await {
-            Ok(serves) => ports = on_ports(&serves),
+            Ok(reloaded) => ports = on_ports(&reloaded),
             Err(failure) => {
-                record.join_files(&now)?;
-                setting::write(first, &now)?;
+                record.join_files(&current)?;
+                setting::write(first, &current)?;
                 if systemd::is_there() && systemd::has(systemd::AGENT) {
                     systemd::order(&["enable", "--now", systemd::AGENT])?;
                 }
                 return Err(failure);
             }
         }
-        if !is_deaf {
-            keep_out_of_service(&own, &serving, out).await;
+        if !lacks_socket {
+            keep_out_of_service(&original, &serving, out_of_service).await;
         }
     }
     let (path, text) = &record.agent_file;
@@ -121,45 +120,45 @@ pub(super) async fn run(
         systemd::vrrp_as_before()?;
         systemd::order(&["daemon-reload"])?;
     }
-    let forgotten = hafleet_agent::forget_taking_over(config).await;
-    forgotten.map_err(anyhow::Error::from)?;
+    let result = hafleet_agent::forget_taking_over(config).await;
+    result.map_err(anyhow::Error::from)?;
     if let Some(files) = &config.haproxy.files_dir {
         file::remove_all(files).with_context(|| files.display().to_string())?;
     }
     record.remove_link()?;
     Record::remove(&config.data_dir)?;
-    let undone = Undone {
+    let report = Undone {
         name: record.name,
         lost,
     };
-    let agent = match systemd::is_there() {
+    let agent_note = match systemd::is_there() {
         true => " The hafleet agent is stopped and disabled.",
         false => "",
     };
-    printer.answer(&undone, |_| {
+    printer.answer(&report, |_| {
         format!(
-            "HAProxy is running{ports} with its original configuration.{agent}\n{0} is still a \
+            "HAProxy is running{ports} with its original configuration.{agent_note}\n{0} is still a \
              member of the fleet. An administrator can remove it: hafleet node remove {0}",
             config.node_id
         )
     })
 }
 
-/// What `now` has that the text of the takeover did not, a line each.
-fn later(adopted: &str, now: &str) -> Vec<String> {
-    let body = now
+/// Returns the lines of `current` that were added since the adoption.
+fn later(adopted: &str, current: &str) -> Vec<String> {
+    let body = current
         .split_once("\n\n")
-        .filter(|(head, _)| head.starts_with("# Generated by hafleet"));
-    let body = body.map_or(now, |(_, body)| body);
+        .filter(|(header, _)| header.starts_with("# Generated by hafleet"));
+    let body = body.map_or(current, |(_, body)| body);
     let diff = TextDiff::from_lines(adopted, body);
     let changes = diff.iter_all_changes();
     let inserted = changes.filter(|change| change.tag() == ChangeTag::Insert);
-    // A line that only stands somewhere else, is written with other blanks, or names the same file of the fleet, is none.
-    let plain = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-    let meant = |line: &str| plain(&without_places(line));
-    let before: BTreeSet<_> = adopted.lines().map(meant).collect();
-    let later = inserted.filter(|change| !before.contains(&meant(change.value())));
-    let lines = later.map(|change| plain(change.value()));
+    // Ignore lines that only moved, changed in whitespace, or now refer to the fleet's copy of the same file.
+    let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let normalize = |line: &str| collapse_whitespace(&without_places(line));
+    let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
+    let added = inserted.filter(|change| !adopted_lines.contains(&normalize(change.value())));
+    let lines = added.map(|change| collapse_whitespace(change.value()));
     lines.filter(|line| !line.is_empty()).collect()
 }
 
@@ -169,19 +168,19 @@ fn announced(record: &Record, lost: &[String]) -> String {
         .iter()
         .map(|(path, _)| path.display().to_string())
         .collect();
-    let verb = match names.len() {
+    let noun = match names.len() {
         1 => "backup",
         _ => "backups",
     };
     let mut text = format!(
-        "{} will be restored from the {verb} of {}.",
+        "{} will be restored from the {noun} of {}.",
         super::listed(&names),
         date(record.at)
     );
     if !lost.is_empty() {
         text.push_str(" These later changes will be lost:");
-        let shown = lost.iter().take(SHOWN);
-        shown.for_each(|line| text.push_str(&format!("\n  {line}")));
+        let visible = lost.iter().take(SHOWN);
+        visible.for_each(|line| text.push_str(&format!("\n  {line}")));
         if let Some(more) = lost.len().checked_sub(SHOWN).filter(|more| *more > 0) {
             text.push_str(&format!("\n  and {more} more lines"));
         }
@@ -189,7 +188,7 @@ fn announced(record: &Record, lost: &[String]) -> String {
     text
 }
 
-/// Has HAProxy read its file again, and waits until another process serves.
+/// Reloads HAProxy and waits until a new worker is listening.
 async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Failure> {
     match process {
         ProcessMode::Systemd { unit } => systemd::order(&["reload", unit])?,
@@ -205,23 +204,23 @@ async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Fai
             let pid = i32::try_from(serving.process.pid)
                 .ok()
                 .and_then(Pid::from_raw);
-            let told = pid.map(|pid| kill_process(pid, Signal::USR2));
-            told.transpose().context("cannot signal HAProxy's master process")?;
+            let result = pid.map(|pid| kill_process(pid, Signal::USR2));
+            result.transpose().context("cannot signal HAProxy's master process")?;
         }
     }
-    let end = tokio::time::Instant::now() + RELOAD;
-    let another = || {
-        let mut found = Serving::find().into_iter();
-        found.find(|one| {
-            let is_same = one.files.first() == serving.files.first();
-            is_same && one.worker != serving.worker && !one.ports().is_empty()
+    let deadline = tokio::time::Instant::now() + RELOAD;
+    let find_new_worker = || {
+        let mut candidates = Serving::find().into_iter();
+        candidates.find(|candidate| {
+            let has_same_config = candidate.files.first() == serving.files.first();
+            has_same_config && candidate.worker != serving.worker && !candidate.ports().is_empty()
         })
     };
     loop {
-        if let Some(serves) = another() {
-            return Ok(serves);
+        if let Some(reloaded) = find_new_worker() {
+            return Ok(reloaded);
         }
-        if tokio::time::Instant::now() >= end {
+        if tokio::time::Instant::now() >= deadline {
             return Err(Failure::new(
                 Exit::Failed,
                 "HAProxy did not load its original configuration and keeps the current one; see its log",
@@ -231,22 +230,24 @@ async fn reload(serving: &Serving, process: &ProcessMode) -> Result<Serving, Fai
     }
 }
 
-/// What a reload forgets without hafleet: the servers `out` stay out of service. The old process may still answer for a moment, so it
-/// is told until all answers agree.
-async fn keep_out_of_service(text: &str, serving: &Serving, out: BTreeMap<String, AdminState>) {
-    let end = tokio::time::Instant::now() + RELOAD;
-    let mut agreeing = 0;
-    while !out.is_empty() && agreeing < AGREEING && tokio::time::Instant::now() < end {
+/// Restores the drain and maintenance states in `desired`, which a reload without hafleet loses.
+///
+/// The old process may still respond on the socket for a moment, so the states are reapplied until
+/// [`REQUIRED_CONFIRMATIONS`] consecutive responses match.
+async fn keep_out_of_service(text: &str, serving: &Serving, desired: BTreeMap<String, AdminState>) {
+    let deadline = tokio::time::Instant::now() + RELOAD;
+    let mut confirmations = 0;
+    while !desired.is_empty() && confirmations < AGREEING && tokio::time::Instant::now() < deadline {
         let Some(socket) = serving.answering(text).await else {
             break;
         };
-        let now = States::told(&socket).await.unwrap_or_default();
-        let now = now.out_of_service();
-        let others = out.iter();
-        let others = others.filter(|(server, state)| now.get(*server) != Some(*state));
-        let others: Vec<_> = others.collect();
-        agreeing = if others.is_empty() { agreeing + 1 } else { 0 };
-        for (server, state) in others {
+        let actual = States::told(&socket).await.unwrap_or_default();
+        let actual = actual.out_of_service();
+        let mismatched = desired.iter();
+        let mismatched = mismatched.filter(|(server, state)| actual.get(*server) != Some(*state));
+        let mismatched: Vec<_> = mismatched.collect();
+        confirmations = if mismatched.is_empty() { confirmations + 1 } else { 0 };
+        for (server, state) in mismatched {
             if let Err(error) = set(&socket, server, state.as_str()).await {
                 print::note(&format!(
                     "cannot restore the state of {server}, which may receive traffic again: {error}"
@@ -256,8 +257,8 @@ async fn keep_out_of_service(text: &str, serving: &Serving, out: BTreeMap<String
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    if agreeing < AGREEING && !out.is_empty() {
-        let names: Vec<_> = out.into_keys().collect();
+    if confirmations < AGREEING && !desired.is_empty() {
+        let names: Vec<_> = desired.into_keys().collect();
         print::note(&format!(
             "could not confirm the drain or maintenance state of {}; check it manually",
             super::listed(&names)
@@ -266,8 +267,8 @@ async fn keep_out_of_service(text: &str, serving: &Serving, out: BTreeMap<String
 }
 
 async fn set(socket: &RuntimeSocket, server: &str, state: &str) -> Result<(), anyhow::Error> {
-    let words = Words::new(&["set", "server", server, "state", state])?;
-    Ok(socket.tell(&words).await?)
+    let command = Words::new(&["set", "server", server, "state", state])?;
+    Ok(socket.tell(&command).await?)
 }
 
 #[cfg(test)]
@@ -275,15 +276,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_later_is_named() {
+    fn lines_added_since_adoption_are_listed() {
         let adopted = "global\n  daemon\n\nbackend site\n  server a 192.0.2.1:80\n";
-        let now =
+        let current =
             format!("# Generated by hafleet\nglobal\n  x\n\n{adopted}  server b 192.0.2.2:80\n");
-        assert_eq!(later(adopted, &now), ["server b 192.0.2.2:80"]);
+        assert_eq!(later(adopted, &current), ["server b 192.0.2.2:80"]);
         assert!(later(adopted, adopted).is_empty());
-        let own = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
-        let fleets =
+        let local_paths = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
+        let fleet_paths =
             "acl a src -f \"${M}/files/a.lst\"\nacl b path,map(\"'${M}/files/c.map'\") -m found\n";
-        assert_eq!(later(own, fleets), [fleets.lines().last().unwrap()]);
+        assert_eq!(later(local_paths, fleet_paths), [fleet_paths.lines().last().unwrap()]);
     }
 }

@@ -1,55 +1,56 @@
-//! Which HAProxy is meant, and how it is called.
+//! Selects the HAProxy to adopt, and formats its name and ports.
 
 use hafleet_haproxy::serving::{Serving, Starter};
 
 use super::args::AdoptArgs;
 use crate::failure::{Exit, Failure};
 
-/// The one that is meant. Those whose program is not root's are told of, and left alone.
+/// Selects the one HAProxy that matches `--unit` and `--pid`. Processes whose binary non-root users can modify are
+/// skipped with a remark.
 pub(super) fn choose(
-    found: Vec<Serving>,
+    running: Vec<Serving>,
     args: &AdoptArgs,
     remarks: &mut Vec<String>,
 ) -> Result<Serving, Failure> {
-    let is_meant = |one: &Serving| {
+    let matches_args = |serving: &Serving| {
         let is_unit = |unit: &String| {
             let unit = unit.strip_suffix(".service").unwrap_or(unit);
-            matches!(&one.starter, Starter::Unit(own) if own.strip_suffix(".service") == Some(unit))
+            matches!(&serving.starter, Starter::Unit(own) if own.strip_suffix(".service") == Some(unit))
         };
         args.unit.as_ref().is_none_or(is_unit)
             && args
                 .pid
-                .is_none_or(|pid| [one.process.pid, one.worker.pid].contains(&pid))
+                .is_none_or(|pid| [serving.process.pid, serving.worker.pid].contains(&pid))
     };
-    let (own, others): (Vec<_>, Vec<_>) = found
+    let (managed, others): (Vec<_>, Vec<_>) = running
         .into_iter()
-        .partition(|one| one.starter == Starter::Agent);
-    let mut meant: Vec<_> = others.into_iter().filter(is_meant).collect();
-    // Nothing of a container is run here.
-    meant.retain(|one| match one.program() {
-        Err(error) if one.inside.is_none() => {
+        .partition(|serving| serving.starter == Starter::Agent);
+    let mut candidates: Vec<_> = others.into_iter().filter(matches_args).collect();
+    // A container's binary is never executed on the host, so it need not be trusted.
+    candidates.retain(|serving| match serving.program() {
+        Err(error) if serving.inside.is_none() => {
             remarks.push(format!(
                 "{} was skipped: {error}. To adopt it, install its binary in a directory that only \
                  root can write to, such as /usr/local/sbin.",
-                name_of(one)
+                name_of(serving)
             ));
             false
         }
         _ => true,
     });
-    if meant.is_empty() && !remarks.is_empty() {
+    if candidates.is_empty() && !remarks.is_empty() {
         return Err(Failure::new(Exit::Refused, remarks.join("\n")));
     }
-    match (meant.pop(), meant.len(), own.is_empty()) {
-        (Some(one), 0, _) => Ok(one),
+    match (candidates.pop(), candidates.len(), managed.is_empty()) {
+        (Some(serving), 0, _) => Ok(serving),
         (Some(last), _, _) => {
-            let all = meant.iter().chain([&last]).map(|one| {
-                let pid = one.process.pid;
-                format!("\n  --pid {pid}: {}{}", name_of(one), on_ports(one))
+            let choices = candidates.iter().chain([&last]).map(|serving| {
+                let pid = serving.process.pid;
+                format!("\n  --pid {pid}: {}{}", name_of(serving), on_ports(serving))
             });
             Err(Failure::invalid(format_args!(
                 "more than one HAProxy is running; select one with --unit or --pid:{}",
-                all.collect::<String>()
+                choices.collect::<String>()
             )))
         }
         (None, _, _) if args.unit.is_some() || args.pid.is_some() => Err(Failure::invalid(
@@ -66,7 +67,7 @@ pub(super) fn choose(
     }
 }
 
-/// Such as `haproxy.service`.
+/// Returns a display name such as `haproxy.service`.
 pub(super) fn name_of(serving: &Serving) -> String {
     match &serving.starter {
         Starter::Unit(unit) => unit.clone(),
@@ -77,7 +78,7 @@ pub(super) fn name_of(serving: &Serving) -> String {
     }
 }
 
-/// Such as ` on ports 80 and 443`.
+/// Formats the listening ports as a sentence suffix, such as ` on ports 80 and 443`.
 pub(super) fn on_ports(serving: &Serving) -> String {
     let ports: Vec<_> = serving.ports().iter().map(u16::to_string).collect();
     match ports.as_slice() {
@@ -87,9 +88,9 @@ pub(super) fn on_ports(serving: &Serving) -> String {
     }
 }
 
-/// Such as `a, b and c`.
-pub(super) fn listed(words: &[String]) -> String {
-    match words.split_last() {
+/// Joins `items` as in `a, b and c`.
+pub(super) fn listed(items: &[String]) -> String {
+    match items.split_last() {
         Some((last, [])) => last.clone(),
         Some((last, others)) => format!("{} and {last}", others.join(", ")),
         None => String::new(),
