@@ -76,7 +76,7 @@ pub(super) fn past_tests(failure: Failure, status: &Status) -> Failure {
     match findings(status).iter().any(is_test) {
         true => Failure::new(
             failure.exit,
-            format_args!("{failure}\n--without-tests applies it all the same"),
+            format_args!("{failure}\npass --without-tests to apply it anyway"),
         ),
         false => failure,
     }
@@ -132,7 +132,8 @@ async fn abort_only(
     if !write.consent.yes {
         if !printer.can_ask() {
             return Err(Failure::invalid(format_args!(
-                "a rollout by {author} is in progress. Abort it with --yes or `hafleet rollout abort`, or name the revision to restore"
+                "a rollout by {author} is in progress. Abort it with --yes or `hafleet rollout \
+                 abort`, or specify the revision to restore"
             )));
         }
         question::confirm(&format!("Abort the rollout by {author}?"))?;
@@ -189,12 +190,12 @@ async fn agree(
     };
     if !printer.can_ask() {
         return Err(Failure::invalid(format_args!(
-            "which revision? {offer}. To go back to it: hafleet rollback {revision}"
+            "specify a revision: {offer}. To restore it: hafleet rollback {revision}"
         )));
     }
     print::note(&offer);
     harm.iter().for_each(|harm| print::note(harm));
-    question::confirm(&format!("Go back to {revision}?"))
+    question::confirm(&format!("Roll back to {revision}?"))
 }
 
 /// The revision before the newest, and what it is.
@@ -204,7 +205,7 @@ async fn before_newest(client: &mut Client) -> Result<(String, String), Failure>
     let newest = newest.revision.unwrap_or_default();
     if newest.parent.is_empty() {
         return Err(Failure::invalid(format_args!(
-            "{} is the first revision: there is none before it",
+            "cannot roll back: {} is the first revision",
             newest.revision
         )));
     }
@@ -218,7 +219,7 @@ async fn before_newest(client: &mut Client) -> Result<(String, String), Failure>
         comment => format!(": {}", print::within_line(comment)),
     };
     let offer = format!(
-        "before {} came {}, by {}{comment}",
+        "the revision before {} is {}, by {}{comment}",
         newest.revision, before.revision, before.author
     );
     Ok((before.revision, offer))
@@ -304,7 +305,7 @@ async fn go_back(
     let request = client.request(v1::RollbackSpecRequest {
         revision: bad.parent.clone(),
         expected_revision: bad.revision.clone(),
-        comment: format!("back from {}, which failed", bad.revision),
+        comment: format!("roll back failed revision {}", bad.revision),
         force_without_majority: false,
         spent: None,
     });
@@ -321,7 +322,7 @@ async fn go_back(
 fn for_people(written: &v1::WriteSpecResponse) -> String {
     let revision = written.revision.clone().unwrap_or_default().revision;
     if written.unchanged {
-        return format!("revision {revision} is this spec already; nothing was written");
+        return format!("revision {revision} already matches this spec; nothing was written");
     }
     format!(
         "revision {revision} stored by {} of {} nodes: {}",

@@ -26,16 +26,16 @@ pub(crate) async fn run(
 
 fn whole(listed: &v1::ListAuditResponse) -> String {
     let mut text = if listed.records.is_empty() {
-        "nothing was denied or changed since the agents were started".to_owned()
+        "no changes or denied requests since the agents started".to_owned()
     } else {
         let rows = listed.records.iter().map(row).collect();
         print::table(
-            &["at", "node", "who", "from", "what", "outcome", "revision"],
+            &["time", "node", "caller", "source", "action", "outcome", "revision"],
             rows,
         )
     };
     for missing in &listed.missing {
-        text.push_str(&format!("\n\nnot asked: {missing}"));
+        text.push_str(&format!("\n\nno response from {missing}"));
     }
     text
 }
@@ -52,7 +52,7 @@ fn row(record: &v1::AuditRecord) -> Vec<(String, Tone)> {
     };
     let who = match record.user.as_str() {
         "" => record.caller.clone(),
-        user => format!("{} by {user}", record.caller),
+        user => format!("{} (local user {user})", record.caller),
     };
     let mut what = record.method.clone();
     if !record.subject.is_empty() {

@@ -125,7 +125,7 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
     let written = written.map_err(refused)?.into_inner();
     let until = match lasting {
         Some(lasting) => format!("for {}", span(lasting.as_secs())),
-        None => "until somebody unblocks it".to_owned(),
+        None => "indefinitely".to_owned(),
     };
     let done = format!("blocked {} {until}", named(&texts(&args.networks)));
     finish(&written, &done, write, printer)
@@ -171,7 +171,7 @@ fn refused(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure::new(
             Exit::Refused,
-            "the leader is of an earlier version, which blocks nobody: upgrade it first",
+            "the leader's version does not support blocks; upgrade it first",
         ),
         _ => status.into(),
     }
@@ -191,14 +191,14 @@ fn finish(
     printer.answer(written, |_| {
         let with: Vec<_> = with.iter().map(|node| node.node_id.clone()).collect();
         match (with.is_empty(), written.unchanged) {
-            (_, true) => format!("{done} before; nothing was written"),
-            (true, false) => format!("{done} as soon as a load balancer has it"),
+            (_, true) => format!("already {done}; nothing was written"),
+            (true, false) => format!("{done}, but no load balancer has applied the change yet"),
             (false, false) => format!("{done} on {}", named(&with)),
         }
     })?;
     let words = |node: &&v1::BlocksOnNode| {
         let lack = lack(node, written).unwrap_or_default();
-        format!("not on {}: {lack}", node.node_id)
+        format!("not applied on {}: {lack}", node.node_id)
     };
     let (live, away): (Vec<_>, Vec<_>) = without.iter().partition(|node| node.live);
     away.iter().for_each(|node| note(&words(node)));
@@ -221,7 +221,7 @@ fn lack(node: &v1::BlocksOnNode, written: &v1::WriteBlocksResponse) -> Option<St
     let wanted = wanted.and_then(|wanted| revision(&wanted.revision));
     match node.problem.as_str() {
         "" if revision(&node.revision) >= wanted => None,
-        "" => Some("HAProxy does not have it yet".to_owned()),
+        "" => Some("the HAProxy update is pending".to_owned()),
         problem => Some(problem.to_owned()),
     }
 }
@@ -241,15 +241,15 @@ fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
     let rows: Vec<_> = rows.collect();
     let mut parts = Vec::new();
     if rows.is_empty() {
-        parts.push("nobody is blocked".to_owned());
+        parts.push("no clients are blocked".to_owned());
     } else {
-        let header = ["network", "by", "since", "until", "refused", "comment"];
+        let header = ["network", "blocked by", "since", "until", "denied", "comment"];
         parts.push(print::table(&header, rows));
         let since = list.nodes.iter().filter_map(|node| node.counted_since);
         if let Some(since) = since.max_by_key(|since| since.seconds) {
             let since = time_words(Some(&since));
             parts.push(format!(
-                "requests are counted on all load balancers since {since}"
+                "denied requests are counted across all load balancers since {since}"
             ));
         }
     }
@@ -266,7 +266,7 @@ fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
         });
         let lost: Vec<_> = lost.collect();
         parts.push(format!(
-            "lost in a conflict, to be done again:\n{}",
+            "these changes were lost in a write conflict and must be repeated:\n{}",
             lost.join("\n")
         ));
     }

@@ -119,7 +119,7 @@ async fn replacement(
     let is_harm = !(lost.is_empty() || info.used_by.is_empty());
     Ok(is_harm.then(|| {
         let (lost, users) = (print::named(&lost), print::named(&info.used_by));
-        format!("{name} is no more for {lost}, and is used by {users}")
+        format!("{name} will no longer cover {lost}, but is used by {users}")
     }))
 }
 
@@ -138,9 +138,9 @@ async fn removal(client: &mut Client, name: &CertificateName) -> String {
     let used_by = used_by.unwrap_or_default();
     let users = match used_by.is_empty() {
         true => String::new(),
-        false => format!(", and used by {}", print::named(&used_by)),
+        false => format!("; it is used by {}", print::named(&used_by)),
     };
-    format!("{name} and its key are deleted for good{users}")
+    format!("{name} and its private key will be permanently deleted{users}")
 }
 
 async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::CertificateInfo, Failure> {
@@ -193,7 +193,7 @@ fn finish(
 
 fn write_for_people(written: &v1::WriteCertificateResponse, name: &CertificateName) -> String {
     if written.unchanged {
-        return format!("{name} is this certificate already; nothing was written");
+        return format!("{name} already matches this certificate; nothing was written");
     }
     format!(
         "{name}: stored by {} of {} nodes: {}",
@@ -207,7 +207,7 @@ fn list_for_people(list: &v1::ListCertificatesResponse) -> String {
     let certificates = certificates_for_people(list);
     let lost = list.conflicts.iter().map(|info| {
         let (revision, author, comment) = (&info.revision, &info.author, &info.comment);
-        format!("\nlost in a conflict, to be done again: {revision} by {author}: {comment}")
+        format!("\nlost in a write conflict and must be repeated: {revision} by {author}: {comment}")
     });
     format!("{certificates}{}", lost.collect::<String>())
 }
@@ -217,10 +217,11 @@ fn certificates_for_people(list: &v1::ListCertificatesResponse) -> String {
         return orders::table(list);
     }
     if list.certificates.is_empty() {
-        return "the fleet has no certificates; `certificates` in the spec has it get them, and `hafleet certificate put NAME FILE…` gives it one"
+        return "the fleet has no certificates; add `certificates` to the spec to enable ACME, or \
+             upload one with `hafleet certificate put NAME FILE…`"
             .to_owned();
     }
-    let header = ["name", "for", "expires", "sha-256", "used by"];
+    let header = ["name", "domains", "expires", "sha-256", "used by"];
     print::table(&header, list.certificates.iter().map(row).collect())
 }
 
@@ -299,7 +300,7 @@ fn time(at: Option<&pbjson_types::Timestamp>) -> String {
 
 fn show_for_people(info: &v1::CertificateInfo) -> String {
     let used_by = match info.used_by.as_slice() {
-        [] => "nothing".to_owned(),
+        [] => "none".to_owned(),
         users => users.join(", "),
     };
     let mut lines = vec![
@@ -313,7 +314,7 @@ fn show_for_people(info: &v1::CertificateInfo) -> String {
     for (number, signer) in info.chain.iter().enumerate() {
         lines.push(String::new());
         lines.push(format!(
-            "signer      {} of {}",
+            "chain       {} of {}",
             number + 1,
             info.chain.len()
         ));

@@ -47,7 +47,7 @@ pub(super) async fn run(
             let request = client.request(message);
             let written = answer(client.admin.put_certificate_issuer(request).await)?;
             printer.answer(&written, |written| match written.unchanged {
-                true => "the fleet has this already; nothing was written".to_owned(),
+                true => "the fleet already has these credentials; nothing was written".to_owned(),
                 false => format!("stored by {}", written.stored_by.join(", ")),
             })?;
             match written.committed {
@@ -69,7 +69,7 @@ fn read(file: Option<&Path>) -> Result<String, Failure> {
 
 fn list_for_people(list: &v1::ListCertificateIssuersResponse) -> String {
     if list.issuers.is_empty() {
-        return "the fleet has no account at an issuer yet; it gets one with the first of the spec's `certificates`"
+        return "the fleet has no ACME account yet; one is created for the first entry in the spec's `certificates`"
             .to_owned();
     }
     let or_none = |text: &str| plain(if text.is_empty() { "-" } else { text });
@@ -78,7 +78,7 @@ fn list_for_people(list: &v1::ListCertificateIssuersResponse) -> String {
             plain(&issuer.directory),
             match issuer.has_former_key {
                 true => (
-                    format!("{} (has the former key)", issuer.account),
+                    format!("{} (key rollover pending)", issuer.account),
                     Tone::Warning,
                 ),
                 false => or_none(&issuer.account),

@@ -19,7 +19,7 @@ pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
         Ok(list) => list.into_inner().orders,
         Err(status) => {
             if status.code() != Code::Unimplemented {
-                print::note(&format!("renewals are not shown: {}", status.message()));
+                print::note(&format!("renewal status is unavailable: {}", status.message()));
             }
             Vec::new()
         }
@@ -41,27 +41,28 @@ pub(super) async fn renew(
 
 fn ordered_for_people(answer: &v1::OrderCertificateResponse, revoke: bool) -> String {
     let ordered = match answer.ordered.as_slice() {
-        [] => "the spec orders no certificates".to_owned(),
+        [] => "the spec has no ACME certificates".to_owned(),
         names => format!(
-            "ordered: {}. `hafleet certificate list` shows when they are there",
+            "ordered: {}. Check progress with `hafleet certificate list`",
             names.join(", ")
         ),
     };
     let revoked = match revoke && !answer.ordered.is_empty() {
-        true => "\nThe certificates that they replace are revoked then",
+        true => "\nThe current certificates will be revoked once they are replaced",
         false => "",
     };
     let unrevoked = match answer.unrevoked.as_slice() {
         [] => String::new(),
         names => format!(
-            "\nnot revoked, since the fleet did not order what there is so far: {}. Ask the issuer",
+            "\nnot revoked, because the fleet did not order the current certificate: {}. Request revocation from its CA",
             names.join(", ")
         ),
     };
     let others = match answer.others.as_slice() {
         [] => String::new(),
         names => format!(
-            "\nnot ordered, since the spec does not have them under `certificates`: {}. `hafleet certificate put` replaces them",
+            "\nnot ordered, because they are not in the spec's `certificates`: {}. Replace them \
+             with `hafleet certificate put`",
             names.join(", ")
         ),
     };
@@ -83,7 +84,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
                 Some(certificate) => (names(certificate), expiry(certificate, now)),
                 None => ("-".to_owned(), (info.error.clone(), Tone::Bad)),
             };
-            let renewal = order.map_or_else(|| plain("by hand"), |order| renewal(order, now));
+            let renewal = order.map_or_else(|| plain("manual"), |order| renewal(order, now));
             vec![
                 plain(&info.name),
                 plain(held),
@@ -95,7 +96,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
         .collect();
     // What is left is not there yet.
     rows.extend(orders.into_values().map(|order| {
-        let none = ("none yet".to_owned(), Tone::Warning);
+        let none = ("not issued yet".to_owned(), Tone::Warning);
         let wanted = plain(few(&order.names));
         vec![
             plain(&order.name),
@@ -106,7 +107,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
         ]
     }));
     rows.sort_by(|one, other| one[0].0.cmp(&other[0].0));
-    let table = print::table(&["name", "for", "expires", "renewal", "used by"], rows);
+    let table = print::table(&["name", "domains", "expires", "renewal", "used by"], rows);
     match notes.is_empty() {
         true => table,
         false => format!("{table}\n{notes}"),
@@ -117,7 +118,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
 fn notes(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
     let next = order.next_attempt.as_ref().and_then(time);
-    let again = next.map_or_else(String::new, |next| format!(". Next try: {next}"));
+    let again = next.map_or_else(String::new, |next| format!(". Next attempt: {next}"));
     let lines = [
         (
             &order.problem,
@@ -126,7 +127,7 @@ fn notes(order: &v1::CertificateOrder) -> String {
         (
             &order.unrevoked,
             format!(
-                "\n{name}: a certificate whose key others may have is not revoked yet: {}",
+                "\n{name}: a certificate with a possibly compromised key is not revoked yet: {}",
                 order.unrevoked
             ),
         ),
@@ -142,7 +143,7 @@ fn time(at: &pbjson_types::Timestamp) -> Option<Timestamp> {
 /// When it is renewed and by whom.
 fn renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
     if !order.problem.is_empty() && !order.is_running {
-        return ("fails, see below".to_owned(), Tone::Bad);
+        return ("failing, see below".to_owned(), Tone::Bad);
     }
     let due = order.due.as_ref().and_then(time);
     let issuer = order.issuers.first().map_or("", String::as_str);
@@ -152,7 +153,7 @@ fn renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
             let day = due.split('T').next().unwrap_or_default();
             plain(format!("{day}, {issuer}"))
         }
-        None => plain(format!("under way, {issuer}")),
+        None => plain(format!("in progress, {issuer}")),
     }
 }
 
@@ -189,7 +190,7 @@ mod tests {
         let lines: Vec<_> = table.lines().map(str::trim).collect();
         let line = |name: &str| lines.iter().find(|line| line.starts_with(name));
         assert!(
-            line("old.pem").is_some_and(|line| line.contains("by hand")),
+            line("old.pem").is_some_and(|line| line.contains("manual")),
             "{table}"
         );
         assert!(
@@ -198,7 +199,7 @@ mod tests {
         );
         let new = line("new ").copied().unwrap_or_default();
         assert!(
-            new.contains("none yet") && new.contains("see below"),
+            new.contains("not issued yet") && new.contains("see below"),
             "{table}"
         );
         assert!(

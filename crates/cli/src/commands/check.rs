@@ -38,7 +38,7 @@ const USUAL_CERTIFICATES: &str = "/etc/hafleet/certificates";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why HAProxy has not checked a spec where there is none.
-const NOT_INSTALLED: &str = "it is not installed here";
+const NOT_INSTALLED: &str = "it is not installed on this machine";
 
 /// What a check found.
 #[derive(Serialize)]
@@ -81,8 +81,8 @@ pub(crate) async fn check(
     };
     let tests = match checked.tests {
         0 => String::new(),
-        1 => "; its test passes".to_owned(),
-        count => format!("; its {count} tests pass"),
+        1 => "; 1 routing test passed".to_owned(),
+        count => format!("; {count} routing tests passed"),
     };
     printer.answer(&checked, |checked| {
         let warnings = checked
@@ -91,11 +91,12 @@ pub(crate) async fn check(
             .map(|warning| format!("{} (warning)\n", file.told(warning)));
         let (warnings, name) = (warnings.collect::<String>(), &file.name);
         match checked.unasked {
-            None => format!("{warnings}{name}: valid, says {}{tests}", checked.checked_by),
+            None => format!("{warnings}{name}: valid, checked by {}{tests}", checked.checked_by),
             Some(why) => {
                 let told = format!(
-                    "{name}: the fields are valid{tests}. HAProxy has not checked them, because {why}. Check there: \
-                     `hafleet spec validate --endpoint HOST {name}`"
+                    "{name}: the fields are valid{tests}. HAProxy has not validated the spec, \
+                     because {why}. To validate it on the fleet: `hafleet spec validate --endpoint \
+                     HOST {name}`"
                 );
                 format!("{warnings}{}", print::wrapped(&told, 0))
             }
@@ -206,7 +207,7 @@ impl Here {
     }
 
     fn new(rendered: Rendered, binary: Binary) -> Result<Self, Failure> {
-        let dir = tempfile::tempdir().context("a temporary directory")?;
+        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         Ok(Self {
             rendered,
             binary,

@@ -35,16 +35,17 @@ pub(crate) async fn run(
         force_without_majority: write.force_without_majority,
     });
     let written = answer(client.admin.dismiss_conflict(request).await)?;
-    let done = format!("the conflict {revision} is dismissed");
+    let done = format!("dismissed the conflict of revision {revision}");
     finish(&written, &done, &write, printer)
 }
 
 fn for_people(history: &v1::ListSpecHistoryResponse) -> String {
     let mut parts = Vec::new();
     parts.push(match history.conflicts.is_empty() {
-        true => "there are no conflicts".to_owned(),
+        true => "no conflicts".to_owned(),
         false => format!(
-            "{}\n\n`hafleet rollback REVISION` takes one back, `hafleet spec conflicts dismiss REVISION` lets it be",
+            "{}\n\nRestore a revision with `hafleet rollback REVISION`, or dismiss it with `hafleet \
+             spec conflicts dismiss REVISION`",
             info_table(&history.conflicts)
         ),
     });
@@ -71,6 +72,6 @@ fn dismissed_table(dismissed: &[v1::DismissedConflict]) -> String {
             plain(&provenance.comment),
         ]
     };
-    let header = ["revision", "author", "dismissed by", "at", "comment"];
+    let header = ["revision", "author", "dismissed by", "time", "comment"];
     print::table(&header, dismissed.iter().map(row).collect())
 }

@@ -68,11 +68,11 @@ impl Host for Alone {
     }
 
     fn advice(&self) -> &'static str {
-        "run `hafleet dashboard` again: the address that it prints lets one browser in"
+        "run `hafleet dashboard` again; each URL that it prints signs in one browser"
     }
 
     fn silence(&self) -> &'static str {
-        "`hafleet dashboard` does not answer: it has ended, or the way to its machine is cut. Run it again."
+        "`hafleet dashboard` is not responding: it has exited, or its machine is unreachable. Run it again."
     }
 }
 
@@ -98,7 +98,8 @@ pub(crate) async fn run(
     }
     if !args.listen.ip().is_loopback() {
         return Err(Failure::invalid(format_args!(
-            "--listen {}: the pages speak in your name, so they are for this machine alone: give an address such as 127.0.0.1:8000; from another machine, use `ssh -L`",
+            "--listen {}: the dashboard uses your credentials, so it must listen on a loopback \
+             address such as 127.0.0.1:8000; for remote access, use `ssh -L`",
             args.listen
         )));
     }
@@ -107,7 +108,7 @@ pub(crate) async fn run(
     let (credentials, _) = credentials(target.identity.as_deref())?;
     let person = Person::of(credentials.identity()).ok_or_else(|| {
         Failure::invalid(
-            "the identity is a node's: give --identity DIR with a person's certificate",
+            "this identity belongs to a node; pass --identity DIR with a user certificate",
         )
     })?;
     let listener = TcpListener::bind(args.listen)
@@ -117,13 +118,13 @@ pub(crate) async fn run(
     let (key, secret) = new_secret();
     let url = format!("http://{address}{}", link(&key));
     printer.answer(&json!({"url": url}), |_| {
-        format!("{url}\nopen until Ctrl-C")
+        format!("{url}\nserving until Ctrl-C")
     })?;
     let entered = Arc::new(Notify::new());
     if !args.no_browser && printer.is_for_people() {
         match open_in_browser(&url) {
             Ok(way) => drop(tokio::spawn(remove_when_used(way, Arc::clone(&entered)))),
-            Err(_) => print::note("no browser was found: open the address above"),
+            Err(_) => print::note("no browser found; open the URL above"),
         }
     }
     let visitors = Visitors::listen(listener, None, ConnectionLimits::default(), None);

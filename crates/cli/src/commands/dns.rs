@@ -38,7 +38,7 @@ pub(crate) async fn run(
             let request = client.request(v1::AdoptDnsRequest { name: name.clone() });
             let adopted = answer(client.admin.adopt_dns(request).await)?;
             printer.answer(&adopted, |_| {
-                format!("{name} is the fleet's; its records become those of the nodes in service")
+                format!("adopted {name}; its records will point to the nodes in service")
             })
         }
         Some(DnsCommand::Release {
@@ -109,7 +109,7 @@ async fn replaced(client: &mut Client, name: &str) -> Result<Option<String>, Fai
     let records: Vec<_> = others.flat_map(|of| of.published).collect();
     Ok((!records.is_empty()).then(|| {
         let found = values(&records);
-        format!("the records that others made at {name} are replaced for good: {found}")
+        format!("the existing records at {name} will be permanently replaced: {found}")
     }))
 }
 
@@ -130,9 +130,9 @@ async fn released(
     let ours = ours.map(|of| format!("{} ({})", of.name, values(&of.published)));
     let ours: Vec<_> = ours.collect();
     Ok(match (ours.as_slice(), names) {
-        ([], []) => "clients find the fleet by no name any more".to_owned(),
-        ([], names) => format!("clients find these names no more: {}", print::named(names)),
-        (ours, _) => format!("clients find these names no more: {}", print::named(ours)),
+        ([], []) => "no DNS name will resolve to the fleet".to_owned(),
+        ([], names) => format!("these names will no longer resolve to the fleet: {}", print::named(names)),
+        (ours, _) => format!("these names will no longer resolve to the fleet: {}", print::named(ours)),
     })
 }
 
@@ -143,9 +143,9 @@ fn is_called(of: &v1::DnsName, name: &str) -> bool {
 
 fn what_went(released: &v1::ReleaseDnsResponse) -> String {
     match released.names.as_slice() {
-        [] => "the fleet has no names in the zones of the spec".to_owned(),
+        [] => "the fleet owns no names in the spec's zones".to_owned(),
         names => format!(
-            "given up: {}; take them out of the spec too, or the next leader publishes them again",
+            "released: {}; also remove them from the spec, or the next leader will publish them again",
             names.join(", ")
         ),
     }
@@ -153,27 +153,27 @@ fn what_went(released: &v1::ReleaseDnsResponse) -> String {
 
 fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
     if list.names.is_empty() {
-        return "the spec publishes nothing in DNS".to_owned();
+        return "the spec defines no DNS records".to_owned();
     }
     let names = list.names.iter().map(|name| row(name, now)).collect();
     let header = [
         "name",
         "zone",
         "published",
-        "read",
-        "changed",
-        "held by",
+        "last read",
+        "last change",
+        "owner",
         "state",
     ];
     let mut parts = vec![print::table(&header, names)];
     let nodes = list.nodes.iter().map(node).collect();
-    parts.push(print::table(&["node", "in dns", "why"], nodes));
+    parts.push(print::table(&["node", "state", "reason"], nodes));
     let held = list.names.iter().flat_map(|name| {
         let why = name.held_back.iter();
         why.map(move |why| format!("{}: {why}", name.name))
     });
     let majority = (!list.has_majority).then(|| {
-        "there is no majority of live nodes: names that another leader wrote are waited for"
+        "no quorum: the leader waits before overwriting records that another leader wrote"
             .to_owned()
     });
     let notes: Vec<_> = held.chain(majority).collect();
@@ -187,18 +187,18 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
     let is_as_wanted = same(&name.wanted, &name.published);
     let state = match (is_as_wanted, name.held_back.is_empty()) {
         (_, false) if name.published.is_empty() => ("not published".to_owned(), Tone::Bad),
-        (true, true) => ("as wanted".to_owned(), Tone::Good),
-        (true, false) => ("as wanted, see below".to_owned(), Tone::Warning),
-        (false, true) => ("is being changed".to_owned(), Tone::Warning),
-        (false, false) => ("held back".to_owned(), Tone::Bad),
+        (true, true) => ("up to date".to_owned(), Tone::Good),
+        (true, false) => ("up to date, see below".to_owned(), Tone::Warning),
+        (false, true) => ("updating".to_owned(), Tone::Warning),
+        (false, false) => ("deferred".to_owned(), Tone::Bad),
     };
     let changed = match (&name.changed_at, &name.in_sync_at) {
         (Some(at), Some(_)) => format!("{}, in sync", ago(at, now)),
-        (Some(at), None) => format!("{}, on its way", ago(at, now)),
-        (None, _) => "not by this leader".to_owned(),
+        (Some(at), None) => format!("{}, propagating", ago(at, now)),
+        (None, _) => "none by this leader".to_owned(),
     };
     let holder = name.holder.as_ref();
-    let holder = holder.map_or("nobody", |holder| holder.leader.as_str());
+    let holder = holder.map_or("none", |holder| holder.leader.as_str());
     vec![
         plain(&name.name),
         plain(&name.zone),
@@ -219,26 +219,26 @@ fn node(node: &v1::DnsNode) -> Vec<(String, Tone)> {
     let standing = match node.standing() {
         Standing::InService => ("in service".to_owned(), Tone::Good),
         Standing::Draining => ("drained".to_owned(), Tone::Warning),
-        Standing::Out => ("out".to_owned(), Tone::Bad),
-        Standing::Doubtful | Standing::Unspecified => ("as it was".to_owned(), Tone::Warning),
+        Standing::Out => ("out of service".to_owned(), Tone::Bad),
+        Standing::Doubtful | Standing::Unspecified => ("uncertain (records unchanged)".to_owned(), Tone::Warning),
     };
     vec![plain(&node.id), standing, plain(&node.reason)]
 }
 
 fn plan_for_people(plan: &v1::PlanDnsResponse) -> String {
     if plan.names.is_empty() {
-        return "the spec publishes nothing in DNS".to_owned();
+        return "the spec defines no DNS records".to_owned();
     }
     let mut lines = Vec::new();
     for name in &plan.names {
         let words = match name.changes.as_slice() {
-            [] => "nothing would change",
-            _ => "would change:",
+            [] => "no changes",
+            _ => "pending changes:",
         };
         lines.push(format!("{} (zone {}): {words}", name.name, name.zone));
         lines.extend(name.changes.iter().map(change));
         let held = name.held_back.iter();
-        lines.extend(held.map(|why| format!("  held back: {why}")));
+        lines.extend(held.map(|why| format!("  deferred: {why}")));
     }
     lines.join("\n")
 }
@@ -343,10 +343,10 @@ mod tests {
             "192.0.2.1 192.0.2.2",
             "60 s ago, in sync",
             " lb1 ",
-            "held back",
+            "deferred",
             "it is dead",
             "www.example.com: min_published is 2",
-            "no majority",
+            "no quorum",
         ] {
             assert!(text.contains(words), "{words:?} is not in\n{text}");
         }
