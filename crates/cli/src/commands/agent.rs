@@ -1,4 +1,4 @@
-//! `hafleet agent`: the daemon itself.
+//! `hafleet agent`: runs the daemon, or validates its setup with `--check`.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -14,48 +14,48 @@ use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
 use crate::systemd;
 
-/// How long an agent that ends waits for its last words to be taken, and for its threads.
+/// The time that an exiting agent waits for its final error to be written, and for its threads to stop.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// Runs the agent until it is told to stop, or only checks its file.
+/// Runs the agent until it is stopped, or only validates its setup.
 pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
     memory::keep_little();
     if args.check
-        && let Some(checked) = check_as_its_user()
+        && let Some(exit_code) = check_as_its_user()
     {
-        return checked;
+        return exit_code;
     }
     match start(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let exit = failure.exit.into();
-            // Nobody may be reading them, and the agent is to be started anew all the same.
-            let (said, is_said) = mpsc::channel();
+            // Writing to stderr blocks if nothing reads it, but the agent must still exit so that it can be restarted.
+            let (sender, receiver) = mpsc::channel();
             thread::spawn(move || {
                 printer.failure(&failure);
-                let _ = said.send(());
+                let _ = sender.send(());
             });
-            let _ = is_said.recv_timeout(LAST_WORDS);
+            let _ = receiver.recv_timeout(LAST_WORDS);
             exit
         }
     }
 }
 
-/// Does the same as the user whom the agent's unit names, where root asks: what root can read says nothing of that one. None where
-/// that is nobody else, or cannot be done.
+/// Reruns `--check` as the user of the agent's unit, because root can read files that this user cannot. Returns `None`
+/// if the caller is not root, the unit has no other user, or the command cannot be run.
 fn check_as_its_user() -> Option<ExitCode> {
     if !rustix::process::geteuid().is_root() || !systemd::is_there() {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
-    // As its unit makes it before the first start.
-    let state = Path::new("/var/lib").join(systemd::property(systemd::AGENT, "StateDirectory"));
-    if state != Path::new("/var/lib/") && !state.exists() && file::make_directory(&state).is_ok() {
-        let _ = file::give(&state, user, Some(group));
+    // systemd would create the state directory before the first start.
+    let state_dir = Path::new("/var/lib").join(systemd::property(systemd::AGENT, "StateDirectory"));
+    if state_dir != Path::new("/var/lib/") && !state_dir.exists() && file::make_directory(&state_dir).is_ok() {
+        let _ = file::give(&state_dir, user, Some(group));
     }
-    let mut check = Command::new("/proc/self/exe");
-    check.args(std::env::args_os().skip(1));
-    let status = check.uid(user).gid(group).status().ok()?;
+    let mut command = Command::new("/proc/self/exe");
+    command.args(std::env::args_os().skip(1));
+    let status = command.uid(user).gid(group).status().ok()?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Some(code.map_or(ExitCode::FAILURE, ExitCode::from))
 }
@@ -78,7 +78,7 @@ fn start(args: &AgentArgs) -> Result<(), Failure> {
             config.node_id
         ));
     }
-    let ended = runtime.block_on(hafleet_agent::run(config, crate::FEATURES));
+    let result = runtime.block_on(hafleet_agent::run(config, crate::FEATURES));
     runtime.shutdown_timeout(LAST_WORDS);
-    ended.map_err(|error| Failure::new(Exit::Failed, error))
+    result.map_err(|error| Failure::new(Exit::Failed, error))
 }

@@ -1,4 +1,4 @@
-//! `hafleet apply` and `hafleet rollback`: writes, and the wait until every node runs them.
+//! `hafleet apply` and `hafleet rollback`: write a spec revision, and optionally wait for every node to apply it.
 
 use hafleet_api::failure::findings;
 use hafleet_api::v1;
@@ -17,7 +17,8 @@ use crate::print::{self, Printer};
 use crate::question;
 use crate::spec_file::SpecFile;
 
-/// Makes the spec of a file the fleet's. Where a haproxy.cfg takes the place of a spec, nobody else's write may come between.
+/// Applies a spec file. A haproxy.cfg inherits settings from the current spec, so its write fails if that spec changes
+/// in the meantime.
 pub(crate) async fn apply(
     args: &ApplyArgs,
     target: &Target,
@@ -27,24 +28,24 @@ pub(crate) async fn apply(
     let mut loaded = file.load()?;
     let files = file.contents(&loaded)?;
     let mut client = Client::connect(target).await?;
-    let replaced = file.keep_names(&mut client).await?;
-    if replaced.is_some() {
+    let base_revision = file.keep_names(&mut client).await?;
+    if base_revision.is_some() {
         loaded = file.load()?;
     }
-    let has_waves = loaded.spec.rollout.is_some();
+    let has_rollout = loaded.spec.rollout.is_some();
     if !args.write.consent.yes {
-        let harm = losses::of_spec(&mut client, |_| loaded.spec).await;
-        args.write.consent.ask(harm, printer)?;
+        let warning = losses::of_spec(&mut client, |_| loaded.spec).await;
+        args.write.consent.ask(warning, printer)?;
     }
     let expected = args.write.expect.map(|revision| revision.to_string());
     if args.trial.is_wanted() {
-        let expected = expected.or(replaced).unwrap_or_default();
+        let expected = expected.or(base_revision).unwrap_or_default();
         return rollout::start(client, (&file, files), expected, args, printer).await;
     }
-    let following = Following::prepare(&mut client, &args.write).await?;
+    let watcher = Following::prepare(&mut client, &args.write).await?;
     let mut request = v1::ApplySpecRequest {
         spec: file.text.clone(),
-        expected_revision: expected.or(replaced).unwrap_or_default(),
+        expected_revision: expected.or(base_revision).unwrap_or_default(),
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
         spent: client::spent(),
@@ -53,26 +54,26 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    let seen = following.as_ref().filter(|_| !args.waves.overwrite);
-    let seen = seen.map(|following| following.seen_revision.as_str());
-    let written = waves::apply_in_turn(&mut client, request, seen, args.write.wait).await;
-    let written = written.map_err(|status| refused(&file, &status))?;
-    warn(&written.warnings, &file);
-    if written.rollout.is_some() {
-        return waves::finish(&mut client, &written, &args.write, printer).await;
+    let seen_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
+    let seen_revision = seen_revision.map(|watcher| watcher.seen_revision.as_str());
+    let response = waves::apply_in_turn(&mut client, request, seen_revision, args.write.wait).await;
+    let response = response.map_err(|status| refused(&file, &status))?;
+    warn(&response.warnings, &file);
+    if response.rollout.is_some() {
+        return waves::finish(&mut client, &response, &args.write, printer).await;
     }
-    waves::recommend(has_waves, &written);
-    finish(client, &written, &args.write, following, printer).await
+    waves::recommend(has_rollout, &response);
+    finish(client, &response, &args.write, watcher, printer).await
 }
 
-/// Why `file` was not applied, and the way past its tests if it was for one of them.
+/// Converts a rejected write of `file` to an error, with a hint if a routing test failed.
 pub(super) fn refused(file: &SpecFile, status: &Status) -> Failure {
     past_tests(file.refused(status), status)
 }
 
-/// `failure`, which `status` means, with the way past the tests of the spec if it was for one of them.
+/// Adds the `--without-tests` hint to `failure` if `status` reports a failed routing test.
 pub(super) fn past_tests(failure: Failure, status: &Status) -> Failure {
-    let is_test = |finding: &Finding| finding.path.starts_with("tests[");
+    let is_test = |diagnostic: &Finding| diagnostic.path.starts_with("tests[");
     match findings(status).iter().any(is_test) {
         true => Failure::new(
             failure.exit,
@@ -82,7 +83,8 @@ pub(super) fn past_tests(failure: Failure, status: &Status) -> Failure {
     }
 }
 
-/// Makes an earlier revision the newest again.
+/// Restores `revision`, or by default the previous one, as a new revision. Without a revision, a rollout before its
+/// last wave is aborted instead.
 pub(crate) async fn rollback(
     revision: Option<Revision>,
     write: &WriteArgs,
@@ -95,15 +97,15 @@ pub(crate) async fn rollback(
     {
         return abort_only(&mut client, &canary, write, printer).await;
     }
-    let (revision, offer) = match revision {
+    let (revision, description) = match revision {
         Some(revision) => (revision.to_string(), None),
         None => {
-            let (revision, offer) = before_newest(&mut client).await?;
-            (revision, Some(offer))
+            let (revision, description) = before_newest(&mut client).await?;
+            (revision, Some(description))
         }
     };
-    agree(&mut client, &revision, offer, write, printer).await?;
-    let following = Following::prepare(&mut client, write).await?;
+    agree(&mut client, &revision, description, write, printer).await?;
+    let watcher = Following::prepare(&mut client, write).await?;
     let request = client.request(v1::RollbackSpecRequest {
         revision,
         expected_revision: write
@@ -114,14 +116,14 @@ pub(crate) async fn rollback(
         force_without_majority: write.force_without_majority,
         spent: client::spent(),
     });
-    let written = answer(client.admin.rollback_spec(request).await)?;
-    for warning in &written.warnings {
+    let response = answer(client.admin.rollback_spec(request).await)?;
+    for warning in &response.warnings {
         print::note(&format!("{} (warning)", Finding::from(warning.clone())));
     }
-    finish(client, &written, write, following, printer).await
+    finish(client, &response, write, watcher, printer).await
 }
 
-/// Aborts `canary` and leaves the fleet's spec alone: the change to undo has not become a revision yet.
+/// Aborts `canary` without changing the fleet's spec, because the change to undo is not a revision yet.
 async fn abort_only(
     client: &mut Client,
     canary: &v1::Rollout,
@@ -141,7 +143,7 @@ async fn abort_only(
     let request = client.request(v1::GetSpecRequest::default());
     let current = answer(client.admin.get_spec(request).await)?.revision;
     let revision = current.clone().unwrap_or_default().revision;
-    if let Some(expected) = write.expect.filter(|one| one.to_string() != revision) {
+    if let Some(expected) = write.expect.filter(|expected| expected.to_string() != revision) {
         let message = format!("the current revision is {revision}, not {expected}");
         return Err(Failure::new(Exit::Refused, message));
     }
@@ -151,7 +153,7 @@ async fn abort_only(
         force_without_majority: write.force_without_majority,
     });
     let aborted = answer(client.admin.abort_rollout(request).await)?;
-    let written = v1::WriteSpecResponse {
+    let response = v1::WriteSpecResponse {
         revision: current,
         stored_by: aborted.stored_by,
         known_nodes: aborted.known_nodes,
@@ -159,73 +161,73 @@ async fn abort_only(
         unchanged: true,
         ..v1::WriteSpecResponse::default()
     };
-    printer.answer(&written, |_| {
+    printer.answer(&response, |_| {
         format!("aborted the rollout by {author}; the fleet stays at revision {revision}")
     })?;
     if let Some(wait) = write.wait {
         rollout::wait_for_rollback(client, canary, wait).await?;
     }
-    committed(&written, write)
+    committed(&response, write)
 }
 
-/// Asks where nobody has named the revision, since after a rollback the one before may be the bad one, and where clients lose
-/// something.
+/// Prompts if the rollback would affect clients, or if the user gave no revision, in which case `description` describes
+/// the default. After an earlier rollback, the previous revision may be the bad one.
 async fn agree(
     client: &mut Client,
     revision: &str,
-    offer: Option<String>,
+    description: Option<String>,
     write: &WriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
     if write.consent.yes {
         return Ok(());
     }
-    let after = losses::spec_at(client, revision).await;
-    let harm = match after {
-        Some(after) => losses::of_spec(client, |_| after).await,
+    let restored = losses::spec_at(client, revision).await;
+    let warning = match restored {
+        Some(restored) => losses::of_spec(client, |_| restored).await,
         None => None,
     };
-    let Some(offer) = offer else {
-        return write.consent.ask(harm, printer);
+    let Some(description) = description else {
+        return write.consent.ask(warning, printer);
     };
     if !printer.can_ask() {
         return Err(Failure::invalid(format_args!(
-            "specify a revision: {offer}. To restore it: hafleet rollback {revision}"
+            "specify a revision: {description}. To restore it: hafleet rollback {revision}"
         )));
     }
-    print::note(&offer);
-    harm.iter().for_each(|harm| print::note(harm));
+    print::note(&description);
+    warning.iter().for_each(|warning| print::note(warning));
     question::confirm(&format!("Roll back to {revision}?"))
 }
 
-/// The revision before the newest, and what it is.
+/// Returns the parent of the current revision, and a description with its author and comment.
 async fn before_newest(client: &mut Client) -> Result<(String, String), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
-    let newest = answer(client.admin.get_spec(request).await)?;
-    let newest = newest.revision.unwrap_or_default();
-    if newest.parent.is_empty() {
+    let current = answer(client.admin.get_spec(request).await)?;
+    let current = current.revision.unwrap_or_default();
+    if current.parent.is_empty() {
         return Err(Failure::invalid(format_args!(
             "cannot roll back: {} is the first revision",
-            newest.revision
+            current.revision
         )));
     }
     let request = client.request(v1::GetSpecRequest {
-        revision: newest.parent.clone(),
+        revision: current.parent.clone(),
     });
-    let before = answer(client.admin.get_spec(request).await)?;
-    let before = before.revision.unwrap_or_default();
-    let comment = match before.comment.as_str() {
+    let previous = answer(client.admin.get_spec(request).await)?;
+    let previous = previous.revision.unwrap_or_default();
+    let comment = match previous.comment.as_str() {
         "" => String::new(),
         comment => format!(": {}", print::within_line(comment)),
     };
-    let offer = format!(
+    let description = format!(
         "the revision before {} is {}, by {}{comment}",
-        newest.revision, before.revision, before.author
+        current.revision, previous.revision, previous.author
     );
-    Ok((before.revision, offer))
+    Ok((previous.revision, description))
 }
 
-/// Tells `warnings` of what `file` says.
+/// Prints `warnings` with their locations in `file`.
 pub(super) fn warn(warnings: &[v1::Finding], file: &SpecFile) {
     for warning in warnings {
         let warning = Finding::from(warning.clone());
@@ -233,101 +235,101 @@ pub(super) fn warn(warnings: &[v1::Finding], file: &SpecFile) {
     }
 }
 
-/// Says what was written, and waits for the nodes if that is wanted.
+/// Prints the result of a write. With a `watcher`, waits for the nodes to apply it and handles `--rollback-on-failure`.
 pub(crate) async fn finish(
     mut client: Client,
-    written: &v1::WriteSpecResponse,
+    response: &v1::WriteSpecResponse,
     write: &WriteArgs,
-    following: Option<Following>,
+    watcher: Option<Following>,
     printer: Printer,
 ) -> Result<(), Failure> {
-    printer.answer(written, for_people)?;
-    if let Some(following) = following {
-        let watched = following.watch(&mut client, written, write).await;
+    printer.answer(response, for_people)?;
+    if let Some(watcher) = watcher {
+        let result = watcher.watch(&mut client, response, write).await;
         if write.explain {
-            let revision = written.revision.clone().unwrap_or_default().revision;
+            let revision = response.revision.clone().unwrap_or_default().revision;
             explain::show(&mut client, &revision, printer).await?;
         }
-        let is_bad = |failure: &Failure| failure.exit == Exit::Failed;
-        if watched.as_ref().is_err_and(is_bad) {
-            // The fleet may already have rolled it back.
-            let revision = written.revision.clone().unwrap_or_default();
+        let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
+        if result.as_ref().is_err_and(is_change_failure) {
+            // The fleet may already have rolled the change back.
+            let revision = response.revision.clone().unwrap_or_default();
             waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
         }
-        match watched {
-            Err(failure) if write.rollback_on_failure && is_bad(&failure) => {
-                return Err(go_back(&mut client, written, failure).await);
+        match result {
+            Err(failure) if write.rollback_on_failure && is_change_failure(&failure) => {
+                return Err(go_back(&mut client, response, failure).await);
             }
-            Err(failure) if is_bad(&failure) => return Err(with_way_back(&failure, written)),
-            watched => watched?,
+            Err(failure) if is_change_failure(&failure) => return Err(with_way_back(&failure, response)),
+            result => result?,
         }
     }
-    committed(written, write)
+    committed(response, write)
 }
 
-fn committed(written: &v1::WriteSpecResponse, write: &WriteArgs) -> Result<(), Failure> {
-    if written.committed {
+fn committed(response: &v1::WriteSpecResponse, write: &WriteArgs) -> Result<(), Failure> {
+    if response.committed {
         return Ok(());
     }
     Failure::not_committed(
-        written.stored_by.len(),
-        written.known_nodes,
+        response.stored_by.len(),
+        response.known_nodes,
         write.force_without_majority,
     )
 }
 
-/// With the command that goes back to the revision before `written`.
-fn with_way_back(failure: &Failure, written: &v1::WriteSpecResponse) -> Failure {
-    let parent = written
+/// Adds the command that rolls back the write in `response` to `failure`.
+fn with_way_back(failure: &Failure, response: &v1::WriteSpecResponse) -> Failure {
+    let parent = response
         .revision
         .as_ref()
         .map_or("", |info| info.parent.as_str());
-    let way = match (written.unchanged, parent) {
+    let hint = match (response.unchanged, parent) {
         (true, _) | (_, "") => String::new(),
         (false, parent) => format!("\nto roll back: hafleet rollback {parent} --wait 30s"),
     };
-    Failure::new(failure.exit, format!("{failure}{way}"))
+    Failure::new(failure.exit, format!("{failure}{hint}"))
 }
 
-/// Makes the revision before `written` the newest again, unless somebody has written another one since.
+/// Rolls back the write in `response`, unless a newer revision exists, and adds the outcome to `failure`.
 async fn go_back(
     client: &mut Client,
-    written: &v1::WriteSpecResponse,
+    response: &v1::WriteSpecResponse,
     failure: Failure,
 ) -> Failure {
-    let bad = written.revision.clone().unwrap_or_default();
-    if written.unchanged || bad.parent.is_empty() {
+    let failed = response.revision.clone().unwrap_or_default();
+    if response.unchanged || failed.parent.is_empty() {
         return Failure::new(
             failure.exit,
             format!("{failure}\nthere is no earlier revision to roll back to"),
         );
     }
     let request = client.request(v1::RollbackSpecRequest {
-        revision: bad.parent.clone(),
-        expected_revision: bad.revision.clone(),
-        comment: format!("roll back failed revision {}", bad.revision),
+        revision: failed.parent.clone(),
+        expected_revision: failed.revision.clone(),
+        comment: format!("roll back failed revision {}", failed.revision),
         force_without_majority: false,
         spent: None,
     });
     let outcome = match answer(client.admin.rollback_spec(request).await) {
-        Ok(back) => {
-            let back = back.revision.unwrap_or_default().revision;
-            format!("rolled back to {}, as revision {back}", bad.parent)
+        Ok(restored) => {
+            let restored = restored.revision.unwrap_or_default().revision;
+            format!("rolled back to {}, as revision {restored}", failed.parent)
         }
-        Err(error) => format!("could not roll back to {}: {error}", bad.parent),
+        Err(error) => format!("could not roll back to {}: {error}", failed.parent),
     };
     Failure::new(failure.exit, format!("{failure}\n{outcome}"))
 }
 
-fn for_people(written: &v1::WriteSpecResponse) -> String {
-    let revision = written.revision.clone().unwrap_or_default().revision;
-    if written.unchanged {
+fn for_people(response: &v1::WriteSpecResponse) -> String {
+    let revision = response.revision.clone().unwrap_or_default().revision;
+    if response.unchanged {
         return format!("revision {revision} already matches this spec; nothing was written");
     }
     format!(
         "revision {revision} stored by {} of {} nodes: {}",
-        written.stored_by.len(),
-        written.known_nodes,
-        written.stored_by.join(", ")
+        response.stored_by.len(),
+        response.known_nodes,
+        response.stored_by.join(", ")
     )
 }

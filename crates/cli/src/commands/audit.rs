@@ -1,4 +1,4 @@
-//! `hafleet audit`: what was denied and what was changed.
+//! `hafleet audit`: lists changes and denied requests.
 
 use hafleet_api::v1::audit_record::Outcome;
 use hafleet_api::v1::{self};
@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Shows the newest records of the audit log.
+/// Prints the latest audit records.
 pub(crate) async fn run(
     args: &AuditArgs,
     target: &Target,
@@ -20,46 +20,46 @@ pub(crate) async fn run(
         limit: args.limit,
         this_node_only: args.this_node,
     });
-    let listed = answer(client.admin.list_audit(request).await)?;
-    printer.answer(&listed, whole)
+    let response = answer(client.admin.list_audit(request).await)?;
+    printer.answer(&response, whole)
 }
 
-fn whole(listed: &v1::ListAuditResponse) -> String {
-    let mut text = if listed.records.is_empty() {
+fn whole(response: &v1::ListAuditResponse) -> String {
+    let mut text = if response.records.is_empty() {
         "no changes or denied requests since the agents started".to_owned()
     } else {
-        let rows = listed.records.iter().map(row).collect();
+        let rows = response.records.iter().map(row).collect();
         print::table(
             &["time", "node", "caller", "source", "action", "outcome", "revision"],
             rows,
         )
     };
-    for missing in &listed.missing {
+    for missing in &response.missing {
         text.push_str(&format!("\n\nno response from {missing}"));
     }
     text
 }
 
 fn row(record: &v1::AuditRecord) -> Vec<(String, Tone)> {
-    let at = record.at.as_ref().map_or_else(String::new, |at| {
-        let time = jiff::Timestamp::from_second(at.seconds).unwrap_or_default();
+    let timestamp = record.at.as_ref().map_or_else(String::new, |timestamp| {
+        let time = jiff::Timestamp::from_second(timestamp.seconds).unwrap_or_default();
         time.to_string()
     });
-    let from = if record.via.is_empty() {
+    let source = if record.via.is_empty() {
         record.address.clone()
     } else {
         format!("{} via {}", record.address, record.via)
     };
-    let who = match record.user.as_str() {
+    let caller = match record.user.as_str() {
         "" => record.caller.clone(),
         user => format!("{} (local user {user})", record.caller),
     };
-    let mut what = record.method.clone();
+    let mut action = record.method.clone();
     if !record.subject.is_empty() {
-        what.push_str(&format!(" {}", record.subject));
+        action.push_str(&format!(" {}", record.subject));
     }
     if !record.serial.is_empty() {
-        what.push_str(&format!(", certificate {}", record.serial));
+        action.push_str(&format!(", certificate {}", record.serial));
     }
     let outcome = match record.outcome() {
         Outcome::Done => ("done".to_owned(), Tone::Good),
@@ -68,11 +68,11 @@ fn row(record: &v1::AuditRecord) -> Vec<(String, Tone)> {
         Outcome::Unspecified => (String::new(), Tone::Plain),
     };
     vec![
-        plain(at),
+        plain(timestamp),
         plain(&record.node_id),
-        plain(who),
-        plain(from),
-        plain(what),
+        plain(caller),
+        plain(source),
+        plain(action),
         outcome,
         plain(&record.revision),
     ]

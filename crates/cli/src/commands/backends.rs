@@ -1,4 +1,4 @@
-//! `hafleet backend list`: the state of each backend in the running HAProxy processes.
+//! `hafleet backend list`: shows the state of each backend in the running HAProxy processes.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,4 @@
-//! `hafleet block add|list|remove`: clients that every load balancer refuses.
+//! `hafleet block add|list|remove`: manages the blocklist of client addresses that every load balancer rejects.
 
 use std::net::IpAddr;
 
@@ -72,7 +72,7 @@ pub(crate) struct BlockArgs {
     /// Allow blocking your own address, a load balancer, a trusted proxy or a very large network
     #[arg(long)]
     pub force: bool,
-    /// Comment and conditions.
+    /// Write options.
     #[command(flatten)]
     pub write: SmallWriteArgs,
 }
@@ -83,12 +83,12 @@ pub(crate) struct UnblockArgs {
     /// Addresses, CIDRs or ranges to unblock
     #[arg(required = true, value_name = "NETWORK", value_parser = entry)]
     pub networks: Vec<Entry>,
-    /// Comment and conditions.
+    /// Write options.
     #[command(flatten)]
     pub write: SmallWriteArgs,
 }
 
-/// The CIDRs that one argument stands for.
+/// The CIDRs that one address, CIDR or range argument expands to.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry(Vec<Network>);
 
@@ -96,7 +96,6 @@ fn entry(text: &str) -> Result<Entry, hafleet_model::TextError> {
     parse_networks(text).map(Entry)
 }
 
-/// Runs one of the `block` commands.
 pub(crate) async fn run(
     command: BlocklistCommand,
     target: &Target,
@@ -109,29 +108,27 @@ pub(crate) async fn run(
     }
 }
 
-/// Blocks networks.
 async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let (write, Expiry(lasting)) = (&args.write, args.lasting);
+    let (write, Expiry(ttl)) = (&args.write, args.lasting);
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::BlockNetworksRequest {
         networks: texts(&args.networks),
-        lasting: lasting.map(duration),
+        lasting: ttl.map(duration),
         comment: write.comment.clone(),
         force: args.force,
         force_without_majority: write.force_without_majority,
-        caller_address: seat().map(|seat| seat.to_string()).unwrap_or_default(),
+        caller_address: seat().map(|address| address.to_string()).unwrap_or_default(),
     });
-    let written = client.admin.block_networks(request).await;
-    let written = written.map_err(refused)?.into_inner();
-    let until = match lasting {
-        Some(lasting) => format!("for {}", span(lasting.as_secs())),
+    let response = client.admin.block_networks(request).await;
+    let response = response.map_err(refused)?.into_inner();
+    let expiry_text = match ttl {
+        Some(ttl) => format!("for {}", span(ttl.as_secs())),
         None => "indefinitely".to_owned(),
     };
-    let done = format!("blocked {} {until}", named(&texts(&args.networks)));
-    finish(&written, &done, write, printer)
+    let summary = format!("blocked {} {expiry_text}", named(&texts(&args.networks)));
+    finish(&response, &summary, write, printer)
 }
 
-/// Takes blocks back.
 async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let write = &args.write;
     let mut client = Client::connect(target).await?;
@@ -140,13 +137,12 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let written = client.admin.unblock_networks(request).await;
-    let written = written.map_err(refused)?.into_inner();
-    let done = format!("unblocked {}", named(&texts(&args.networks)));
-    finish(&written, &done, write, printer)
+    let response = client.admin.unblock_networks(request).await;
+    let response = response.map_err(refused)?.into_inner();
+    let summary = format!("unblocked {}", named(&texts(&args.networks)));
+    finish(&response, &summary, write, printer)
 }
 
-/// Lists who is blocked.
 async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::ListBlocksRequest::default());
@@ -161,7 +157,7 @@ fn texts(entries: &[Entry]) -> Vec<String> {
         .collect()
 }
 
-/// Where somebody sits who has come to this machine by SSH.
+/// Returns the user's own address if the command runs in an SSH session, so that the agent can prevent a lockout.
 fn seat() -> Option<IpAddr> {
     let connection = std::env::var("SSH_CONNECTION").ok()?;
     connection.split(' ').next()?.parse().ok()
@@ -177,50 +173,50 @@ fn refused(status: Status) -> Failure {
     }
 }
 
-/// Says on which load balancers it is done.
+/// Prints the nodes that have applied the write, and fails if a live node has not.
 fn finish(
-    written: &v1::WriteBlocksResponse,
-    done: &str,
+    response: &v1::WriteBlocksResponse,
+    summary: &str,
     write: &SmallWriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let (without, with): (Vec<_>, Vec<_>) = written
+    let (pending, applied): (Vec<_>, Vec<_>) = response
         .nodes
         .iter()
-        .partition(|node| lack(node, written).is_some());
-    printer.answer(written, |_| {
-        let with: Vec<_> = with.iter().map(|node| node.node_id.clone()).collect();
-        match (with.is_empty(), written.unchanged) {
-            (_, true) => format!("already {done}; nothing was written"),
-            (true, false) => format!("{done}, but no load balancer has applied the change yet"),
-            (false, false) => format!("{done} on {}", named(&with)),
+        .partition(|node| lack(node, response).is_some());
+    printer.answer(response, |_| {
+        let applied: Vec<_> = applied.iter().map(|node| node.node_id.clone()).collect();
+        match (applied.is_empty(), response.unchanged) {
+            (_, true) => format!("already {summary}; nothing was written"),
+            (true, false) => format!("{summary}, but no load balancer has applied the change yet"),
+            (false, false) => format!("{summary} on {}", named(&applied)),
         }
     })?;
-    let words = |node: &&v1::BlocksOnNode| {
-        let lack = lack(node, written).unwrap_or_default();
-        format!("not applied on {}: {lack}", node.node_id)
+    let describe = |node: &&v1::BlocksOnNode| {
+        let reason = lack(node, response).unwrap_or_default();
+        format!("not applied on {}: {reason}", node.node_id)
     };
-    let (live, away): (Vec<_>, Vec<_>) = without.iter().partition(|node| node.live);
-    away.iter().for_each(|node| note(&words(node)));
-    if !written.committed {
-        live.iter().for_each(|node| note(&words(node)));
-        let stored = written.stored_by.len();
-        return Failure::not_committed(stored, written.known_nodes, write.force_without_majority);
+    let (live, unreachable): (Vec<_>, Vec<_>) = pending.iter().partition(|node| node.live);
+    unreachable.iter().for_each(|node| note(&describe(node)));
+    if !response.committed {
+        live.iter().for_each(|node| note(&describe(node)));
+        let stored = response.stored_by.len();
+        return Failure::not_committed(stored, response.known_nodes, write.force_without_majority);
     }
     if live.is_empty() {
         return Ok(());
     }
-    let lines: Vec<_> = live.iter().map(words).collect();
+    let lines: Vec<_> = live.iter().map(describe).collect();
     Err(Failure::new(Exit::Failed, lines.join("\n")))
 }
 
-/// Why the HAProxy of `node` does not have what was written; none where it has.
-fn lack(node: &v1::BlocksOnNode, written: &v1::WriteBlocksResponse) -> Option<String> {
+/// Returns the reason that `node` has not applied the write, or `None` if it has.
+fn lack(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -> Option<String> {
     let revision = |text: &str| text.parse::<hafleet_model::Revision>().ok();
-    let wanted = written.revision.as_ref();
-    let wanted = wanted.and_then(|wanted| revision(&wanted.revision));
+    let desired = response.revision.as_ref();
+    let desired = desired.and_then(|desired| revision(&desired.revision));
     match node.problem.as_str() {
-        "" if revision(&node.revision) >= wanted => None,
+        "" if revision(&node.revision) >= desired => None,
         "" => Some("the HAProxy update is pending".to_owned()),
         problem => Some(problem.to_owned()),
     }
@@ -228,14 +224,14 @@ fn lack(node: &v1::BlocksOnNode, written: &v1::WriteBlocksResponse) -> Option<St
 
 fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
     let rows = list.networks.iter().map(|blocked| {
-        let by = blocked.provenance.clone().unwrap_or_default();
+        let provenance = blocked.provenance.clone().unwrap_or_default();
         vec![
             (blocked.network.clone(), Tone::Warning),
-            plain(by.author),
-            plain(time_words(by.since.as_ref())),
-            plain(until_words(by.until.as_ref(), now)),
+            plain(provenance.author),
+            plain(time_words(provenance.since.as_ref())),
+            plain(until_words(provenance.until.as_ref(), now)),
             plain(blocked.refused.to_string()),
-            plain(by.comment),
+            plain(provenance.comment),
         ]
     });
     let rows: Vec<_> = rows.collect();
@@ -260,14 +256,14 @@ fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
         parts.push(problems.join("\n"));
     }
     if !list.conflicts.is_empty() {
-        let lost = list.conflicts.iter().map(|lost| {
-            let comment = print::within_line(&lost.comment);
-            format!("  {} by {} ({comment})", lost.revision, lost.author)
+        let conflicts = list.conflicts.iter().map(|conflicts| {
+            let comment = print::within_line(&conflicts.comment);
+            format!("  {} by {} ({comment})", conflicts.revision, conflicts.author)
         });
-        let lost: Vec<_> = lost.collect();
+        let conflicts: Vec<_> = conflicts.collect();
         parts.push(format!(
             "these changes were lost in a write conflict and must be repeated:\n{}",
-            lost.join("\n")
+            conflicts.join("\n")
         ));
     }
     parts.join("\n\n")
@@ -278,8 +274,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_lacks_the_revision_is_named_with_the_reason() {
-        let written = v1::WriteBlocksResponse {
+    fn nodes_behind_the_revision_are_pending() {
+        let response = v1::WriteBlocksResponse {
             revision: Some(v1::RevisionInfo {
                 revision: "3.10".into(),
                 ..Default::default()
@@ -291,15 +287,15 @@ mod tests {
             problem: problem.into(),
             ..Default::default()
         };
-        assert_eq!(lack(&node("3.10", ""), &written), None);
-        assert_eq!(lack(&node("3.11", ""), &written), None);
-        assert!(lack(&node("3.9", ""), &written).is_some());
-        assert!(lack(&node("", ""), &written).is_some());
-        assert_eq!(lack(&node("3.10", "no"), &written).as_deref(), Some("no"));
+        assert_eq!(lack(&node("3.10", ""), &response), None);
+        assert_eq!(lack(&node("3.11", ""), &response), None);
+        assert!(lack(&node("3.9", ""), &response).is_some());
+        assert!(lack(&node("", ""), &response).is_some());
+        assert_eq!(lack(&node("3.10", "no"), &response).as_deref(), Some("no"));
     }
 
     #[test]
-    fn the_list_says_who_is_blocked_and_where_that_is_in_vain() {
+    fn list_shows_blocks_and_node_problems() {
         let list = v1::ListBlocksResponse {
             networks: vec![v1::BlockedNetwork {
                 network: "203.0.113.7".into(),
@@ -314,8 +310,8 @@ mod tests {
             ..Default::default()
         };
         let text = for_people(&list, Timestamp::UNIX_EPOCH);
-        for words in ["203.0.113.7", "1204", "lb2: it is old"] {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+        for expected in ["203.0.113.7", "1204", "lb2: it is old"] {
+            assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `hafleet certificate put|list|show|remove`: the certificates that clients of the load balancers are shown.
+//! `hafleet certificate`: manages the TLS certificates that the load balancers serve to clients.
 
 use std::path::{Path, PathBuf};
 
@@ -18,10 +18,8 @@ use crate::failure::Failure;
 use crate::options::{SmallWriteArgs, Target};
 use crate::print::{self, Printer, Tone, plain};
 
-/// More than any password has.
 const MAX_PASSWORD_BYTES: usize = 4096;
 
-/// Does one of the `certificate` commands.
 pub(crate) async fn run(
     command: CertificateCommand,
     target: &Target,
@@ -52,11 +50,11 @@ pub(crate) async fn run(
                 consent.ask(replacement(&mut client, &name, &bundle).await?, printer)?;
             }
             let request = client.request(message);
-            let written = answer(client.admin.put_certificate(request).await)?;
-            for warning in &written.warnings {
+            let response = answer(client.admin.put_certificate(request).await)?;
+            for warning in &response.warnings {
                 print::note(&format!("{name}: warning: {warning}"));
             }
-            finish(&written, &name, &write, printer)
+            finish(&response, &name, &write, printer)
         }
         CertificateCommand::Remove {
             name,
@@ -74,8 +72,8 @@ pub(crate) async fn run(
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
-            let written = answer(client.admin.remove_certificate(request).await)?;
-            finish(&written, &name, &write, printer)
+            let response = answer(client.admin.remove_certificate(request).await)?;
+            finish(&response, &name, &write, printer)
         }
         CertificateCommand::List => {
             let mut client = Client::connect(target).await?;
@@ -101,7 +99,7 @@ pub(crate) async fn run(
     }
 }
 
-/// For which names `bundle` is no good that takes the place of the certificate `name`; none where it keeps all, or nothing uses it.
+/// Returns a warning if the certificate `name` is in use and `bundle` does not cover all of its domains.
 async fn replacement(
     client: &mut Client,
     name: &CertificateName,
@@ -115,15 +113,15 @@ async fn replacement(
         result => answer(result)?,
     };
     let names = info.certificate.unwrap_or_default().names;
-    let lost = not_covered(names, &bundle.leaf().names);
-    let is_harm = !(lost.is_empty() || info.used_by.is_empty());
-    Ok(is_harm.then(|| {
-        let (lost, users) = (print::named(&lost), print::named(&info.used_by));
-        format!("{name} will no longer cover {lost}, but is used by {users}")
+    let uncovered = not_covered(names, &bundle.leaf().names);
+    let affects_clients = !(uncovered.is_empty() || info.used_by.is_empty());
+    Ok(affects_clients.then(|| {
+        let (uncovered, used_by) = (print::named(&uncovered), print::named(&info.used_by));
+        format!("{name} will no longer cover {uncovered}, but is used by {used_by}")
     }))
 }
 
-/// Those of `names` that a certificate for `covering` is not good for.
+/// Returns the `names` that a certificate for `covering` matches neither exactly nor by wildcard.
 fn not_covered(mut names: Vec<String>, covering: &[String]) -> Vec<String> {
     names.retain(|name| {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}"));
@@ -132,15 +130,15 @@ fn not_covered(mut names: Vec<String>, covering: &[String]) -> Vec<String> {
     names
 }
 
-/// What is lost with a certificate.
+/// Returns the warning for removing the certificate `name`.
 async fn removal(client: &mut Client, name: &CertificateName) -> String {
     let used_by = get(client, name).await.map(|info| info.used_by);
     let used_by = used_by.unwrap_or_default();
-    let users = match used_by.is_empty() {
+    let usage = match used_by.is_empty() {
         true => String::new(),
         false => format!("; it is used by {}", print::named(&used_by)),
     };
-    format!("{name} and its private key will be permanently deleted{users}")
+    format!("{name} and its private key will be permanently deleted{usage}")
 }
 
 async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::CertificateInfo, Failure> {
@@ -149,57 +147,58 @@ async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::Certific
     answer(client.admin.get_certificate(request).await)
 }
 
-/// The texts of `files`, put in order here already, so that a key leaves this machine only with its certificate.
+/// Reads `files` into a bundle. The bundle is assembled locally, so that a private key is only sent together with its
+/// certificate.
 fn read(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failure> {
     let password = password_file.map(|file| read_at_most(file, MAX_PASSWORD_BYTES));
     let password = password.transpose()?;
     let password = password
         .as_deref()
-        .map(|text| text.lines().next().unwrap_or_default());
-    let text = |file: &PathBuf| {
+        .map(|read_pem| read_pem.lines().next().unwrap_or_default());
+    let read_pem = |file: &PathBuf| {
         pem_of(read_bytes(file, MAX_PEM_BYTES)?, password)
             .map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))
     };
-    let texts = files.iter().map(text).collect::<Result<Vec<_>, _>>()?;
-    let bundle = Bundle::read(texts.iter().map(String::as_str)).map_err(|error| {
+    let pems = files.iter().map(read_pem).collect::<Result<Vec<_>, _>>()?;
+    let bundle = Bundle::read(pems.iter().map(String::as_str)).map_err(|error| {
         let names: Vec<_> = files
             .iter()
             .map(|file| file.display().to_string())
             .collect();
         Failure::invalid(format_args!("{}: {error}", names.join(", ")))
     })?;
-    for words in bundle.left_out() {
-        print::note(&words);
+    for warning in bundle.left_out() {
+        print::note(&warning);
     }
     Ok(bundle)
 }
 
 fn finish(
-    written: &v1::WriteCertificateResponse,
+    response: &v1::WriteCertificateResponse,
     name: &CertificateName,
     write: &SmallWriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    printer.answer(written, |written| write_for_people(written, name))?;
-    if written.committed {
+    printer.answer(response, |response| write_for_people(response, name))?;
+    if response.committed {
         return Ok(());
     }
     Failure::not_committed(
-        written.stored_by.len(),
-        written.known_nodes,
+        response.stored_by.len(),
+        response.known_nodes,
         write.force_without_majority,
     )
 }
 
-fn write_for_people(written: &v1::WriteCertificateResponse, name: &CertificateName) -> String {
-    if written.unchanged {
+fn write_for_people(response: &v1::WriteCertificateResponse, name: &CertificateName) -> String {
+    if response.unchanged {
         return format!("{name} already matches this certificate; nothing was written");
     }
     format!(
         "{name}: stored by {} of {} nodes: {}",
-        written.stored_by.len(),
-        written.known_nodes,
-        written.stored_by.join(", ")
+        response.stored_by.len(),
+        response.known_nodes,
+        response.stored_by.join(", ")
     )
 }
 
@@ -228,10 +227,10 @@ fn certificates_for_people(list: &v1::ListCertificatesResponse) -> String {
 fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
     let used_by = users(info);
     let Some(certificate) = &info.certificate else {
-        let unread = (info.error.clone(), Tone::Bad);
+        let error = (info.error.clone(), Tone::Bad);
         return vec![
             plain(&info.name),
-            unread,
+            error,
             plain("-"),
             plain("-"),
             plain(used_by),
@@ -247,7 +246,6 @@ fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
     ]
 }
 
-/// What uses it.
 pub(super) fn users(info: &v1::CertificateInfo) -> String {
     match info.used_by.as_slice() {
         [] => "-".to_owned(),
@@ -255,7 +253,7 @@ pub(super) fn users(info: &v1::CertificateInfo) -> String {
     }
 }
 
-/// Its alternative names, as far as they fit into a table; its subject when it has none.
+/// Formats the subject alternative names for a table cell, or the subject if there are none.
 pub(super) fn names(certificate: &v1::TrafficCertificate) -> String {
     match certificate.names.as_slice() {
         [] => certificate.subject.clone(),
@@ -263,39 +261,39 @@ pub(super) fn names(certificate: &v1::TrafficCertificate) -> String {
     }
 }
 
-/// `names`, as far as they fit into a table.
+/// Joins up to three names. A longer list is shortened to two names and a count.
 pub(super) fn few(names: &[String]) -> String {
     match names {
         [first, second, _, rest @ ..] if !rest.is_empty() => {
             format!("{first}, {second} and {} more", rest.len() + 1)
         }
-        few => few.join(", "),
+        names => names.join(", "),
     }
 }
 
-/// The day of its end, and how far that is.
+/// Formats the expiry date and the remaining days, highlighted if the certificate expires soon or has expired.
 pub(super) fn expiry(certificate: &v1::TrafficCertificate, now: Timestamp) -> (String, Tone) {
-    let Some(end) = &certificate.not_after else {
+    let Some(not_after) = &certificate.not_after else {
         return plain("-");
     };
     let text = time(certificate.not_after.as_ref());
     let day = text.split('T').next().unwrap_or_default();
-    let begin = certificate
+    let not_before = certificate
         .not_before
         .as_ref()
-        .map_or(0, |begin| begin.seconds);
+        .map_or(0, |not_before| not_before.seconds);
     let now = now.as_second();
-    let (left, is_near) = (end.seconds - now, is_near(begin, end.seconds, now));
-    match left.div_euclid(86_400) {
+    let (remaining, expires_soon) = (not_after.seconds - now, is_near(not_before, not_after.seconds, now));
+    match remaining.div_euclid(86_400) {
         days if days < 0 => (format!("{day} (expired)"), Tone::Bad),
-        days if is_near => (format!("{day} ({days} days)"), Tone::Warning),
+        days if expires_soon => (format!("{day} ({days} days)"), Tone::Warning),
         days => (format!("{day} ({days} days)"), Tone::Plain),
     }
 }
 
-fn time(at: Option<&pbjson_types::Timestamp>) -> String {
-    let at = at.and_then(|at| Timestamp::from_second(at.seconds).ok());
-    at.map_or_else(|| "-".to_owned(), |at| at.to_string())
+fn time(timestamp: Option<&pbjson_types::Timestamp>) -> String {
+    let timestamp = timestamp.and_then(|timestamp| Timestamp::from_second(timestamp.seconds).ok());
+    timestamp.map_or_else(|| "-".to_owned(), |timestamp| timestamp.to_string())
 }
 
 fn show_for_people(info: &v1::CertificateInfo) -> String {
@@ -311,14 +309,14 @@ fn show_for_people(info: &v1::CertificateInfo) -> String {
         Some(certificate) => lines.extend(certificate_lines(certificate)),
         None => lines.push(format!("unreadable  {}", info.error)),
     }
-    for (number, signer) in info.chain.iter().enumerate() {
+    for (index, ca) in info.chain.iter().enumerate() {
         lines.push(String::new());
         lines.push(format!(
             "chain       {} of {}",
-            number + 1,
+            index + 1,
             info.chain.len()
         ));
-        lines.extend(certificate_lines(signer));
+        lines.extend(certificate_lines(ca));
     }
     lines.join("\n")
 }
@@ -349,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_shown_by_how_near_it_is() {
+    fn expiry_is_highlighted_by_remaining_time() {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         let tone = |days: i64| {
             let certificate = v1::TrafficCertificate {
@@ -367,15 +365,15 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_covered_by_itself_and_by_a_wildcard() {
+    fn names_are_covered_exactly_or_by_wildcard() {
         let names = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let before = names("example.com www.example.com a.b.example.com 192.0.2.1");
-        let lost = not_covered(before, &names("*.example.com 192.0.2.1"));
-        assert_eq!(lost, ["example.com", "a.b.example.com"]);
+        let uncovered = not_covered(before, &names("*.example.com 192.0.2.1"));
+        assert_eq!(uncovered, ["example.com", "a.b.example.com"]);
     }
 
     #[test]
-    fn many_names_are_counted() {
+    fn long_domain_lists_are_abbreviated() {
         let names = |count: usize| {
             let certificate = v1::TrafficCertificate {
                 subject: "CN=x".into(),

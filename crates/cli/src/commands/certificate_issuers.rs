@@ -1,4 +1,4 @@
-//! `hafleet certificate issuer`: the fleet's accounts at issuers of certificates.
+//! `hafleet certificate issuer`: manages the fleet's accounts with ACME CAs.
 
 use std::path::Path;
 
@@ -11,10 +11,8 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// More than any key has.
 const MAX_KEY_BYTES: usize = 16 * 1024;
 
-/// Does one of the commands.
 pub(super) async fn run(
     command: CertificateIssuerCommand,
     target: &Target,
@@ -45,15 +43,15 @@ pub(super) async fn run(
             };
             let mut client = Client::connect(target).await?;
             let request = client.request(message);
-            let written = answer(client.admin.put_certificate_issuer(request).await)?;
-            printer.answer(&written, |written| match written.unchanged {
+            let response = answer(client.admin.put_certificate_issuer(request).await)?;
+            printer.answer(&response, |response| match response.unchanged {
                 true => "the fleet already has these credentials; nothing was written".to_owned(),
-                false => format!("stored by {}", written.stored_by.join(", ")),
+                false => format!("stored by {}", response.stored_by.join(", ")),
             })?;
-            match written.committed {
+            match response.committed {
                 true => Ok(()),
                 false => {
-                    Failure::not_committed(written.stored_by.len(), written.known_nodes, false)
+                    Failure::not_committed(response.stored_by.len(), response.known_nodes, false)
                 }
             }
         }
@@ -72,7 +70,7 @@ fn list_for_people(list: &v1::ListCertificateIssuersResponse) -> String {
         return "the fleet has no ACME account yet; one is created for the first entry in the spec's `certificates`"
             .to_owned();
     }
-    let or_none = |text: &str| plain(if text.is_empty() { "-" } else { text });
+    let or_dash = |text: &str| plain(if text.is_empty() { "-" } else { text });
     let rows = list.issuers.iter().map(|issuer| {
         vec![
             plain(&issuer.directory),
@@ -81,9 +79,9 @@ fn list_for_people(list: &v1::ListCertificateIssuersResponse) -> String {
                     format!("{} (key rollover pending)", issuer.account),
                     Tone::Warning,
                 ),
-                false => or_none(&issuer.account),
+                false => or_dash(&issuer.account),
             },
-            or_none(&issuer.key_id),
+            or_dash(&issuer.key_id),
         ]
     });
     print::table(&["directory", "account", "key id"], rows.collect())

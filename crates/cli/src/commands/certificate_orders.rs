@@ -1,4 +1,4 @@
-//! Certificates that the fleet orders and renews by itself, as `hafleet certificate` shows them.
+//! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// How it stands with them; none where the leader cannot tell, or is of a version that orders none.
+/// Fetches the status of all ACME orders. Returns an empty list if the call fails or the leader's version lacks ACME.
 pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
     let request = client.request(v1::ListCertificateOrdersRequest {});
     match client.admin.list_certificate_orders(request).await {
@@ -26,7 +26,7 @@ pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
     }
 }
 
-/// Has some ordered at once.
+/// Orders certificates immediately, even if they are not due.
 pub(super) async fn renew(
     message: v1::OrderCertificateRequest,
     target: &Target,
@@ -35,30 +35,30 @@ pub(super) async fn renew(
     let mut client = Client::connect(target).await?;
     let revoke = message.revoke;
     let request = client.request(message);
-    let ordered = answer(client.admin.order_certificate(request).await)?;
-    printer.answer(&ordered, |ordered| ordered_for_people(ordered, revoke))
+    let response = answer(client.admin.order_certificate(request).await)?;
+    printer.answer(&response, |response| ordered_for_people(response, revoke))
 }
 
-fn ordered_for_people(answer: &v1::OrderCertificateResponse, revoke: bool) -> String {
-    let ordered = match answer.ordered.as_slice() {
+fn ordered_for_people(response: &v1::OrderCertificateResponse, revoke: bool) -> String {
+    let ordered = match response.ordered.as_slice() {
         [] => "the spec has no ACME certificates".to_owned(),
         names => format!(
             "ordered: {}. Check progress with `hafleet certificate list`",
             names.join(", ")
         ),
     };
-    let revoked = match revoke && !answer.ordered.is_empty() {
+    let revoked = match revoke && !response.ordered.is_empty() {
         true => "\nThe current certificates will be revoked once they are replaced",
         false => "",
     };
-    let unrevoked = match answer.unrevoked.as_slice() {
+    let unrevoked = match response.unrevoked.as_slice() {
         [] => String::new(),
         names => format!(
             "\nnot revoked, because the fleet did not order the current certificate: {}. Request revocation from its CA",
             names.join(", ")
         ),
     };
-    let others = match answer.others.as_slice() {
+    let others = match response.others.as_slice() {
         [] => String::new(),
         names => format!(
             "\nnot ordered, because they are not in the spec's `certificates`: {}. Replace them \
@@ -69,7 +69,7 @@ fn ordered_for_people(answer: &v1::OrderCertificateResponse, revoke: bool) -> St
     format!("{ordered}{revoked}{unrevoked}{others}")
 }
 
-/// All certificates, with the renewal of those that are ordered, and what is in its way.
+/// Formats all certificates with their renewal status, followed by any order errors.
 pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     let orders = list.orders.iter().map(|order| (order.name.as_str(), order));
     let mut orders: BTreeMap<_, _> = orders.collect();
@@ -80,33 +80,33 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
         .iter()
         .map(|info| {
             let order = orders.remove(info.name.as_str());
-            let (held, ends) = match &info.certificate {
+            let (domains, expires) = match &info.certificate {
                 Some(certificate) => (names(certificate), expiry(certificate, now)),
                 None => ("-".to_owned(), (info.error.clone(), Tone::Bad)),
             };
             let renewal = order.map_or_else(|| plain("manual"), |order| renewal(order, now));
             vec![
                 plain(&info.name),
-                plain(held),
-                ends,
+                plain(domains),
+                expires,
                 renewal,
                 plain(users(info)),
             ]
         })
         .collect();
-    // What is left is not there yet.
+    // The remaining orders have no certificate yet.
     rows.extend(orders.into_values().map(|order| {
-        let none = ("not issued yet".to_owned(), Tone::Warning);
-        let wanted = plain(few(&order.names));
+        let not_issued = ("not issued yet".to_owned(), Tone::Warning);
+        let domains = plain(few(&order.names));
         vec![
             plain(&order.name),
-            wanted,
-            none,
+            domains,
+            not_issued,
             renewal(order, now),
             plain("-"),
         ]
     }));
-    rows.sort_by(|one, other| one[0].0.cmp(&other[0].0));
+    rows.sort_by(|left, right| left[0].0.cmp(&right[0].0));
     let table = print::table(&["name", "domains", "expires", "renewal", "used by"], rows);
     match notes.is_empty() {
         true => table,
@@ -114,15 +114,15 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     }
 }
 
-/// What is in the way of an order, a line each: issuers say much.
+/// Formats an order's problems as lines below the table, because CA errors are too long for a cell.
 fn notes(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
-    let next = order.next_attempt.as_ref().and_then(time);
-    let again = next.map_or_else(String::new, |next| format!(". Next attempt: {next}"));
+    let next_attempt = order.next_attempt.as_ref().and_then(time);
+    let retry = next_attempt.map_or_else(String::new, |next_attempt| format!(". Next attempt: {next_attempt}"));
     let lines = [
         (
             &order.problem,
-            format!("\n{name}: {}{again}", order.problem),
+            format!("\n{name}: {}{retry}", order.problem),
         ),
         (
             &order.unrevoked,
@@ -132,15 +132,15 @@ fn notes(order: &v1::CertificateOrder) -> String {
             ),
         ),
     ];
-    let lines = lines.into_iter().filter(|(words, _)| !words.is_empty());
+    let lines = lines.into_iter().filter(|(problem, _)| !problem.is_empty());
     lines.map(|(_, line)| line).collect()
 }
 
-fn time(at: &pbjson_types::Timestamp) -> Option<Timestamp> {
-    Timestamp::from_second(at.seconds).ok()
+fn time(time: &pbjson_types::Timestamp) -> Option<Timestamp> {
+    Timestamp::from_second(time.seconds).ok()
 }
 
-/// When it is renewed and by whom.
+/// Formats the next renewal date and the CA, or the state of the current order.
 fn renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
     if !order.problem.is_empty() && !order.is_running {
         return ("failing, see below".to_owned(), Tone::Bad);
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_has_what_is_there_what_is_ordered_and_why_it_does_not_come() {
+    fn table_shows_manual_scheduled_and_failing_renewals() {
         let order = |name: &str, problem: &str| v1::CertificateOrder {
             name: name.to_owned(),
             names: vec![format!("{name}.example")],

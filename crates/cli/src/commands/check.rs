@@ -1,7 +1,7 @@
-//! `hafleet spec validate` and `hafleet spec render`: what a spec would be, before anyone has it.
+//! `hafleet spec validate` and `hafleet spec render`: check or preview a spec without applying it.
 //!
-//! With an endpoint the fleet answers, as its nodes would have it. Without one this machine does, for editors and
-//! pipelines that have no fleet at hand.
+//! With `--endpoint`, the fleet does the work with its nodes' settings. Otherwise it is done locally, for editors and
+//! CI pipelines that cannot reach a fleet.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,36 +25,34 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
-/// Where a node's runtime socket is, with the defaults of the agent's file.
+/// The paths on a node with the default agent configuration, which local rendering assumes.
 const USUAL_SOCKET: &str = "/var/lib/hafleet/run/haproxy-1.sock";
-/// Where a node's maps are, each configuration's in a directory of its own below it.
+/// Each configuration has its own subdirectory here.
 const USUAL_MAPS: &str = "/var/lib/hafleet/haproxy/maps";
-/// Where the state is that a node's servers begin with.
 const USUAL_STATE: &str = "/var/lib/hafleet/haproxy/server-state";
-/// Where a node's certificates are, with the defaults of the agent's file.
 const USUAL_CERTIFICATES: &str = "/etc/hafleet/certificates";
 
-/// How long HAProxy may take to check; one backend of 20,000 servers takes about 6 s.
+/// The time limit for validation by HAProxy. A backend of 20,000 servers takes about 6 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why HAProxy has not checked a spec where there is none.
+/// The reason for skipping validation by HAProxy if there is no local binary.
 const NOT_INSTALLED: &str = "it is not installed on this machine";
 
-/// What a check found.
+/// The JSON output of `spec validate`.
 #[derive(Serialize)]
 struct Checked {
     valid: bool,
-    /// Who had the last word: the fleet, this machine's HAProxy, or nobody.
+    /// The validator: `the fleet`, `HAProxy`, or `its form alone` if HAProxy was skipped. These values are released.
     checked_by: &'static str,
     warnings: Vec<Finding>,
-    /// How many tests of routes have passed.
+    /// The number of routing tests that passed.
     tests: usize,
-    /// Why HAProxy was not asked, if so.
+    /// The reason that validation by HAProxy was skipped, if it was.
     #[serde(skip)]
     unasked: Option<&'static str>,
 }
 
-/// Checks a file without changing anything.
+/// Validates a spec without applying it.
 pub(crate) async fn check(
     files: &[PathBuf],
     target: &Target,
@@ -62,43 +60,43 @@ pub(crate) async fn check(
 ) -> Result<(), Failure> {
     let file = &SpecFile::read(files)?;
     let mut loaded = file.load()?;
-    // What the fleet has already may stay, and that is not known here.
-    let checked = if target.endpoint.is_empty() {
+    // Local validation has no current spec, so it cannot exempt what the fleet already runs.
+    let report = if target.endpoint.is_empty() {
         spec::examine(&loaded, Standing::MayApply, None)
             .and_then(|()| crate::FEATURES.check(&loaded))
-            .map_err(|findings| file.failure(&findings))?;
+            .map_err(|diagnostics| file.failure(&diagnostics))?;
         file.fill(&mut loaded)?;
         match check_here(file, &loaded).await? {
-            // The agent of a machine without HAProxy knows one that has it.
-            here if here.unasked == Some(NOT_INSTALLED) => match Client::connect(target).await {
+            // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
+            local if local.unasked == Some(NOT_INSTALLED) => match Client::connect(target).await {
                 Ok(client) => check_there(file, &loaded, client).await?,
-                Err(_) => here,
+                Err(_) => local,
             },
-            here => here,
+            local => local,
         }
     } else {
         check_there(file, &loaded, Client::connect(target).await?).await?
     };
-    let tests = match checked.tests {
+    let tests = match report.tests {
         0 => String::new(),
         1 => "; 1 routing test passed".to_owned(),
         count => format!("; {count} routing tests passed"),
     };
-    printer.answer(&checked, |checked| {
-        let warnings = checked
+    printer.answer(&report, |report| {
+        let warnings = report
             .warnings
             .iter()
             .map(|warning| format!("{} (warning)\n", file.told(warning)));
         let (warnings, name) = (warnings.collect::<String>(), &file.name);
-        match checked.unasked {
-            None => format!("{warnings}{name}: valid, checked by {}{tests}", checked.checked_by),
-            Some(why) => {
-                let told = format!(
+        match report.unasked {
+            None => format!("{warnings}{name}: valid, checked by {}{tests}", report.checked_by),
+            Some(reason) => {
+                let message = format!(
                     "{name}: the fields are valid{tests}. HAProxy has not validated the spec, \
-                     because {why}. To validate it on the fleet: `hafleet spec validate --endpoint \
+                     because {reason}. To validate it on the fleet: `hafleet spec validate --endpoint \
                      HOST {name}`"
                 );
-                format!("{warnings}{}", print::wrapped(&told, 0))
+                format!("{warnings}{}", print::wrapped(&message, 0))
             }
         }
     })
@@ -116,9 +114,9 @@ async fn check_there(
         files,
         ..v1::CheckSpecRequest::default()
     });
-    let answer = client.admin.check_spec(request).await;
-    let answer = answer.map_err(|status| file.refused(&status))?.into_inner();
-    let warnings = answer.warnings.into_iter().map(Into::into).collect();
+    let response = client.admin.check_spec(request).await;
+    let response = response.map_err(|status| file.refused(&status))?.into_inner();
+    let warnings = response.warnings.into_iter().map(Into::into).collect();
     Ok(Checked {
         valid: true,
         checked_by: "the fleet",
@@ -134,7 +132,7 @@ async fn check_here(file: &SpecFile, loaded: &LoadedSpec) -> Result<Checked, Fai
         loaded,
         &context(None, USUAL_CERTIFICATES, [127, 0, 0, 1].into())?,
     )?;
-    let unasked = |reason, tests, warnings| {
+    let skipped = |reason, tests, warnings| {
         Ok(Checked {
             valid: true,
             checked_by: "its form alone",
@@ -144,29 +142,29 @@ async fn check_here(file: &SpecFile, loaded: &LoadedSpec) -> Result<Checked, Fai
         })
     };
     let has_certificates = names_files(loaded);
-    let elsewhere = "the certificates are on the nodes";
+    let skip_reason = "the certificates are on the nodes";
     if has_certificates && loaded.spec.tests.is_empty() {
-        return unasked(elsewhere, 0, Vec::new());
+        return skipped(skip_reason, 0, Vec::new());
     }
     let binary = match Binary::find(None).await {
         Ok(binary) => binary,
         Err(BinaryError::Missing { .. }) => {
-            return unasked(NOT_INSTALLED, 0, Vec::new());
+            return skipped(NOT_INSTALLED, 0, Vec::new());
         }
         Err(error) => return Err(anyhow::Error::from(error).into()),
     };
-    let here = Here::new(rendered, binary)?;
+    let haproxy = Here::new(rendered, binary)?;
     if has_certificates {
-        // Tests need none.
-        let untested = here.test(file, loaded).await?;
-        return unasked(elsewhere, loaded.spec.tests.len(), untested);
+        // Routing tests need no certificates.
+        let untested = haproxy.test(file, loaded).await?;
+        return skipped(skip_reason, loaded.spec.tests.len(), untested);
     }
-    let checker = here.checker();
-    let checked = checker.check(&here.rendered, Standing::MayApply);
-    let mut warnings = checked
+    let checker = haproxy.checker();
+    let result = checker.check(&haproxy.rendered, Standing::MayApply);
+    let mut warnings = result
         .await
         .map_err(|error| refused(file, loaded, error))?;
-    warnings.extend(here.test(file, loaded).await?);
+    warnings.extend(haproxy.test(file, loaded).await?);
     Ok(Checked {
         valid: true,
         checked_by: "HAProxy",
@@ -176,12 +174,12 @@ async fn check_here(file: &SpecFile, loaded: &LoadedSpec) -> Result<Checked, Fai
     })
 }
 
-/// Whether this machine has an HAProxy, if perhaps one that does not work.
+/// Returns whether an HAProxy binary exists locally, even if it is unusable.
 pub(super) async fn is_installed() -> bool {
     !matches!(Binary::find(None).await, Err(BinaryError::Missing { .. }))
 }
 
-/// A spec's configuration, and this machine's HAProxy, which can be asked about it.
+/// A rendered spec, and the local HAProxy that validates it and runs its routing tests.
 pub(super) struct Here {
     pub(super) rendered: Rendered,
     binary: Binary,
@@ -191,10 +189,10 @@ pub(super) struct Here {
 }
 
 impl Here {
-    /// That of `loaded`, which stands in `file`, for `node`.
+    /// Renders `loaded` for `node` and locates the local HAProxy. `file` provides the locations of errors.
     ///
     /// # Errors
-    /// When it cannot be written, or no HAProxy is installed.
+    /// Fails if the spec cannot be rendered or HAProxy is not installed.
     pub(super) async fn find(
         file: &SpecFile,
         loaded: &LoadedSpec,
@@ -217,30 +215,28 @@ impl Here {
         })
     }
 
-    /// Has HAProxy say whether requests take the ways that the tests of `loaded` want, which stands in `file`. Returns what no test
-    /// reaches.
+    /// Runs the spec's routing tests, and returns warnings about the routes that no test covers.
     async fn test(&self, file: &SpecFile, loaded: &LoadedSpec) -> Result<Vec<Finding>, Failure> {
         let tests = &loaded.spec.tests;
         if tests.is_empty() {
             return Ok(Vec::new());
         }
         let subject = self.subject(loaded);
-        let ways = self.checker().ways(subject, tests).await;
-        let ways = ways.map_err(|error| refused(file, loaded, error))?;
-        let ways = ways.into_iter();
-        let ways: Vec<_> = ways
-            .map(|way| way.map(|way| way.located(|finding| loaded.locate(finding))))
+        let routes = self.checker().ways(subject, tests).await;
+        let routes = routes.map_err(|error| refused(file, loaded, error))?;
+        let routes = routes.into_iter();
+        let routes: Vec<_> = routes
+            .map(|route| route.map(|route| route.located(|diagnostic| loaded.locate(diagnostic))))
             .collect();
-        match dry_run::faults(tests, &ways) {
-            faults if faults.is_empty() => {
-                let unreached = dry_run::unreached(subject, &ways);
+        match dry_run::faults(tests, &routes) {
+            failures if failures.is_empty() => {
+                let unreached = dry_run::unreached(subject, &routes);
                 Ok(untested(located(loaded, unreached)))
             }
-            faults => Err(file.failure(&Findings(located(loaded, faults)))),
+            failures => Err(file.failure(&Findings(located(loaded, failures)))),
         }
     }
 
-    /// What is asked about.
     pub(super) fn subject<'a>(&'a self, loaded: &'a LoadedSpec) -> Subject<'a> {
         Subject {
             rendered: &self.rendered,
@@ -249,7 +245,6 @@ impl Here {
         }
     }
 
-    /// What asks HAProxy.
     pub(super) fn checker(&self) -> Checker<'_> {
         Checker {
             binary: &self.binary,
@@ -263,20 +258,20 @@ impl Here {
     }
 }
 
-/// Why there is no opinion on `loaded`, or which it is, each fault where it stands in `file`.
+/// Converts a validation error, adding the locations in `file` to its diagnostics.
 pub(super) fn refused(file: &SpecFile, loaded: &LoadedSpec, error: CheckError) -> Failure {
     match error {
-        CheckError::Invalid(findings) => file.failure(&Findings(located(loaded, findings.0))),
+        CheckError::Invalid(diagnostics) => file.failure(&Findings(located(loaded, diagnostics.0))),
         error @ CheckError::Tool(_) => anyhow::Error::from(error).into(),
     }
 }
 
-fn located(loaded: &LoadedSpec, findings: Vec<Finding>) -> Vec<Finding> {
-    let findings = findings.into_iter();
-    findings.map(|finding| loaded.locate(finding)).collect()
+fn located(loaded: &LoadedSpec, diagnostics: Vec<Finding>) -> Vec<Finding> {
+    let diagnostics = diagnostics.into_iter();
+    diagnostics.map(|diagnostic| loaded.locate(diagnostic)).collect()
 }
 
-/// Whether the spec names files of a node's certificate directory.
+/// Returns whether the spec needs files from a node's certificate directory.
 fn names_files(loaded: &LoadedSpec) -> bool {
     let binds = loaded
         .spec
@@ -288,12 +283,12 @@ fn names_files(loaded: &LoadedSpec) -> bool {
         .backends
         .iter()
         .flat_map(|backend| &backend.servers);
-    let mut authorities = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
+    let mut ca_files = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
     binds.into_iter().any(|bind| bind.tls.is_some())
-        || authorities.any(|ca| !loaded.spec.files.contains_key(ca))
+        || ca_files.any(|ca| !loaded.spec.files.contains_key(ca))
 }
 
-/// Prints the haproxy.cfg that a node would have.
+/// Prints the haproxy.cfg that a node would generate from the spec.
 pub(crate) async fn render(
     args: &RenderArgs,
     target: &Target,
@@ -328,13 +323,13 @@ pub(crate) async fn render(
             node_id,
             files,
         });
-        let answer = client.admin.render_spec(request).await;
-        answer.map_err(|status| file.refused(&status))?.into_inner()
+        let response = client.admin.render_spec(request).await;
+        response.map_err(|status| file.refused(&status))?.into_inner()
     };
     printer.answer_file(&rendering, &rendering.haproxy_cfg)
 }
 
-/// The node that a spec is rendered for where no fleet is asked.
+/// Builds the node context for rendering without a fleet.
 pub(super) fn context(
     node: Option<NodeId>,
     certificate_dir: &str,
@@ -358,12 +353,12 @@ fn rendered(
     context: &NodeContext,
 ) -> Result<Rendered, Failure> {
     render_spec(&loaded.spec, context, &Sandbox::of_this_program()).map_err(|error| {
-        let findings = error
+        let diagnostics = error
             .0
             .0
             .into_iter()
-            .map(|finding| loaded.locate(finding))
+            .map(|diagnostic| loaded.locate(diagnostic))
             .collect();
-        file.failure(&Findings(findings))
+        file.failure(&Findings(diagnostics))
     })
 }

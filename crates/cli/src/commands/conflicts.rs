@@ -1,4 +1,4 @@
-//! `hafleet spec conflicts`: revisions that lost, and an end to them.
+//! `hafleet spec conflicts`: lists and dismisses revisions that were lost in write conflicts.
 
 use hafleet_api::v1;
 
@@ -10,7 +10,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, plain};
 
-/// Lists the conflicts of the spec, or dismisses one.
 pub(crate) async fn run(
     command: Option<ConflictsCommand>,
     target: &Target,
@@ -34,9 +33,9 @@ pub(crate) async fn run(
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
-    let written = answer(client.admin.dismiss_conflict(request).await)?;
-    let done = format!("dismissed the conflict of revision {revision}");
-    finish(&written, &done, &write, printer)
+    let response = answer(client.admin.dismiss_conflict(request).await)?;
+    let summary = format!("dismissed the conflict of revision {revision}");
+    finish(&response, &summary, &write, printer)
 }
 
 fn for_people(history: &v1::ListSpecHistoryResponse) -> String {

@@ -1,4 +1,5 @@
-//! `hafleet dashboard`: the fleet in a browser, in the name of whoever runs it; and the way into pages that agents serve.
+//! `hafleet dashboard`: serves the dashboard locally with the caller's identity, or prints a login link for an agent's
+//! dashboard.
 
 use std::fs::Permissions;
 use std::io;
@@ -47,18 +48,18 @@ pub(crate) enum DashboardCommand {
     Login,
 }
 
-/// Lets in who comes first by the link.
+/// A dashboard host with one session, granted to the first browser that opens the login link.
 struct Alone {
     secret: Mutex<Option<Digest>>,
     session: Arc<Session>,
-    /// Tells that somebody has come.
+    /// Notified when the link has been used.
     entered: Arc<Notify>,
 }
 
 impl Host for Alone {
     fn enter(&self, secret: Digest, _: &Visitor) -> Option<Arc<Session>> {
-        let mut good = self.secret.lock().unwrap_or_else(PoisonError::into_inner);
-        good.take_if(|good| *good == secret)?;
+        let mut expected = self.secret.lock().unwrap_or_else(PoisonError::into_inner);
+        expected.take_if(|expected| *expected == secret)?;
         self.entered.notify_one();
         Some(Arc::clone(&self.session))
     }
@@ -87,7 +88,7 @@ impl Connect for Way {
     }
 }
 
-/// Serves the pages until it is interrupted.
+/// Serves the dashboard until Ctrl-C, or runs `dashboard login`.
 pub(crate) async fn run(
     args: &DashboardArgs,
     target: &Target,
@@ -103,10 +104,10 @@ pub(crate) async fn run(
             args.listen
         )));
     }
-    // Whoever has no way to the fleet is told so here, and not in the browser.
+    // Report connection errors in the terminal instead of the browser.
     Client::connect(target).await?;
     let (credentials, _) = credentials(target.identity.as_deref())?;
-    let person = Person::of(credentials.identity()).ok_or_else(|| {
+    let user = Person::of(credentials.identity()).ok_or_else(|| {
         Failure::invalid(
             "this identity belongs to a node; pass --identity DIR with a user certificate",
         )
@@ -120,39 +121,40 @@ pub(crate) async fn run(
     printer.answer(&json!({"url": url}), |_| {
         format!("{url}\nserving until Ctrl-C")
     })?;
-    let entered = Arc::new(Notify::new());
+    let logged_in = Arc::new(Notify::new());
     if !args.no_browser && printer.is_for_people() {
         match open_in_browser(&url) {
-            Ok(way) => drop(tokio::spawn(remove_when_used(way, Arc::clone(&entered)))),
+            Ok(redirect_dir) => drop(tokio::spawn(remove_when_used(redirect_dir, Arc::clone(&logged_in)))),
             Err(_) => print::note("no browser found; open the URL above"),
         }
     }
-    let visitors = Visitors::listen(listener, None, ConnectionLimits::default(), None);
-    let visitors = visitors.map_err(Failure::invalid)?;
+    let connections = Visitors::listen(listener, None, ConnectionLimits::default(), None);
+    let connections = connections.map_err(Failure::invalid)?;
     let stop = CancellationToken::new();
-    let session = Session::new(person, Arc::new(Way(target.clone())), Arc::default());
-    let alone = Alone {
+    let session = Session::new(user, Arc::new(Way(target.clone())), Arc::default());
+    let host = Alone {
         secret: Mutex::new(Some(secret)),
         session,
-        entered,
+        entered: logged_in,
     };
-    let pages = router(Arc::new(Door::new(Arc::new(alone), false)));
+    let app = router(Arc::new(Door::new(Arc::new(host), false)));
     tokio::select! {
-        () = hafleet_api::http::serve(visitors, pages, stop.clone()) => {}
+        () = hafleet_api::http::serve(connections, app, stop.clone()) => {}
         _ = tokio::signal::ctrl_c() => stop.cancel(),
     }
     Ok(())
 }
 
-/// Has a browser open `url` by a file that only its user can read: all users of a machine see what is on command lines.
+/// Opens `url` through a private redirect file, because other users could read the secret from the browser's command
+/// line.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut directory = tempfile::Builder::new();
     directory
         .prefix("hafleet-dashboard-")
         .permissions(Permissions::from_mode(0o700));
-    // Browsers in a sandbox, such as those of snap and flatpak, see neither /tmp nor hidden directories.
-    let at_home = std::env::home_dir().map(|home| directory.tempdir_in(home));
-    let directory = at_home
+    // Sandboxed browsers, such as those from snap and flatpak, cannot see /tmp or hidden directories.
+    let in_home = std::env::home_dir().map(|home| directory.tempdir_in(home));
+    let directory = in_home
         .and_then(Result::ok)
         .map_or_else(|| directory.tempdir(), Ok)?;
     let page = directory.path().join("open.html");
@@ -164,10 +166,10 @@ fn open_in_browser(url: &str) -> io::Result<TempDir> {
     Ok(directory)
 }
 
-async fn remove_when_used(way: TempDir, entered: Arc<Notify>) {
-    // Whoever comes later than that has the printed address.
-    let _ = tokio::time::timeout(Duration::from_secs(60), entered.notified()).await;
-    drop(way);
+async fn remove_when_used(redirect_dir: TempDir, logged_in: Arc<Notify>) {
+    // After the timeout, the user can still open the printed URL.
+    let _ = tokio::time::timeout(Duration::from_secs(60), logged_in.notified()).await;
+    drop(redirect_dir);
 }
 
 async fn login(target: &Target, printer: Printer) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! `hafleet dns list` and what belongs to it: the names through which clients find the fleet.
+//! `hafleet dns`: lists, previews, adopts and releases the DNS records that point to the fleet.
 
 use hafleet_api::v1;
 use hafleet_query::{Answer, Datum, Standing};
@@ -10,10 +10,9 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// The most values that are shown of one name.
+/// The maximum number of record values to show for one name.
 const MAX_SHOWN: usize = 8;
 
-/// Shows the names, what would change, or changes who has them.
 pub(crate) async fn run(
     command: Option<DnsCommand>,
     target: &Target,
@@ -70,7 +69,7 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
     let oldest = names
         .iter()
         .filter_map(|name| name.read_at)
-        .min_by_key(|at| at.seconds);
+        .min_by_key(|time| time.seconds);
     let Some(oldest) = oldest else {
         // The spec has no names, or the leader has read none yet, or it is too old to report the time.
         if names.iter().any(|name| name.published.is_empty()) && result.standing() == Standing::Ok {
@@ -84,7 +83,7 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
         .iter()
         .filter(|name| name.read_at.is_some() && same(&name.wanted, &name.published));
     let in_sync = in_sync.count();
-    let read = format!(
+    let read_summary = format!(
         "{in_sync} of {} names had the desired records when read {}",
         names.len(),
         ago(&oldest, now)
@@ -92,53 +91,53 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
     // The leader reports a problem only after it has lasted for some seconds.
     if in_sync < names.len() && result.standing() == Standing::Ok {
         result.set_standing(Standing::Warning);
-        result.summary = read;
+        result.summary = read_summary;
     } else {
-        result.summary = format!("{}; {read}", result.summary);
+        result.summary = format!("{}; {read_summary}", result.summary);
     }
     let age = now.as_second().saturating_sub(oldest.seconds).max(0);
     result.performance.push(Datum::count("read_age", age));
 }
 
-/// The records of others at `name`, which the fleet replaces; none where there are none.
+/// Returns a warning if adopting `name` would replace records that the fleet does not own.
 async fn replaced(client: &mut Client, name: &str) -> Result<Option<String>, Failure> {
     let request = client.request(v1::ListDnsRequest {});
     let list = answer(client.admin.list_dns(request).await)?;
-    let others = list.names.into_iter();
-    let others = others.filter(|of| is_called(of, name) && of.holder.is_none());
-    let records: Vec<_> = others.flat_map(|of| of.published).collect();
+    let unowned = list.names.into_iter();
+    let unowned = unowned.filter(|entry| is_called(entry, name) && entry.holder.is_none());
+    let records: Vec<_> = unowned.flat_map(|entry| entry.published).collect();
     Ok((!records.is_empty()).then(|| {
-        let found = values(&records);
-        format!("the existing records at {name} will be permanently replaced: {found}")
+        let existing = values(&records);
+        format!("the existing records at {name} will be permanently replaced: {existing}")
     }))
 }
 
-/// The names that clients find no more, all of the fleet if none is given, with what they lead to.
+/// Returns the warning for releasing `names`, or all of the fleet's names if it is empty, with their current values.
 async fn released(
     client: &mut Client,
     names: &[String],
     target: &Target,
 ) -> Result<String, Failure> {
-    let (own, _) = credentials(target.identity.as_deref())?;
-    let fleet = own.identity().fleet.to_string();
+    let (caller, _) = credentials(target.identity.as_deref())?;
+    let fleet = caller.identity().fleet.to_string();
     let request = client.request(v1::ListDnsRequest {});
     let list = answer(client.admin.list_dns(request).await).unwrap_or_default();
-    let ours = list.names.iter().filter(|of| {
-        let is_ours = of.holder.as_ref().is_some_and(|by| by.fleet == fleet);
-        is_ours && (names.is_empty() || names.iter().any(|name| is_called(of, name)))
+    let owned = list.names.iter().filter(|entry| {
+        let is_owned = entry.holder.as_ref().is_some_and(|holder| holder.fleet == fleet);
+        is_owned && (names.is_empty() || names.iter().any(|name| is_called(entry, name)))
     });
-    let ours = ours.map(|of| format!("{} ({})", of.name, values(&of.published)));
-    let ours: Vec<_> = ours.collect();
-    Ok(match (ours.as_slice(), names) {
+    let owned = owned.map(|entry| format!("{} ({})", entry.name, values(&entry.published)));
+    let owned: Vec<_> = owned.collect();
+    Ok(match (owned.as_slice(), names) {
         ([], []) => "no DNS name will resolve to the fleet".to_owned(),
         ([], names) => format!("these names will no longer resolve to the fleet: {}", print::named(names)),
-        (ours, _) => format!("these names will no longer resolve to the fleet: {}", print::named(ours)),
+        (owned, _) => format!("these names will no longer resolve to the fleet: {}", print::named(owned)),
     })
 }
 
-/// Whether `name` is that of `of`, however it is typed.
-fn is_called(of: &v1::DnsName, name: &str) -> bool {
-    of.name.eq_ignore_ascii_case(name.trim_end_matches('.'))
+/// Compares DNS names, ignoring case and a trailing dot in `name`.
+fn is_called(entry: &v1::DnsName, name: &str) -> bool {
+    entry.name.eq_ignore_ascii_case(name.trim_end_matches('.'))
 }
 
 fn what_went(released: &v1::ReleaseDnsResponse) -> String {
@@ -168,15 +167,15 @@ fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
     let mut parts = vec![print::table(&header, names)];
     let nodes = list.nodes.iter().map(node).collect();
     parts.push(print::table(&["node", "state", "reason"], nodes));
-    let held = list.names.iter().flat_map(|name| {
-        let why = name.held_back.iter();
-        why.map(move |why| format!("{}: {why}", name.name))
+    let deferred = list.names.iter().flat_map(|name| {
+        let reasons = name.held_back.iter();
+        reasons.map(move |reason| format!("{}: {reason}", name.name))
     });
-    let majority = (!list.has_majority).then(|| {
+    let quorum_note = (!list.has_majority).then(|| {
         "no quorum: the leader waits before overwriting records that another leader wrote"
             .to_owned()
     });
-    let notes: Vec<_> = held.chain(majority).collect();
+    let notes: Vec<_> = deferred.chain(quorum_note).collect();
     if !notes.is_empty() {
         parts.push(notes.join("\n"));
     }
@@ -184,8 +183,8 @@ fn for_people(list: &v1::ListDnsResponse, now: Timestamp) -> String {
 }
 
 fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
-    let is_as_wanted = same(&name.wanted, &name.published);
-    let state = match (is_as_wanted, name.held_back.is_empty()) {
+    let is_up_to_date = same(&name.wanted, &name.published);
+    let state = match (is_up_to_date, name.held_back.is_empty()) {
         (_, false) if name.published.is_empty() => ("not published".to_owned(), Tone::Bad),
         (true, true) => ("up to date".to_owned(), Tone::Good),
         (true, false) => ("up to date, see below".to_owned(), Tone::Warning),
@@ -193,8 +192,8 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
         (false, false) => ("deferred".to_owned(), Tone::Bad),
     };
     let changed = match (&name.changed_at, &name.in_sync_at) {
-        (Some(at), Some(_)) => format!("{}, in sync", ago(at, now)),
-        (Some(at), None) => format!("{}, propagating", ago(at, now)),
+        (Some(time), Some(_)) => format!("{}, in sync", ago(time, now)),
+        (Some(time), None) => format!("{}, propagating", ago(time, now)),
         (None, _) => "none by this leader".to_owned(),
     };
     let holder = name.holder.as_ref();
@@ -216,13 +215,13 @@ fn row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
 
 fn node(node: &v1::DnsNode) -> Vec<(String, Tone)> {
     use v1::dns_node::Standing;
-    let standing = match node.standing() {
+    let state = match node.standing() {
         Standing::InService => ("in service".to_owned(), Tone::Good),
         Standing::Draining => ("drained".to_owned(), Tone::Warning),
         Standing::Out => ("out of service".to_owned(), Tone::Bad),
         Standing::Doubtful | Standing::Unspecified => ("uncertain (records unchanged)".to_owned(), Tone::Warning),
     };
-    vec![plain(&node.id), standing, plain(&node.reason)]
+    vec![plain(&node.id), state, plain(&node.reason)]
 }
 
 fn plan_for_people(plan: &v1::PlanDnsResponse) -> String {
@@ -231,14 +230,14 @@ fn plan_for_people(plan: &v1::PlanDnsResponse) -> String {
     }
     let mut lines = Vec::new();
     for name in &plan.names {
-        let words = match name.changes.as_slice() {
+        let summary = match name.changes.as_slice() {
             [] => "no changes",
             _ => "pending changes:",
         };
-        lines.push(format!("{} (zone {}): {words}", name.name, name.zone));
+        lines.push(format!("{} (zone {}): {summary}", name.name, name.zone));
         lines.extend(name.changes.iter().map(change));
-        let held = name.held_back.iter();
-        lines.extend(held.map(|why| format!("  deferred: {why}")));
+        let deferred = name.held_back.iter();
+        lines.extend(deferred.map(|reason| format!("  deferred: {reason}")));
     }
     lines.join("\n")
 }
@@ -268,7 +267,7 @@ fn change(change: &v1::DnsChange) -> String {
     )
 }
 
-/// The values of all sets, without those of weight 0.
+/// Formats the values of all record sets, except those with weight 0.
 fn values(sets: &[v1::DnsRecord]) -> String {
     let sets = sets.iter().filter(|set| set.weight != Some(0));
     let all = sets.flat_map(|set| {
@@ -276,19 +275,19 @@ fn values(sets: &[v1::DnsRecord]) -> String {
         set.values.iter().chain(alias).cloned()
     });
     let all: Vec<_> = all.collect();
-    let shown = all.get(..MAX_SHOWN).unwrap_or(&all).join(" ");
+    let visible = all.get(..MAX_SHOWN).unwrap_or(&all).join(" ");
     match all.len().saturating_sub(MAX_SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+        0 => visible,
+        more => format!("{visible} and {more} more"),
     }
 }
 
-fn same(one: &[v1::DnsRecord], other: &[v1::DnsRecord]) -> bool {
-    one.len() == other.len() && one.iter().all(|set| other.contains(set))
+fn same(left: &[v1::DnsRecord], right: &[v1::DnsRecord]) -> bool {
+    left.len() == right.len() && left.iter().all(|set| right.contains(set))
 }
 
-fn ago(at: &pbjson_types::Timestamp, now: Timestamp) -> String {
-    match now.as_second().saturating_sub(at.seconds) {
+fn ago(time: &pbjson_types::Timestamp, now: Timestamp) -> String {
+    match now.as_second().saturating_sub(time.seconds) {
         ..=0 => "now".to_owned(),
         seconds @ 1..=119 => format!("{seconds} s ago"),
         seconds @ 120..=7_199 => format!("{} min ago", seconds / 60),
@@ -312,15 +311,15 @@ mod tests {
     }
 
     #[test]
-    fn names_show_what_is_there_who_has_them_and_what_is_held_back() {
-        let at = |seconds| Some(pbjson_types::Timestamp { seconds, nanos: 0 });
+    fn list_shows_records_owner_and_deferred_changes() {
+        let timestamp = |seconds| Some(pbjson_types::Timestamp { seconds, nanos: 0 });
         let name = v1::DnsName {
             zone: "Z1".into(),
             name: "www.example.com".into(),
             wanted: vec![set(&["192.0.2.1"], None)],
             published: vec![set(&["192.0.2.1", "192.0.2.2"], None)],
-            changed_at: at(40),
-            in_sync_at: at(50),
+            changed_at: timestamp(40),
+            in_sync_at: timestamp(50),
             holder: Some(v1::DnsHolder {
                 leader: "lb1".into(),
                 term: 4,
@@ -339,7 +338,7 @@ mod tests {
             ..v1::ListDnsResponse::default()
         };
         let text = for_people(&list, Timestamp::from_second(100).unwrap());
-        for words in [
+        for expected in [
             "192.0.2.1 192.0.2.2",
             "60 s ago, in sync",
             " lb1 ",
@@ -348,12 +347,12 @@ mod tests {
             "www.example.com: min_published is 2",
             "no quorum",
         ] {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+            assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
     }
 
     #[test]
-    fn what_was_never_published_is_not_as_wanted() {
+    fn unpublished_name_is_not_up_to_date() {
         let name = v1::DnsName {
             name: "www.example.com".into(),
             held_back: vec!["there is no such zone".into()],
@@ -364,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_shows_each_set() {
+    fn plan_shows_each_record_set() {
         let change = |action: v1::dns_change::Action, record| v1::DnsChange {
             action: action.into(),
             record: Some(record),
@@ -388,11 +387,11 @@ mod tests {
             }],
         };
         let text = plan_for_people(&plan);
-        for words in [
+        for expected in [
             "+ A 30 s 192.0.2.1",
             "~ A 30 s [hafleet-shop-lb1 weight 5] 192.0.2.2",
         ] {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+            assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The command line of `hafleet dns`.
+//! The options of `hafleet dns`.
 
 use clap::{Args, Subcommand};
 
@@ -7,7 +7,7 @@ use crate::question::Consent;
 /// Options of `dns`.
 #[derive(Debug, Args)]
 pub(crate) struct DnsArgs {
-    /// What to do, if not to show the names.
+    /// Defaults to `list`.
     #[command(subcommand)]
     pub command: Option<DnsCommand>,
 }
@@ -23,7 +23,7 @@ pub(crate) enum DnsCommand {
     Adopt {
         /// DNS name
         name: String,
-        /// Whether to ask.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: Consent,
     },
@@ -34,7 +34,7 @@ pub(crate) enum DnsCommand {
         /// Release all names without confirmation
         #[arg(long, conflicts_with = "names")]
         all: bool,
-        /// Whether to ask.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: Consent,
     },
