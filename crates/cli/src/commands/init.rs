@@ -17,7 +17,7 @@ use hafleet_model::{FleetName, NodeId};
 use serde::Serialize;
 
 use super::pki::args::JoinArgs;
-use super::pki::place::MADE_BY_INIT as AUTHORITY;
+use super::pki::place::MADE_BY_INIT as ROOT_CA_DIR;
 use super::pki::{certified, issuer, join, lists};
 use crate::client::{no_endpoint, usual_identity, with_port};
 use crate::failure::{Exit, Failure};
@@ -234,11 +234,11 @@ fn begin(
             Failure::invalid("cannot detect this machine's address, because it has no default route; specify it with --address IP")
         })?,
     };
-    let directory = Path::new(AUTHORITY);
+    let directory = Path::new(ROOT_CA_DIR);
     if directory.join("ca.pem").exists() {
         return Err(Failure::new(
             Exit::Refused,
-            format!("{AUTHORITY} already contains the root CA of a fleet; move it away first"),
+            format!("{ROOT_CA_DIR} already contains the root CA of a fleet; move it away first"),
         ));
     }
     let root_ca = Authority::create(fleet.clone()).map_err(anyhow::Error::from)?;
@@ -274,7 +274,7 @@ fn begin(
         issue(Principal::Person { name, role }, Vec::new(), &admin_dir)?;
     }
     next_steps.push(format!(
-        "Move {AUTHORITY} to a secure machine that is not a load balancer: its key can impersonate any node or user."
+        "Move {ROOT_CA_DIR} to a secure machine that is not a load balancer: its key can impersonate any node or user."
     ));
     next_steps.push("To add a node: hafleet node token".to_owned());
     let agent_config = agent_file(&node, fleet, address, &address.to_string());

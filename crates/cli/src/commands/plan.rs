@@ -50,7 +50,7 @@ pub(crate) async fn run(
 }
 
 fn for_people(plan: &v1::PlanSpecResponse) -> String {
-    let orders = plan.orders.iter().map(|order| format!("would order {order}"));
+    let orders = plan.orders.iter().map(|order| format!("would order certificate {order}"));
     let rows = group_nodes(&plan.nodes, outcome).into_iter();
     let rows = rows.map(|(cells, nodes)| [vec![plain(print::named(&nodes))], cells].concat());
     let waves = match plan.waves.as_slice() {

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use hafleet_api::convert::duration as sent;
+use hafleet_api::convert::duration as to_proto_duration;
 use hafleet_api::v1::{self, rollout_node::State};
 use hafleet_model::NodeId;
 use pbjson_types::Timestamp;
@@ -184,7 +184,7 @@ pub(crate) async fn start(
         spec: file.text.clone(),
         files,
         node_ids: canary.nodes.iter().map(ToString::to_string).collect(),
-        lasting: canary.lasting.map(sent),
+        lasting: canary.lasting.map(to_proto_duration),
         expected_revision,
         comment: write.comment.clone(),
         without_tests: args.without_tests,

@@ -117,7 +117,7 @@ pub(super) fn whole(status: &v1::FleetStatus) -> String {
             "blocks  {}; see `hafleet block list` for the number of rejected requests",
             match status.blocked_networks {
                 1 => "1 CIDR".to_owned(),
-                more => format!("{more} CIDRs"),
+                count => format!("{count} CIDRs"),
             }
         ));
     }

@@ -72,7 +72,7 @@ struct UnknownUser {
 }
 
 impl RevocationReport {
-    /// Cancels the join tokens of `users`, who have just been revoked, and finds out whom they admitted.
+    /// Cancels the join tokens of `users`, who have just been revoked, and lists the users and nodes that they admitted.
     pub(super) async fn collect(client: &mut Client, users: &[PersonName]) -> Self {
         let mut report = Self::default();
         if users.is_empty() {

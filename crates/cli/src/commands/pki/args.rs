@@ -139,25 +139,25 @@ pub(crate) struct SingleIssuerArgs {
 
 /// Options of `pki revoke`.
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("whom").required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("revocation_subjects").required(true).multiple(true))]
 pub(crate) struct RevokeArgs {
     // The CA directory also holds the CRL.
     #[command(flatten)]
     pub authority: AuthorityArgs,
     /// Revoke all current certificates of this node. Can be repeated
-    #[arg(long, value_name = "ID", group = "whom")]
+    #[arg(long, value_name = "ID", group = "revocation_subjects")]
     pub node: Vec<NodeId>,
     /// Revoke all current certificates of this user. Can be repeated
-    #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text), group = "whom")]
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| PersonName::new(text), group = "revocation_subjects")]
     pub person: Vec<PersonName>,
     /// Revoke this node's intermediate CA and all node certificates that it issued. Can be repeated
-    #[arg(long, value_name = "ID", group = "whom")]
+    #[arg(long, value_name = "ID", group = "revocation_subjects")]
     pub issuer: Vec<NodeId>,
     /// Revoke the certificate with this serial number. Can be repeated
-    #[arg(long, value_name = "HEX", group = "whom")]
+    #[arg(long, value_name = "HEX", group = "revocation_subjects")]
     pub serial: Vec<Serial>,
     /// Revoke the certificate in this file. Can be repeated
-    #[arg(long, value_name = "FILE", group = "whom")]
+    #[arg(long, value_name = "FILE", group = "revocation_subjects")]
     pub certificate: Vec<PathBuf>,
     /// Also publish the revocations to the fleet
     #[arg(long)]

@@ -254,7 +254,7 @@ async fn tell_of_issuers(
     Ok(())
 }
 
-/// Builds the error for an unknown name, which is probably misspelled and would revoke nobody.
+/// Builds the error for an unknown name, which is probably misspelled and would revoke nothing.
 fn unknown(
     holder: &Holder,
     args: &RevokeArgs,

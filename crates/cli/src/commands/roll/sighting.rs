@@ -42,7 +42,7 @@ struct Row {
     name: String,
     is_backup: bool,
     #[serde(flatten)]
-    seen: Seen,
+    observed: Seen,
 }
 
 impl Seen {
@@ -87,7 +87,7 @@ impl Sighting {
                     order.push(row.name.clone());
                 }
                 let by_lb = snapshot.servers.entry(row.name).or_default();
-                by_lb.insert(lb.id.clone(), row.seen);
+                by_lb.insert(lb.id.clone(), row.observed);
             }
         }
         snapshot.active = snapshot.order.len();

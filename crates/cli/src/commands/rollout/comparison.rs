@@ -29,11 +29,11 @@ pub(super) fn table(names: &str, comparison: &RolloutComparison) -> String {
         std::iter::once(plain(name)).chain(values).collect()
     };
     let rows = vec![
-        row("requests", |one| one.requests),
-        row("5xx responses", |one| one.errors),
-        row("4xx responses", |one| one.refused),
-        row("connections", |one| one.connections),
-        row("failed connections", |one| one.failed_connections),
+        row("requests", |traffic| traffic.requests),
+        row("5xx responses", |traffic| traffic.errors),
+        row("4xx responses", |traffic| traffic.refused),
+        row("connections", |traffic| traffic.connections),
+        row("failed connections", |traffic| traffic.failed_connections),
     ];
     let table = print::table(&["traffic", names, "baseline"], rows);
     format!("\n{table}\n{}\n", line(names, comparison))

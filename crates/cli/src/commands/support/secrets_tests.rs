@@ -165,6 +165,6 @@ fn agent_config_keeps_paths_and_redacts_secrets() {
     assert!(
         Secrets::default()
             .agent_file("geheim", true)
-            .is_err_and(|words| !words.contains("geheim"))
+            .is_err_and(|error| !error.contains("geheim"))
     );
 }

@@ -156,9 +156,9 @@ async fn show(
         tokio::select! {
             _ = terminate.recv() => return Ok(()),
             _ = hang_up.recv() => return Ok(()),
-            Some(words) = outcomes.recv() => model.message = words,
-            (seen, poller, ticks) = &mut refresh => {
-                model.see(seen, last_refresh.elapsed().as_secs_f64());
+            Some(message) = outcomes.recv() => model.message = message,
+            (result, poller, ticks) = &mut refresh => {
+                model.see(result, last_refresh.elapsed().as_secs_f64());
                 last_refresh = Instant::now();
                 refreshes += 1;
                 if args.count.is_some_and(|count| refreshes >= count) {

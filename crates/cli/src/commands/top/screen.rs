@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState};
 
 use super::model::{Mode, Model};
-use super::table::{self, Cell as Figure, View};
+use super::table::{self, View};
 use crate::print::{Tone, has_colour, within_line};
 
 const HELP: &str = "q quit  Tab view  s sort  o order  / filter  d drain  r ready";
@@ -112,7 +112,7 @@ fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
 fn drawn<'a>(row: &'a table::Row, visible: &[usize]) -> Row<'a> {
     let cells = visible.iter().map(|position| {
         let cell = row.cells.get(*position);
-        let text = cell.map_or("", Figure::text);
+        let text = cell.map_or("", table::Cell::text);
         match position {
             1 => Cell::new(text).style(colour(row.tone)),
             _ => Cell::new(text),
