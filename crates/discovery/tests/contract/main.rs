@@ -19,5 +19,5 @@ mod backend;
 mod faults;
 mod suite;
 mod watcher;
-mod world;
-mod worlds;
+mod fixture;
+mod fixtures;

@@ -3,28 +3,28 @@
 use std::thread;
 
 use crate::backend::expect_no_agent;
-use crate::watcher::{Watcher, has};
-use crate::world::{SETTINGS, World, start};
-use crate::worlds::{DnsWorld, DockerWorld, Ec2World, EtcdWorld, FileWorld};
+use crate::watcher::{SourceWatcher, has};
+use crate::fixture::{SETTINGS, Fixture, start};
+use crate::fixtures::{DnsFixture, DockerFixture, Ec2Fixture, EtcdFixture, FileFixture};
 
-/// Makes a test for each kind of source: each function of this module has a world and a thread of its own in it, which has the
+/// Makes a test for each kind of source: each function of this module has a fixture and a thread of its own in it, which has the
 /// function's name. They run at once, since they wait for intervals most of the time.
 macro_rules! contract {
-    ($terms:tt for $($kind:ident: $world:ty),+ $(,)?) => {
-        $(contract!(@kind $kind: $world, $terms);)+
+    ($cases:tt for $($kind:ident: $fixture:ty),+ $(,)?) => {
+        $(contract!(@kind $kind: $fixture, $cases);)+
     };
-    (@kind $kind:ident: $world:ty, [$($term:ident),+ $(,)?]) => {
+    (@kind $kind:ident: $fixture:ty, [$($case:ident),+ $(,)?]) => {
         #[test]
         fn $kind() {
             thread::scope(|scope| {
                 $(
-                    let held = async || {
-                        if let Some(world) = start::<$world>().await {
-                            $term(world).await;
+                    let run_case = async || {
+                        if let Some(fixture) = start::<$fixture>().await {
+                            $case(fixture).await;
                         }
                     };
-                    let thread = thread::Builder::new().name(stringify!($term).to_owned());
-                    thread.spawn_scoped(scope, move || runtime().block_on(held())).unwrap();
+                    let thread = thread::Builder::new().name(stringify!($case).to_owned());
+                    thread.spawn_scoped(scope, move || runtime().block_on(run_case())).unwrap();
                 )+
             });
         }
@@ -38,46 +38,46 @@ fn runtime() -> tokio::runtime::Runtime {
 
 contract!(
     [
-        the_first_answer_is_whole,
-        nothing_there_is_an_answer,
-        what_comes_and_changes_is_found,
-        what_goes_is_gone,
-        an_error_is_told_and_recovered_from,
-        what_is_broken_at_the_start_is_an_error,
-        a_lost_watch_is_made_anew,
-        an_answer_is_whole_or_an_error,
-        something_is_said_at_least_each_interval,
-        it_ends_when_it_is_told_to,
-        no_backend_gets_a_server_at_an_agents_port,
-    ] for file: FileWorld, dns: DnsWorld, docker: DockerWorld, etcd: EtcdWorld, ec2: Ec2World,
+        first_response_is_complete,
+        empty_result_is_not_an_error,
+        detects_added_and_changed_servers,
+        detects_removed_servers,
+        reports_an_outage_and_recovers,
+        reports_an_outage_at_startup,
+        restores_a_lost_watch,
+        never_sends_a_partial_response,
+        sends_an_update_every_interval,
+        stops_when_cancelled_or_abandoned,
+        rejects_servers_at_agent_ports,
+    ] for file: FileFixture, dns: DnsFixture, docker: DockerFixture, etcd: EtcdFixture, ec2: Ec2Fixture,
 );
 
-async fn the_first_answer_is_whole<W: World>(mut world: W) {
-    world.add(1).await;
-    world.add(2).await;
-    let mut watcher = Watcher::of(&world);
+async fn first_response_is_complete<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    fixture.add(2).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     let first = watcher.next().await;
     assert_eq!(first.count, 1);
     assert!(has::<W>(&first, &[1, 2]), "{first:?}");
     watcher.stop().await;
 }
 
-async fn nothing_there_is_an_answer<W: World>(mut world: W) {
-    world.add(1).await;
-    world.remove(1).await;
-    let mut watcher = Watcher::of(&world);
+async fn empty_result_is_not_an_error<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    fixture.remove(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     let first = watcher.next().await;
     assert!(has::<W>(&first, &[]), "{first:?}");
     watcher.stop().await;
 }
 
-async fn what_comes_and_changes_is_found<W: World>(mut world: W) {
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
+async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     watcher.until_numbers::<W>(&[1]).await;
-    world.add(2).await;
+    fixture.add(2).await;
     let before = watcher.until_numbers::<W>(&[1, 2]).await;
-    world.change(1).await;
+    fixture.change(1).await;
     let of = |found: &[_], number| {
         found
             .iter()
@@ -93,72 +93,72 @@ async fn what_comes_and_changes_is_found<W: World>(mut world: W) {
     watcher.stop().await;
 }
 
-async fn what_goes_is_gone<W: World>(mut world: W) {
-    world.add(1).await;
-    world.add(2).await;
-    let mut watcher = Watcher::of(&world);
+async fn detects_removed_servers<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    fixture.add(2).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     watcher.until_numbers::<W>(&[1, 2]).await;
-    world.remove(1).await;
+    fixture.remove(1).await;
     watcher.until_numbers::<W>(&[2]).await;
-    world.remove(2).await;
+    fixture.remove(2).await;
     watcher.until_numbers::<W>(&[]).await;
     watcher.stop().await;
 }
 
-async fn an_error_is_told_and_recovered_from<W: World>(mut world: W) {
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
+async fn reports_an_outage_and_recovers<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     watcher.until_numbers::<W>(&[1]).await;
-    world.break_down().await;
+    fixture.break_down().await;
     watcher.until_error().await;
     for _ in 0..3 {
         let said = watcher.next().await;
         assert!(said.result.is_err(), "{said:?}");
     }
-    world.mend().await;
+    fixture.mend().await;
     watcher.until_numbers::<W>(&[1]).await;
-    world.add(2).await;
+    fixture.add(2).await;
     watcher.until_numbers::<W>(&[1, 2]).await;
     watcher.stop().await;
 }
 
-async fn what_is_broken_at_the_start_is_an_error<W: World>(mut world: W) {
-    world.add(1).await;
-    world.break_down().await;
-    let mut watcher = Watcher::of(&world);
+async fn reports_an_outage_at_startup<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    fixture.break_down().await;
+    let mut watcher = SourceWatcher::of(&fixture);
     let first = watcher.next().await;
     assert!(first.result.is_err(), "{first:?}");
-    world.mend().await;
+    fixture.mend().await;
     watcher.until_numbers::<W>(&[1]).await;
     watcher.stop().await;
 }
 
-async fn a_lost_watch_is_made_anew<W: World>(mut world: W) {
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
+async fn restores_a_lost_watch<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     watcher.until_numbers::<W>(&[1]).await;
     for number in 2..=3 {
-        world.interrupt().await;
-        world.add(number).await;
+        fixture.interrupt().await;
+        fixture.add(number).await;
         let all: Vec<_> = (1..=number).collect();
         watcher.until_numbers::<W>(&all).await;
     }
     watcher.stop().await;
 }
 
-async fn an_answer_is_whole_or_an_error<W: World>(mut world: W) {
+async fn never_sends_a_partial_response<W: Fixture>(mut fixture: W) {
     let all: Vec<_> = (1..=W::MANY).collect();
     for number in &all {
-        world.add(*number).await;
+        fixture.add(*number).await;
     }
-    let mut watcher = Watcher::of(&world);
+    let mut watcher = SourceWatcher::of(&fixture);
     watcher.until_numbers::<W>(&all).await;
     for _ in 0..3 {
-        world.break_down().await;
+        fixture.break_down().await;
         watcher.until_error().await;
-        world.mend().await;
+        fixture.mend().await;
         watcher.until_numbers::<W>(&all).await;
-        world.interrupt().await;
+        fixture.interrupt().await;
     }
     for said in &watcher.history {
         assert!(said.result.is_err() || has::<W>(said, &all), "{said:?}");
@@ -166,9 +166,9 @@ async fn an_answer_is_whole_or_an_error<W: World>(mut world: W) {
     watcher.stop().await;
 }
 
-async fn something_is_said_at_least_each_interval<W: World>(mut world: W) {
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
+async fn sends_an_update_every_interval<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     for _ in 0..6 {
         watcher.next().await;
     }
@@ -181,26 +181,26 @@ async fn something_is_said_at_least_each_interval<W: World>(mut world: W) {
     watcher.stop().await;
 }
 
-async fn it_ends_when_it_is_told_to<W: World>(mut world: W) {
-    world.add(1).await;
+async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
     for is_broken in [false, true] {
         if is_broken {
-            world.break_down().await;
+            fixture.break_down().await;
         }
-        let mut watcher = Watcher::of(&world);
+        let mut watcher = SourceWatcher::of(&fixture);
         watcher.next().await;
         watcher.stop().await;
-        let mut watcher = Watcher::of(&world);
+        let mut watcher = SourceWatcher::of(&fixture);
         watcher.next().await;
         watcher.abandon().await;
-        let watcher = Watcher::of(&world);
+        let watcher = SourceWatcher::of(&fixture);
         watcher.stop().await;
     }
 }
 
-async fn no_backend_gets_a_server_at_an_agents_port<W: World>(mut world: W) {
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
+async fn rejects_servers_at_agent_ports<W: Fixture>(mut fixture: W) {
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
     let found = watcher.until_numbers::<W>(&[1]).await;
     watcher.stop().await;
     expect_no_agent(W::SOURCE, found).await;

@@ -8,10 +8,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{DEADLINE, SETTINGS, World, until};
+use crate::fixture::{DEADLINE, SETTINGS, Fixture, until};
 
-/// A running source of a world, and what it has said so far.
-pub(crate) struct Watcher {
+/// A running source of a fixture, and what it has said so far.
+pub(crate) struct SourceWatcher {
     said: watch::Receiver<Option<Reading>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -19,10 +19,10 @@ pub(crate) struct Watcher {
     pub(crate) history: Vec<Reading>,
 }
 
-impl Watcher {
-    /// Starts the source of `world`.
-    pub(crate) fn of<W: World>(world: &W) -> Self {
-        Self::running(world.source(SETTINGS))
+impl SourceWatcher {
+    /// Starts the source of `fixture`.
+    pub(crate) fn of<W: Fixture>(fixture: &W) -> Self {
+        Self::running(fixture.source(SETTINGS))
     }
 
     /// Starts this source.
@@ -70,7 +70,7 @@ impl Watcher {
     }
 
     /// Reads on until its answer is exactly these servers.
-    pub(crate) async fn until_numbers<W: World>(&mut self, numbers: &[u8]) -> Vec<Found> {
+    pub(crate) async fn until_numbers<W: Fixture>(&mut self, numbers: &[u8]) -> Vec<Found> {
         let said = self.until(|said| has::<W>(said, numbers)).await;
         said.result.unwrap().found
     }
@@ -96,7 +96,7 @@ impl Watcher {
     async fn ended(self) {
         let ended = timeout(SETTINGS.interval * 2, self.task).await;
         ended.expect("it does not end").unwrap();
-        // The world's own tasks may come and go.
+        // The fixture's own tasks may come and go.
         until("the end of all its tasks", async || {
             tasks() <= self.tasks_before
         })
@@ -105,7 +105,7 @@ impl Watcher {
 }
 
 /// Whether this is an answer of exactly these servers.
-pub(crate) fn has<W: World>(said: &Reading, numbers: &[u8]) -> bool {
+pub(crate) fn has<W: Fixture>(said: &Reading, numbers: &[u8]) -> bool {
     let answer = said.result.as_ref();
     answer.is_ok_and(|answer| W::numbers(answer) == numbers)
 }

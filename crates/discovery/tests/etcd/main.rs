@@ -9,9 +9,9 @@
 mod changes;
 mod cluster;
 mod faults;
-mod following;
-mod gate;
+mod watcher;
+mod proxy;
 mod security;
 mod services;
 mod version2;
-mod world;
+mod fixture;

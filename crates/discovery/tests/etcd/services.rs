@@ -6,8 +6,8 @@ use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::services::Certificates;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
-use crate::following::{Following, SETTINGS};
-use crate::world::EtcdWorld;
+use crate::watcher::{SourceWatcher, SETTINGS};
+use crate::fixture::EtcdFixture;
 
 /// Believes every PEM, and has no certificate.
 #[derive(Debug)]
@@ -25,13 +25,13 @@ impl Certificates for Believing {
 
 #[tokio::test]
 async fn services_come_and_go_key_by_key() {
-    let world = EtcdWorld::start().await;
-    let etcd = Etcd::new(world.settings());
+    let fixture = EtcdFixture::start().await;
+    let etcd = Etcd::new(fixture.settings());
     // Without the slash at its end, as people write it.
-    let query = world.query("/haproxy-test");
-    let mut following = Following::of(etcd.services(&query, SETTINGS, Arc::new(Believing)));
-    let names_are = async |following: &mut Following, wanted: &[&str]| {
-        let names = following.until(|said| {
+    let query = fixture.query("/haproxy-test");
+    let mut watcher = SourceWatcher::of(etcd.services(&query, SETTINGS, Arc::new(Believing)));
+    let names_are = async |watcher: &mut SourceWatcher, wanted: &[&str]| {
+        let names = watcher.until(|said| {
             said.as_ref().is_ok_and(|said| {
                 let services = said.services.iter();
                 services
@@ -42,33 +42,33 @@ async fn services_come_and_go_key_by_key() {
         });
         names.await.result.unwrap()
     };
-    names_are(&mut following, &[]).await;
-    world
+    names_are(&mut watcher, &[]).await;
+    fixture
         .put("/haproxy-test/services/shop/domain", "shop.test")
         .await;
-    world
+    fixture
         .put("/haproxy-test/tcp-services/db/external_port", "1")
         .await;
-    world
+    fixture
         .put("/haproxy-test/tcp-services/db/internal_port", "2")
         .await;
-    let answer = names_are(&mut following, &["db"]).await;
+    let answer = names_are(&mut watcher, &["db"]).await;
     assert_eq!(answer.left_out[0].what, "/haproxy-test/services/shop");
-    world.put("/haproxy-test/services/shop/port", "80").await;
-    world
+    fixture.put("/haproxy-test/services/shop/port", "80").await;
+    fixture
         .put(
             "/haproxy-test/services/shop/cert",
             "-----BEGIN CERTIFICATE-----",
         )
         .await;
-    let is_whole = following.until(|said| {
+    let is_whole = watcher.until(|said| {
         said.as_ref()
             .is_ok_and(|said| said.services.len() == 2 && !said.certificates.is_empty())
     });
     let answer = is_whole.await.result.unwrap();
     assert_eq!(answer.left_out, []);
-    world.delete_below("/haproxy-test/services/shop/").await;
-    let answer = names_are(&mut following, &["db"]).await;
+    fixture.delete_below("/haproxy-test/services/shop/").await;
+    let answer = names_are(&mut watcher, &["db"]).await;
     assert!(answer.certificates.is_empty());
-    following.stop().await;
+    watcher.stop().await;
 }

@@ -6,13 +6,13 @@ use hafleet_discovery::{AddressKind, Condition, SourceError};
 use tempfile::TempDir;
 
 use super::RARELY;
-use crate::watcher::{Watcher, has};
-use crate::world::{SETTINGS, World, start};
-use crate::worlds::{DockerWorld, Front};
+use crate::watcher::{SourceWatcher, has};
+use crate::fixture::{SETTINGS, Fixture, start};
+use crate::fixtures::{DockerFixture, DockerProxy};
 
 /// A source that only hears events, and does not look by the interval.
-fn listening(world: &DockerWorld) -> Watcher {
-    Watcher::running(world.source(RARELY))
+fn listening(fixture: &DockerFixture) -> SourceWatcher {
+    SourceWatcher::running(fixture.source(RARELY))
 }
 
 fn condition(said: &Reading) -> Option<Condition> {
@@ -31,14 +31,14 @@ fn left_out(said: &Reading) -> Vec<&str> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_container_is_in_service_while_its_health_check_says_so() {
-    let Some(world) = start::<DockerWorld>().await else {
+    let Some(fixture) = start::<DockerFixture>().await else {
         return;
     };
-    let flags = world.home().join("flags");
+    let flags = fixture.home().join("flags");
     std::fs::create_dir(&flags).unwrap();
     let mount = format!("--volume={}:/flags", flags.display());
-    let mut watcher = listening(&world);
-    world.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
+    let mut watcher = listening(&fixture);
+    fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
     let is = |wanted| move |said: &Reading| condition(said) == Some(wanted);
     watcher.until(is(Condition::SetAside)).await;
     std::fs::write(flags.join("well"), "").unwrap();
@@ -50,39 +50,39 @@ async fn a_container_is_in_service_while_its_health_check_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_paused_stopped_or_labelled_wrongly_is_no_server() {
-    let Some(mut world) = start::<DockerWorld>().await else {
+    let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
-    world.add(1).await;
-    world.add(2).await;
-    let mut watcher = listening(&world);
-    watcher.until_numbers::<DockerWorld>(&[1, 2]).await;
-    world.docker(&["pause", "server-1"]);
+    fixture.add(1).await;
+    fixture.add(2).await;
+    let mut watcher = listening(&fixture);
+    watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
+    fixture.docker(&["pause", "server-1"]);
     watcher.until(|said| left_out(said) == ["server-1"]).await;
-    world.docker(&["unpause", "server-1"]);
-    watcher.until_numbers::<DockerWorld>(&[1, 2]).await;
-    world.docker(&["stop", "--time=0", "server-1"]);
-    watcher.until_numbers::<DockerWorld>(&[2]).await;
-    world.docker(&["start", "server-1"]);
-    watcher.until_numbers::<DockerWorld>(&[1, 2]).await;
+    fixture.docker(&["unpause", "server-1"]);
+    watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
+    fixture.docker(&["stop", "--time=0", "server-1"]);
+    watcher.until_numbers::<DockerFixture>(&[2]).await;
+    fixture.docker(&["start", "server-1"]);
+    watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
-    world.run("wrong", &labels, &[], "test");
-    world.run("another", &["other=1"], &[], "test");
+    fixture.run("wrong", &labels, &[], "test");
+    fixture.run("another", &["other=1"], &[], "test");
     let both = watcher.until(|said| left_out(said) == ["wrong"]).await;
-    assert!(has::<DockerWorld>(&both, &[1, 2]), "{both:?}");
+    assert!(has::<DockerFixture>(&both, &[1, 2]), "{both:?}");
     watcher.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_network_is_named_and_the_hosts_own_gives_no_server() {
-    let Some(mut world) = start::<DockerWorld>().await else {
+    let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
-    world.add(1).await;
-    world.change(1).await;
+    fixture.add(1).await;
+    fixture.change(1).await;
     let labels = ["hafleet.backend=web"];
-    world.run("hosts", &labels, &["--network=host"], "test");
-    let mut watcher = listening(&world);
+    fixture.run("hosts", &labels, &["--network=host"], "test");
+    let mut watcher = listening(&fixture);
     let first = watcher.next().await;
     assert_eq!(left_out(&first), ["hosts"]);
     let found = first.result.unwrap().found.remove(0);
@@ -98,44 +98,44 @@ async fn each_network_is_named_and_the_hosts_own_gives_no_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_that_end_with_their_engine_are_gone_and_not_before_it_is_back() {
-    let Ok(mut world) = DockerWorld::that_loses_containers().await else {
+    let Ok(mut fixture) = DockerFixture::that_loses_containers().await else {
         return;
     };
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
-    watcher.until_numbers::<DockerWorld>(&[1]).await;
-    world.break_down().await;
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
+    watcher.until_numbers::<DockerFixture>(&[1]).await;
+    fixture.break_down().await;
     let error = watcher.until_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     let before = watcher.next().await.count;
-    world.mend().await;
-    watcher.until_numbers::<DockerWorld>(&[]).await;
+    fixture.mend().await;
+    watcher.until_numbers::<DockerFixture>(&[]).await;
     let meanwhile = watcher.history.iter().filter(|said| said.count <= before);
     assert!(
         meanwhile
             .filter(|said| said.result.is_ok())
             .all(|said| found(said) == 1)
     );
-    world.add(2).await;
-    watcher.until_numbers::<DockerWorld>(&[2]).await;
+    fixture.add(2).await;
+    watcher.until_numbers::<DockerFixture>(&[2]).await;
     watcher.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_engine_that_stands_still_is_an_error_within_the_interval() {
-    let Some(mut world) = start::<DockerWorld>().await else {
+    let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
-    world.add(1).await;
-    let mut watcher = Watcher::of(&world);
-    watcher.until_numbers::<DockerWorld>(&[1]).await;
-    world.signal("STOP");
+    fixture.add(1).await;
+    let mut watcher = SourceWatcher::of(&fixture);
+    watcher.until_numbers::<DockerFixture>(&[1]).await;
+    fixture.signal("STOP");
     for _ in 0..2 {
         let error = watcher.until_error().await;
         assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     }
-    world.signal("CONT");
-    watcher.until_numbers::<DockerWorld>(&[1]).await;
+    fixture.signal("CONT");
+    watcher.until_numbers::<DockerFixture>(&[1]).await;
     watcher.stop().await;
 }
 
@@ -154,7 +154,7 @@ async fn an_engine_that_is_not_there_is_an_error() {
         ),
     ] {
         let source = DockerSource::new(engine, SETTINGS);
-        let mut watcher = Watcher::running(Box::new(source));
+        let mut watcher = SourceWatcher::running(Box::new(source));
         let error = watcher.until_error().await.to_string();
         assert!(error.contains(words), "{error}");
         watcher.stop().await;
@@ -163,13 +163,13 @@ async fn an_engine_that_is_not_there_is_an_error() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_engine_is_reached_by_tcp_on_loopback_and_by_tls_with_certificates() {
-    let Some(mut world) = start::<DockerWorld>().await else {
+    let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
-    world.add(1).await;
-    let plain = Front::plain(world.socket()).await;
-    let tls = Front::with_tls(world.socket(), world.home()).await;
-    let file = |name| world.home().join(name);
+    fixture.add(1).await;
+    let plain = DockerProxy::plain(fixture.socket()).await;
+    let tls = DockerProxy::with_tls(fixture.socket(), fixture.home()).await;
+    let file = |name| fixture.home().join(name);
     let with_key = |key| DockerEngine::Tls {
         address: tls.address.to_string(),
         authority: file("ca.pem"),
@@ -181,13 +181,13 @@ async fn an_engine_is_reached_by_tcp_on_loopback_and_by_tls_with_certificates() 
         with_key("client.key"),
     ] {
         let source = DockerSource::new(engine, RARELY);
-        let mut watcher = Watcher::running(Box::new(source));
+        let mut watcher = SourceWatcher::running(Box::new(source));
         let first = watcher.next().await;
-        assert!(has::<DockerWorld>(&first, &[1]), "{first:?}");
-        world.docker(&["pause", "server-1"]);
-        watcher.until_numbers::<DockerWorld>(&[]).await;
-        world.docker(&["unpause", "server-1"]);
-        watcher.until_numbers::<DockerWorld>(&[1]).await;
+        assert!(has::<DockerFixture>(&first, &[1]), "{first:?}");
+        fixture.docker(&["pause", "server-1"]);
+        watcher.until_numbers::<DockerFixture>(&[]).await;
+        fixture.docker(&["unpause", "server-1"]);
+        watcher.until_numbers::<DockerFixture>(&[1]).await;
         watcher.stop().await;
     }
     let mut stranger = with_key("client.key");
@@ -196,7 +196,7 @@ async fn an_engine_is_reached_by_tcp_on_loopback_and_by_tls_with_certificates() 
     }
     for engine in [with_key("none.key"), stranger] {
         let source = DockerSource::new(engine, SETTINGS);
-        let mut watcher = Watcher::running(Box::new(source));
+        let mut watcher = SourceWatcher::running(Box::new(source));
         watcher.until_error().await;
         watcher.stop().await;
     }

@@ -1,7 +1,7 @@
 //! What only one kind of source can go through.
 
 mod dns;
-mod dns_answers;
+mod dns_responses;
 mod docker;
 mod ec2;
 mod file;

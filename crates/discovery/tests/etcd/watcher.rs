@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{DEADLINE, EtcdWorld, PREFIX};
+use crate::fixture::{DEADLINE, EtcdFixture, PREFIX};
 
 /// Short, so that tests are.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
@@ -20,17 +20,17 @@ pub(crate) const SETTINGS: SourceSettings = SourceSettings {
 };
 
 /// A source that runs until it is stopped.
-pub(crate) struct Following {
+pub(crate) struct SourceWatcher {
     said: watch::Receiver<Option<Reading>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Following {
-    /// Follows the servers of `world`.
-    pub(crate) fn servers(world: &EtcdWorld) -> Self {
-        let etcd = Etcd::new(world.settings());
-        Self::of(etcd.servers(&world.query(PREFIX), SETTINGS))
+impl SourceWatcher {
+    /// Follows the servers of `fixture`.
+    pub(crate) fn servers(fixture: &EtcdFixture) -> Self {
+        let etcd = Etcd::new(fixture.settings());
+        Self::of(etcd.servers(&fixture.query(PREFIX), SETTINGS))
     }
 
     pub(crate) fn of(source: Box<dyn Source>) -> Self {

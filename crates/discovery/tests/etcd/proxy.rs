@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 /// Connections to it go on to another address.
-pub(crate) struct Gate {
+pub(crate) struct TcpProxy {
     pub(crate) address: SocketAddr,
     state: watch::Sender<State>,
     task: JoinHandle<()>,
@@ -23,14 +23,14 @@ enum State {
     Closed,
 }
 
-impl Drop for Gate {
+impl Drop for TcpProxy {
     fn drop(&mut self) {
         self.close();
         self.task.abort();
     }
 }
 
-impl Gate {
+impl TcpProxy {
     /// An open one before `behind`.
     pub(crate) async fn before(behind: SocketAddr) -> Self {
         let listener = TcpListener::bind((behind.ip(), 0)).await.unwrap();

@@ -18,7 +18,7 @@ pub(crate) const SETTINGS: SourceSettings = SourceSettings {
 
 /// The thing that a source asks, with servers in it that have numbers. It is its test's own, and gone with it.
 #[async_trait(?Send)]
-pub(crate) trait World: Sized {
+pub(crate) trait Fixture: Sized {
     /// The kind of source.
     const NAME: &'static str;
 
@@ -65,10 +65,10 @@ pub(crate) trait World: Sized {
     }
 }
 
-/// Starts a world, or says aloud why there is none and its test is passed over.
-pub(crate) async fn start<W: World>() -> Option<W> {
+/// Starts a fixture, or says aloud why there is none and its test is passed over.
+pub(crate) async fn start<W: Fixture>() -> Option<W> {
     match W::start().await {
-        Ok(world) => Some(world),
+        Ok(fixture) => Some(fixture),
         Err(reason) => {
             // Not by `println`, which tests that pass keep for themselves.
             let _ = writeln!(std::io::stderr(), "skipped, no {} here: {reason}", W::NAME);

@@ -21,14 +21,14 @@ use tokio::time::{sleep, timeout};
 /// How long anything may take. Machines that run tests are slow at times.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(40);
 
-/// The prefix below which [`EtcdWorld::add`] puts servers.
+/// The prefix below which [`EtcdFixture::add`] puts servers.
 pub(crate) const PREFIX: &str = "/hafleet/test/backends/web/";
 
 /// A user's name and password.
 const USER: (&str, &str) = ("agent", "a word of its own");
 
 /// A cluster of etcd, each member at an address of its own in 127.0.0.0/8.
-pub(crate) struct EtcdWorld {
+pub(crate) struct EtcdFixture {
     dir: TempDir,
     members: Vec<Member>,
     authority: Option<PathBuf>,
@@ -70,7 +70,7 @@ impl Member {
     }
 }
 
-impl EtcdWorld {
+impl EtcdFixture {
     /// One member that runs.
     pub(crate) async fn start() -> Self {
         Self::cluster(1).await
@@ -78,9 +78,9 @@ impl EtcdWorld {
 
     /// `size` members that run.
     pub(crate) async fn cluster(size: usize) -> Self {
-        let mut world = Self::down(size);
-        world.mend().await;
-        world
+        let mut fixture = Self::down(size);
+        fixture.mend().await;
+        fixture
     }
 
     /// `size` members that do not run yet.
@@ -101,20 +101,20 @@ impl EtcdWorld {
 
     /// One member that speaks TLS and wants to see certificates.
     pub(crate) async fn with_tls() -> Self {
-        let mut world = Self::down(1);
-        let addresses: Vec<_> = world.members.iter().map(|member| member.address).collect();
-        write_certificates(world.dir.path(), &addresses);
-        world.authority = Some(world.dir.path().join("ca.pem"));
-        world.mend().await;
-        world
+        let mut fixture = Self::down(1);
+        let addresses: Vec<_> = fixture.members.iter().map(|member| member.address).collect();
+        write_certificates(fixture.dir.path(), &addresses);
+        fixture.authority = Some(fixture.dir.path().join("ca.pem"));
+        fixture.mend().await;
+        fixture
     }
 
     /// One member that answers for keys of version 2 too.
     pub(crate) async fn with_version2() -> Self {
-        let mut world = Self::down(1);
-        world.has_version2 = true;
-        world.mend().await;
-        world
+        let mut fixture = Self::down(1);
+        fixture.has_version2 = true;
+        fixture.mend().await;
+        fixture
     }
 
     /// From the next start on members answer for keys of version 3 alone.
