@@ -42,7 +42,7 @@ impl Ec2Source {
         let asked = self.client.instances_lately(&self.query, max_age);
         let found = timeout(limit, asked).await;
         let found = found.map_err(|_| {
-            let why = format!("there was no whole answer within {limit:?}");
+            let why = format!("no complete response within {limit:?}");
             SourceError::unreachable(&self.name, why)
         })??;
         Ok(Answer {

@@ -172,7 +172,7 @@ impl Engine {
         };
         match self.launch.source(&query, settings) {
             Ok(source) => {
-                tracing::info!(source = %query, "asked from now on");
+                tracing::info!(source = %query, "starting discovery source");
                 tokio::spawn(source.run(answers));
             }
             Err(error) => answers.put(Err(error)),

@@ -41,7 +41,7 @@ impl Launch for Theatre {
         if query.kind() == "etcd" {
             return Err(SourceError::unconfigured(
                 query.to_string(),
-                "give discovery.etcd",
+                "set discovery.etcd",
             ));
         }
         self.0.starts.lock().unwrap().push(query.to_string());
@@ -122,5 +122,5 @@ async fn a_source_that_cannot_be_asked_says_why() {
     engine.changed().await;
     engine.decide(&Endpoints::default());
     let error = engine.status().sources[0].error.clone().unwrap().1;
-    assert!(error.to_string().contains("give discovery.etcd"), "{error}");
+    assert!(error.to_string().contains("set discovery.etcd"), "{error}");
 }

@@ -58,7 +58,7 @@ impl<'a> Ground<'a> {
 /// The fault of a server at `place` where nobody has allowed it.
 pub(crate) fn on_loopback(place: SocketAddr) -> String {
     format!(
-        "{place} is on each load balancer's own machine: give another address, or write `loopback: true` into the source"
+        "{place} is a loopback address: use another address, or set `loopback: true` in the source"
     )
 }
 

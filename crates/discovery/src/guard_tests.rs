@@ -131,7 +131,7 @@ fn things_that_go_one_by_one_in_a_moment_go_together() {
     assert_eq!(
         scene.poll("ab").0,
         "ab",
-        "in the next interval it is one of three"
+        "in the next interval, only one of three items is removed"
     );
 }
 
@@ -142,7 +142,7 @@ fn a_person_can_let_it_through() {
     scene.guard.confirm();
     assert_eq!(scene.say(""), (String::new(), None));
     scene.poll("abc");
-    assert_eq!(scene.poll("").1, Some(Reason::Empty), "that held for once");
+    assert_eq!(scene.poll("").1, Some(Reason::Empty), "an approval applies only once");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn what_comes_and_goes_stays_until_it_is_gone_for_good() {
     assert_eq!(
         scene.poll("abc"),
         ("abc".into(), None),
-        "forgotten after a while"
+        "the flapping history expires"
     );
 }
 

@@ -333,7 +333,7 @@ fn services_become_backends_with_servers_and_are_guarded_too() {
     let left_out: Vec<_> = judgement.left_out[&query.to_string()].iter().collect();
     assert_eq!(
         left_out[0].what, "app",
-        "the spec has a backend of its own of that name"
+        "the spec already has a backend with this name"
     );
     for _ in 0..2 {
         leader.now += Duration::from_secs(10);

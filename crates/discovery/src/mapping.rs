@@ -119,7 +119,7 @@ fn endpoint(
                 standby: Standby::Drain,
                 ..
             }) => weight = 0,
-            _ => return Err("it is set aside: standing by, not ready, or leaving".to_owned()),
+            _ => return Err("out of service: on standby, not ready or terminating".to_owned()),
         }
     }
     let name = match source {
@@ -152,7 +152,7 @@ fn address(source: &Source, found: &Found) -> Result<IpAddr, String> {
         Source::Docker(docker) => return container_address(docker, found),
         _ => (found.addresses.first().map(|address| address.ip), "address"),
     };
-    address.ok_or_else(|| format!("it has no {missing}"))
+    address.ok_or_else(|| format!("no {missing}"))
 }
 
 fn container_address(docker: &DockerSource, found: &Found) -> Result<IpAddr, String> {
@@ -163,14 +163,14 @@ fn container_address(docker: &DockerSource, found: &Found) -> Result<IpAddr, Str
         let address = addresses.find(|address| address.kind == kind);
         return address
             .map(|address| address.ip)
-            .ok_or_else(|| format!("it has no address in the network {wanted:?}"));
+            .ok_or_else(|| format!("no address in network {wanted:?}"));
     }
     match found.addresses.as_slice() {
-        [] => Err("it has no address".to_owned()),
+        [] => Err("no address".to_owned()),
         [only] => Ok(only.ip),
         [first, rest @ ..] if rest.iter().all(|other| other.kind == first.kind) => Ok(first.ip),
         _ => Err(format!(
-            "it is in several networks: say which in `network` or by the label {NETWORK_LABEL}"
+            "attached to several networks: select one with `network` or the label {NETWORK_LABEL}"
         )),
     }
 }
@@ -188,8 +188,8 @@ fn port(source: &Source, found: &Found) -> Result<u16, String> {
     };
     match port {
         Some(port) if port > 0 => Ok(port),
-        Some(_) => Err("port 0 is none: give 1 to 65535".to_owned()),
-        None => Err("nobody says its port: give `port` in the source".to_owned()),
+        Some(_) => Err("invalid port 0: use 1 to 65535".to_owned()),
+        None => Err("no port: set `port` in the source".to_owned()),
     }
 }
 
@@ -207,7 +207,7 @@ fn weight(source: &Source, found: &Found) -> Result<u16, String> {
     let weight = weight.unwrap_or(Server::DEFAULT_WEIGHT);
     if weight > Server::MAX_WEIGHT {
         return Err(format!(
-            "weight {weight} is too much: give 0 to {}",
+            "weight {weight} is too large: use 0 to {}",
             Server::MAX_WEIGHT
         ));
     }
@@ -222,7 +222,7 @@ fn tag<'f>(found: &'f Found, name: Option<&str>) -> Option<&'f str> {
 fn number(tag: Option<&str>, text: &str, most: u16) -> Result<u16, String> {
     let tag = tag.unwrap_or_default();
     let number = text.parse().ok().filter(|number| *number <= most);
-    number.ok_or_else(|| format!("tag {tag} is {text:?}: give a number up to {most}"))
+    number.ok_or_else(|| format!("tag {tag} is {text:?}: expected a number up to {most}"))
 }
 
 #[cfg(test)]

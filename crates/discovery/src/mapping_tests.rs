@@ -86,7 +86,7 @@ fn what_cannot_be_used_is_named_and_all_else_is_used() {
     ];
     let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &bad);
     assert_eq!(mapped.endpoints.len(), 1);
-    let words = ["number", "256", "no private", "set aside"];
+    let words = ["number", "256", "no private", "out of service"];
     for (why, words) in why(&mapped).into_iter().zip(words) {
         assert!(why.contains(words), "{why}");
     }
