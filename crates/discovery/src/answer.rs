@@ -1,4 +1,4 @@
-//! The answer of a source: all that it knows at one moment, or an error.
+//! The response of a source: a snapshot of its servers and services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,77 +7,73 @@ pub use hafleet_aws::SourceError;
 use hafleet_model::endpoints::Service;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
-/// A whole answer. What is not in it, is not there: a source never gives a part.
+/// A complete response. A server that is missing from it does not exist, because sources never send partial results.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// Servers, in any order.
+    /// The discovered servers, in no particular order.
     pub found: Vec<Found>,
-    /// Services found whole, in any order (etcd).
+    /// The services that are defined in etcd, in no particular order.
     pub services: Vec<Service>,
-    /// Certificates that came with those.
+    /// The certificates that `services` include.
     pub certificates: BTreeMap<CertificateName, Confidential>,
-    /// Items that could not be used. All the rest is used.
+    /// Unusable items. They do not affect the rest of the response.
     pub left_out: Vec<LeftOut>,
     /// Problems that do not make the response invalid.
     pub warnings: BTreeSet<String>,
 }
 
-/// One server as its source knows it, before a backend says which of its addresses is meant.
+/// A server as reported by its source, before a backend selects its address, port and weight.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Found {
-    /// Its name in the source: an instance's id, a key, a container's name. Unique in an answer.
+    /// An identifier that is unique within the response, such as an instance ID, an etcd key or a container name.
     pub id: String,
-    /// Its addresses, in the source's order.
+    /// The server's addresses, in the source's order.
     pub addresses: Vec<Address>,
-    /// The port that the source knows.
+    /// The port, if the source provides one.
     pub port: Option<u16>,
-    /// The weight that the source knows.
+    /// The weight, if the source provides one.
     pub weight: Option<u16>,
-    /// Its availability zone.
+    /// The availability zone.
     pub zone: Option<String>,
-    /// Whether it is meant to serve.
     pub condition: Condition,
-    /// Tags of an instance, labels of a container.
+    /// The EC2 instance's tags or the container's labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// One address of a server.
+/// One of a server's IP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
-    /// Which of them.
     pub kind: AddressKind,
-    /// The address itself.
     pub ip: IpAddr,
 }
 
-/// Which of a server's addresses.
+/// The role of an address, by which a backend chooses among a server's addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressKind {
-    /// The one that there is, or within its own network.
+    /// The private address of an EC2 instance, or the only address of another server.
     Private,
-    /// Reached from everywhere.
+    /// The public IPv4 address of an EC2 instance.
     Public,
-    /// IPv6 of an instance.
+    /// An IPv6 address of an EC2 instance.
     Ipv6,
-    /// In the network of this name (Docker).
+    /// The address of a container in the named Docker network.
     Network(String),
 }
 
-/// Whether a server is meant to serve.
+/// Whether a server should receive traffic, according to its source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// It is.
     #[default]
     InService,
-    /// It is there but set aside (Auto Scaling: Standby), not ready yet, or leaves (Terminating).
+    /// The server is on standby, not ready, or terminating.
     SetAside,
 }
 
-/// Something that a source holds and that could not be used.
+/// An item in a source that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeftOut {
-    /// Its name in the source.
+    /// The item's name in the source.
     pub what: String,
-    /// Why, and what to do.
+    /// The problem and its remedy.
     pub why: String,
 }

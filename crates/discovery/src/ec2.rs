@@ -1,7 +1,8 @@
-//! Instances of EC2, polled. The client is one for all queries, so that its limits and its count of calls are the agent's.
+//! Discovers EC2 instances by polling. All queries share one client, so that its rate limits and call counts cover the
+//! whole agent.
 //!
-//! The tags of an instance are left to [`mapping`](crate::mapping): a tag's meaning differs between backends, and the
-//! question does not.
+//! Instance tags are interpreted in [`mapping`](crate::mapping), because backends that share a query may use different
+//! tags.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ use crate::answer::{Address, AddressKind, Answer, Condition, Found, SourceError}
 use crate::pauses::Pauses;
 use crate::source::{Answers, Source, SourceSettings};
 
-/// One question to EC2.
+/// A source that polls one EC2 instance query.
 #[derive(Debug)]
 pub struct Ec2Source {
     client: Arc<dyn AskEc2>,
@@ -25,7 +26,7 @@ pub struct Ec2Source {
 }
 
 impl Ec2Source {
-    /// The source that asks `query` of `client`, of which there should be one for all sources.
+    /// Creates a source that runs `query`. All sources should share the same `client`.
     pub fn new(client: Arc<dyn AskEc2>, query: InstanceQuery, settings: SourceSettings) -> Self {
         Self {
             client,
@@ -36,21 +37,21 @@ impl Ec2Source {
     }
 
     async fn ask(&self) -> Result<Answer, SourceError> {
-        let limit = self.settings.timeout;
-        // An answer to somebody else is as good as one's own, if it is not half as old as they become.
+        let time_limit = self.settings.timeout;
+        // Reuse another caller's cached result if it is younger than half the interval.
         let max_age = self.settings.interval / 2;
-        let asked = self.client.instances_lately(&self.query, max_age);
-        let found = timeout(limit, asked).await;
-        let found = found.map_err(|_| {
-            let why = format!("no complete response within {limit:?}");
-            SourceError::unreachable(&self.name, why)
+        let request = self.client.instances_lately(&self.query, max_age);
+        let instances = timeout(time_limit, request).await;
+        let instances = instances.map_err(|_| {
+            let reason = format!("no complete response within {time_limit:?}");
+            SourceError::unreachable(&self.name, reason)
         })??;
         Ok(Answer {
-            warnings: found
+            warnings: instances
                 .iter()
                 .filter_map(|instance| instance.warning.clone())
                 .collect(),
-            found: found.into_iter().map(Found::from).collect(),
+            found: instances.into_iter().map(Found::from).collect(),
             ..Answer::default()
         })
     }
@@ -58,36 +59,36 @@ impl Ec2Source {
 
 #[async_trait]
 impl Source for Ec2Source {
-    async fn follow(&self, answers: &Answers) {
-        let mut pauses = Pauses::new(self.settings.interval);
+    async fn follow(&self, sender: &Answers) {
+        let mut schedule = Pauses::new(self.settings.interval);
         let mut logged = BTreeSet::new();
         loop {
-            let pause = match self.ask().await {
-                Ok(answer) => {
-                    for warning in answer.warnings.difference(&logged) {
+            let delay = match self.ask().await {
+                Ok(response) => {
+                    for warning in response.warnings.difference(&logged) {
                         tracing::warn!(source = self.name, "{warning}");
                     }
-                    logged.clone_from(&answer.warnings);
-                    answers.put(Ok(answer));
-                    pauses.after_answer()
+                    logged.clone_from(&response.warnings);
+                    sender.put(Ok(response));
+                    schedule.after_answer()
                 }
                 Err(error) => {
-                    let pause = match error {
-                        SourceError::Throttled { .. } => pauses.after_throttling(),
-                        _ => pauses.after_error(),
+                    let delay = match error {
+                        SourceError::Throttled { .. } => schedule.after_throttling(),
+                        _ => schedule.after_error(),
                     };
-                    answers.put(Err(error));
-                    pause
+                    sender.put(Err(error));
+                    delay
                 }
             };
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 }
 
 impl From<Instance> for Found {
     fn from(instance: Instance) -> Self {
-        let condition = if instance.is_in_service() {
+        let readiness = if instance.is_in_service() {
             Condition::InService
         } else {
             Condition::SetAside
@@ -107,7 +108,7 @@ impl From<Instance> for Found {
             port: None,
             weight: None,
             zone: instance.zone,
-            condition,
+            condition: readiness,
             labels: instance.tags,
         }
     }

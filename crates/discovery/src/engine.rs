@@ -1,4 +1,4 @@
-//! The leader's part: asks what the spec wants asked, and says what the fleet may have.
+//! Runs the sources of a spec on the leader and computes the fleet's endpoints from their responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use crate::states::SourceStates;
 use crate::status::{Status, status};
 use crate::wanted;
 
-/// Makes the source for a query.
+/// A factory that creates the [`Source`] for a query.
 pub trait Launch: Send + Sync + 'static {
-    /// A source that is ready to run.
+    /// Creates a source without starting it.
     ///
     /// # Errors
-    /// When the agent's configuration does not say enough to ask.
+    /// Fails if the agent configuration lacks a setting that the query needs.
     fn source(
         &self,
         query: &Query,
@@ -30,7 +30,7 @@ pub trait Launch: Send + Sync + 'static {
     ) -> Result<Box<dyn Source>, SourceError>;
 }
 
-/// Asks the sources of a spec and judges what they say. Dropped, it ends them all.
+/// The owner of a spec's running sources and their latest results. Dropping the engine stops all sources.
 pub struct Engine {
     fleet: String,
     launch: Arc<dyn Launch>,
@@ -42,24 +42,24 @@ pub struct Engine {
     judgement: Judgement,
 }
 
-/// A source at work.
+/// A handle to a source task.
 struct Running {
     reading: watch::Receiver<Option<Reading>>,
-    /// The count of the last that was taken down.
+    /// The [`SourceUpdate::count`] of the last recorded update.
     heard: u64,
     interval: Duration,
-    /// Ends it when this goes.
+    /// Stops the source when dropped.
     _stop: DropGuard,
 }
 
 impl Engine {
-    /// Nothing is asked before there is a spec.
-    pub fn new(fleet: impl Into<String>, launch: Arc<dyn Launch>) -> Self {
+    /// Creates an engine with an empty spec and no sources.
+    pub fn new(fleet: impl Into<String>, factory: Arc<dyn Launch>) -> Self {
         let fleet = fleet.into();
         Self {
             judge: Judge::new(fleet.clone()),
             fleet,
-            launch,
+            launch: factory,
             spec: Spec::default(),
             states: SourceStates::default(),
             running: BTreeMap::new(),
@@ -68,18 +68,18 @@ impl Engine {
         }
     }
 
-    /// Asks what this spec wants asked from now on. What is asked already goes on as it is.
+    /// Replaces the spec. Sources that the new spec still needs keep running.
     pub fn set_spec(&mut self, spec: &Spec) {
         self.spec = spec.clone();
         self.told.notify_one();
     }
 
-    /// Has servers refused from now on that are where these agents listen.
+    /// Sets the agents' listening addresses. Servers at these addresses are rejected.
     pub fn set_agents(&mut self, agents: AgentPorts) {
         self.judge.agents = agents;
     }
 
-    /// Takes what a node's own engine has (Docker).
+    /// Records the result that `node` got from its local Docker engine.
     pub fn publish(&mut self, node: NodeId, result: Result<Answer, SourceError>) {
         let state = self.states.containers.entry(node).or_default();
         state.note(Reading {
@@ -90,72 +90,74 @@ impl Engine {
         self.told.notify_one();
     }
 
-    /// Forgets what a node that left had published: it is as if it had nothing.
+    /// Clears the containers of a removed node, as if it had published an empty response.
     pub fn forget(&mut self, node: &NodeId) {
         self.publish(node.clone(), Ok(Answer::default()));
     }
 
-    /// Lets through what is held back of `name`, a backend or [`crate::judge::SERVICES`]; whether anything is.
+    /// Approves the deferred removals of `name`, which is a backend or [`crate::evaluator::SERVICES`]. Returns whether
+    /// any removals were deferred.
     pub fn confirm(&mut self, name: &str) -> bool {
         let state = self.judgement.backends.get(name);
-        let is_held = matches!(state, Some(crate::judge::BackendState::Held(_)));
-        if is_held {
+        let is_deferred = matches!(state, Some(crate::judge::BackendState::Held(_)));
+        if is_deferred {
             self.judge.confirm(name);
             self.told.notify_one();
         }
-        is_held
+        is_deferred
     }
 
-    /// Resolves when there may be another judgement. Cancel-safe.
+    /// Completes when the evaluation may have changed. This method is cancel safe.
     pub async fn changed(&self) {
         self.told.notified().await;
     }
 
-    /// The endpoints that may replace `before`, those that the fleet has now. Needs a tokio runtime, for it starts and ends
-    /// sources.
-    pub fn decide(&mut self, before: &Endpoints) -> &Judgement {
+    /// Computes the endpoints that should replace `current`.
+    ///
+    /// This method starts and stops sources, so it must be called within a tokio runtime.
+    pub fn decide(&mut self, current: &Endpoints) -> &Judgement {
         self.listen();
-        self.ask(before);
+        self.ask(current);
         let now = Instant::now();
-        self.judgement = self.judge.judge(&self.spec, &self.states, before, now);
-        let services = self.judgement.endpoints.clone();
-        self.ask(&services);
+        self.judgement = self.judge.judge(&self.spec, &self.states, current, now);
+        let endpoints = self.judgement.endpoints.clone();
+        self.ask(&endpoints);
         &self.judgement
     }
 
-    /// The sources and backends as of the last decision.
+    /// Returns the status of all sources and backends as of the last evaluation.
     pub fn status(&self) -> Status {
         status(&self.spec, &self.fleet, &self.states, &self.judgement)
     }
 
-    /// Takes down what was said since.
+    /// Records the updates that have arrived since the last call.
     fn listen(&mut self) {
         for (query, running) in &mut self.running {
-            let reading = running.reading.borrow_and_update().clone();
-            let Some(reading) = reading.filter(|reading| reading.count > running.heard) else {
+            let update = running.reading.borrow_and_update().clone();
+            let Some(update) = update.filter(|update| update.count > running.heard) else {
                 continue;
             };
-            running.heard = reading.count;
+            running.heard = update.count;
             self.states
                 .asked
                 .entry(query.clone())
                 .or_default()
-                .note(reading);
+                .note(update);
         }
     }
 
-    /// Starts what is wanted and not asked, and ends what is asked and not wanted.
+    /// Starts missing sources and stops those that are no longer needed.
     fn ask(&mut self, endpoints: &Endpoints) {
         let queries = wanted::queries(&self.spec, &endpoints.services, &self.fleet);
         let interval = self.spec.discovery.poll_interval.duration();
-        let is_wanted = |query: &Query, running: &Running| {
+        let is_needed = |query: &Query, running: &Running| {
             queries.contains(query) && running.interval == interval
         };
         self.running
-            .retain(|query, running| is_wanted(query, running));
+            .retain(|query, running| is_needed(query, running));
         self.states.keep(&queries);
         for query in queries {
-            // Containers are not asked for but published.
+            // The nodes publish their containers, so the leader runs no Docker source.
             if query != Query::Docker && !self.running.contains_key(&query) {
                 self.start(query, interval);
             }
@@ -164,8 +166,8 @@ impl Engine {
 
     fn start(&mut self, query: Query, interval: Duration) {
         let stop = CancellationToken::new();
-        let (answers, reading) = Answers::new(stop.clone());
-        let answers = answers.telling(Arc::clone(&self.told));
+        let (sender, updates) = Answers::new(stop.clone());
+        let sender = sender.telling(Arc::clone(&self.told));
         let settings = SourceSettings {
             interval,
             ..SourceSettings::default()
@@ -173,12 +175,12 @@ impl Engine {
         match self.launch.source(&query, settings) {
             Ok(source) => {
                 tracing::info!(source = %query, "starting discovery source");
-                tokio::spawn(source.run(answers));
+                tokio::spawn(source.run(sender));
             }
-            Err(error) => answers.put(Err(error)),
+            Err(error) => sender.put(Err(error)),
         }
         let running = Running {
-            reading,
+            reading: updates,
             heard: 0,
             interval,
             _stop: stop.drop_guard(),

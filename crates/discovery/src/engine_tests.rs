@@ -5,7 +5,7 @@ use hafleet_model::spec;
 
 use super::*;
 
-/// Sources that say nothing by themselves; the test speaks for them.
+/// The shared record of all fake sources. They send nothing themselves; the test uses their senders.
 #[derive(Default)]
 struct Stage {
     on: Mutex<BTreeMap<String, Answers>>,
@@ -19,11 +19,11 @@ struct Actor {
 
 #[async_trait]
 impl Source for Actor {
-    async fn follow(&self, answers: &Answers) {
-        let on = &self.stage.on;
-        on.lock()
+    async fn follow(&self, sender: &Answers) {
+        let running = &self.stage.on;
+        running.lock()
             .unwrap()
-            .insert(self.name.clone(), answers.clone());
+            .insert(self.name.clone(), sender.clone());
         std::future::pending::<()>().await;
     }
 }
@@ -64,48 +64,48 @@ fn spec(sources: &[&str]) -> Spec {
     spec::load(&text).unwrap().spec
 }
 
-async fn until(mut holds: impl FnMut() -> bool) {
-    let waited = tokio::time::timeout(Duration::from_secs(5), async {
-        while !holds() {
+async fn until(mut condition: impl FnMut() -> bool) {
+    let wait = tokio::time::timeout(Duration::from_secs(5), async {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     });
-    waited.await.unwrap();
+    wait.await.unwrap();
 }
 
-fn names(stage: &Stage) -> Vec<String> {
-    stage.on.lock().unwrap().keys().cloned().collect()
+fn names(registry: &Stage) -> Vec<String> {
+    registry.on.lock().unwrap().keys().cloned().collect()
 }
 
 #[tokio::test]
-async fn what_several_backends_want_is_asked_once_and_ends_with_the_last_of_them() {
-    let stage = Arc::new(Stage::default());
-    let mut engine = Engine::new("shop", Arc::new(Theatre(Arc::clone(&stage))));
-    let (one, two) = (
+async fn shared_query_runs_once_and_stops_with_its_last_backend() {
+    let registry = Arc::new(Stage::default());
+    let mut engine = Engine::new("shop", Arc::new(Theatre(Arc::clone(&registry))));
+    let (first, second) = (
         "file: {path: /one, port: 80}",
         "file: {path: /two, port: 80}",
     );
-    engine.set_spec(&spec(&[one, one, two]));
+    engine.set_spec(&spec(&[first, first, second]));
     engine.decide(&Endpoints::default());
-    until(|| names(&stage) == ["file /one", "file /two"]).await;
-    engine.set_spec(&spec(&[one]));
+    until(|| names(&registry) == ["file /one", "file /two"]).await;
+    engine.set_spec(&spec(&[first]));
     engine.decide(&Endpoints::default());
-    until(|| names(&stage) == ["file /one"]).await;
-    assert_eq!(stage.starts.lock().unwrap().len(), 2);
+    until(|| names(&registry) == ["file /one"]).await;
+    assert_eq!(registry.starts.lock().unwrap().len(), 2);
     drop(engine);
-    until(|| names(&stage).is_empty()).await;
+    until(|| names(&registry).is_empty()).await;
 }
 
 #[tokio::test]
-async fn an_answer_wakes_the_engine_and_shows_in_its_status() {
-    let stage = Arc::new(Stage::default());
-    let mut engine = Engine::new("shop", Arc::new(Theatre(Arc::clone(&stage))));
+async fn response_wakes_the_engine_and_appears_in_status() {
+    let registry = Arc::new(Stage::default());
+    let mut engine = Engine::new("shop", Arc::new(Theatre(Arc::clone(&registry))));
     engine.set_spec(&spec(&["file: {path: /one, port: 80}"]));
     engine.changed().await;
     engine.decide(&Endpoints::default());
-    until(|| !names(&stage).is_empty()).await;
-    let answers = stage.on.lock().unwrap()["file /one"].clone();
-    answers.put(Ok(Answer::default()));
+    until(|| !names(&registry).is_empty()).await;
+    let sender = registry.on.lock().unwrap()["file /one"].clone();
+    sender.put(Ok(Answer::default()));
     engine.changed().await;
     engine.decide(&Endpoints::default());
     let status = engine.status();
@@ -114,9 +114,9 @@ async fn an_answer_wakes_the_engine_and_shows_in_its_status() {
 }
 
 #[tokio::test]
-async fn a_source_that_cannot_be_asked_says_why() {
-    let stage = Arc::new(Stage::default());
-    let mut engine = Engine::new("shop", Arc::new(Theatre(stage)));
+async fn factory_error_appears_in_status() {
+    let registry = Arc::new(Stage::default());
+    let mut engine = Engine::new("shop", Arc::new(Theatre(registry)));
     engine.set_spec(&spec(&["etcd: {port: 80}"]));
     engine.decide(&Endpoints::default());
     engine.changed().await;

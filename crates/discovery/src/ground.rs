@@ -1,4 +1,4 @@
-//! Addresses at which a source may have servers. Pure.
+//! Restrictions on the addresses of discovered servers.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,67 +10,69 @@ use hafleet_model::{AgentPorts, Endpoints, Reach};
 use crate::answer::LeftOut;
 use crate::mapping::Mapped;
 
-/// The rules for the addresses of one backend's servers.
+/// The address restrictions of one backend.
 pub(crate) struct Ground<'a> {
     agents: &'a AgentPorts,
-    /// Where it has servers on loopback already. They stay: whoever wrote them was not asked for a person's word.
+    /// The loopback servers that the backend already has. They are kept, because they may predate the requirement for
+    /// `loopback: true`.
     present: BTreeSet<SocketAddr>,
 }
 
 impl<'a> Ground<'a> {
-    /// That of a backend which has the servers `present`.
-    pub(crate) fn new(agents: &'a AgentPorts, present: &[Endpoint]) -> Self {
-        let places = present.iter().map(Endpoint::place);
-        let on_loopback = places.filter(|place| agents.judge(*place) == Reach::Loopback);
+    /// Creates the policy for a backend whose servers are `current`.
+    pub(crate) fn new(agents: &'a AgentPorts, current: &[Endpoint]) -> Self {
+        let socket_addrs = current.iter().map(Endpoint::place);
+        let on_loopback = socket_addrs.filter(|socket_addr| agents.judge(*socket_addr) == Reach::Loopback);
         Self {
             agents,
             present: on_loopback.collect(),
         }
     }
 
-    /// Has `mapped` keep what the backend may have; the others are left out, and returned. `loopback` is whether the spec lets the
-    /// source have servers there.
-    pub(crate) fn admit(&self, mapped: &mut Mapped, loopback: bool) -> Vec<LeftOut> {
-        let mut refused = Vec::new();
+    /// Moves servers with forbidden addresses to `mapped.skipped`, and returns them. `allow_loopback` is the source's
+    /// `loopback` setting.
+    pub(crate) fn admit(&self, mapped: &mut Mapped, allow_loopback: bool) -> Vec<LeftOut> {
+        let mut rejected = Vec::new();
         mapped.endpoints.retain(|endpoint| {
-            let Some(why) = self.refusal(endpoint.place(), loopback) else {
+            let Some(reason) = self.refusal(endpoint.place(), allow_loopback) else {
                 return true;
             };
-            let what = endpoint.name.clone();
-            refused.push(LeftOut { what, why });
+            let name = endpoint.name.clone();
+            rejected.push(LeftOut { what: name, why: reason });
             false
         });
-        mapped.left_out.extend(refused.iter().cloned());
-        refused
+        mapped.left_out.extend(rejected.iter().cloned());
+        rejected
     }
 
-    fn refusal(&self, place: SocketAddr, loopback: bool) -> Option<String> {
-        match self.agents.judge(place) {
-            Reach::Closed(why) => Some(why),
-            Reach::Loopback if !loopback && !self.present.contains(&place) => {
-                Some(on_loopback(place))
+    fn refusal(&self, socket_addr: SocketAddr, allow_loopback: bool) -> Option<String> {
+        match self.agents.judge(socket_addr) {
+            Reach::Closed(reason) => Some(reason),
+            Reach::Loopback if !allow_loopback && !self.present.contains(&socket_addr) => {
+                Some(on_loopback(socket_addr))
             }
             Reach::Open | Reach::Loopback => None,
         }
     }
 }
 
-/// The fault of a server at `place` where nobody has allowed it.
-pub(crate) fn on_loopback(place: SocketAddr) -> String {
+/// Returns the message for a loopback server whose source does not allow loopback addresses.
+pub(crate) fn on_loopback(socket_addr: SocketAddr) -> String {
     format!(
-        "{place} is a loopback address: use another address, or set `loopback: true` in the source"
+        "{socket_addr} is a loopback address: use another address, or set `loopback: true` in the source"
     )
 }
 
-/// `endpoints` without servers that no source may have: earlier leaders let them in.
+/// Returns `endpoints` without the servers at addresses that are always forbidden, which an earlier leader may have
+/// accepted.
 pub(crate) fn cleared<'e>(endpoints: &'e Endpoints, agents: &AgentPorts) -> Cow<'e, Endpoints> {
-    let is_closed = |endpoint: &Endpoint| agents.judge(endpoint.place()).is_closed();
-    if !endpoints.backends.values().flatten().any(is_closed) {
+    let is_forbidden = |endpoint: &Endpoint| agents.judge(endpoint.place()).is_closed();
+    if !endpoints.backends.values().flatten().any(is_forbidden) {
         return Cow::Borrowed(endpoints);
     }
-    let mut cleared = endpoints.clone();
-    for servers in cleared.backends.values_mut() {
-        servers.retain(|endpoint| !is_closed(endpoint));
+    let mut filtered = endpoints.clone();
+    for servers in filtered.backends.values_mut() {
+        servers.retain(|endpoint| !is_forbidden(endpoint));
     }
-    Cow::Owned(cleared)
+    Cow::Owned(filtered)
 }

@@ -1,96 +1,96 @@
-//! The guard against sources that lose servers by mistake. Pure: the time comes in, a ruling comes out.
+//! Protection against sources that drop servers by mistake. This module does no I/O and reads no clock.
 //!
-//! What appears is believed at once. What disappears is believed at once too, unless so much goes in so short a time that a
-//! fault is likelier than the truth, or the thing has come and gone before. Then it is kept until the same has been said
-//! again and again, or a person confirms it.
+//! Additions take effect immediately. Removals do too, unless so many happen in one interval that a fault is the
+//! likelier cause, or the item is flapping. Such removals are deferred until enough consecutive polls agree, or an
+//! operator approves them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How often something may come back within [`Limits::memory`] and still be believed at once when it goes again.
+/// How often an item may reappear within [`GuardLimits::flap_window`] before it counts as flapping.
 const RETURNS: usize = 2;
 
-/// The limits within which an answer is believed at once.
+/// The thresholds that determine whether a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest share that may go within one interval, in percent.
+    /// The largest percentage of items that may be removed immediately within one interval.
     pub max_shrink: u8,
-    /// How many polls in a row have to say the same of a larger one.
+    /// The number of consecutive polls that must agree on a deferred removal.
     pub confirm: u32,
-    /// Time between two polls.
+    /// The time between polls.
     pub interval: Duration,
 }
 
 impl Limits {
-    /// For how long it is remembered that something came back.
+    /// Returns how long removals and reappearances are remembered.
     fn memory(&self) -> Duration {
         self.interval.saturating_mul(30)
     }
 
-    /// Polls closer together than this count as one: a watched source may answer many times in a moment.
+    /// Returns the minimum time between counted polls. A watched source may send many responses in a burst, which must
+    /// count as one poll.
     fn apart(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }
 }
 
-/// Which of the things that are gone stay for now, and why.
+/// The result of a [`RemovalGuard::check`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ruling<K: Ord> {
-    /// Gone, and kept.
+    /// The items that are missing from the response but are kept for now.
     pub kept: BTreeSet<K>,
-    /// Why they are kept; none when nothing is.
+    /// Details of the deferral, or `None` if `kept` is empty.
     pub held: Option<Held<K>>,
 }
 
-/// A change that is held back.
+/// A removal that awaits confirmation by further polls, or approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held<K: Ord> {
-    /// Why.
     pub reason: Reason,
-    /// The names that would go.
+    /// The items that would be removed.
     pub going: BTreeSet<K>,
-    /// How many polls in a row have said so.
+    /// The number of consecutive polls that have agreed so far.
     pub seen: u32,
-    /// How many have to.
+    /// The number of polls after which the removal takes effect.
     pub needed: u32,
 }
 
-/// Why a change is held back.
+/// The reason why a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// Everything would go.
+    /// No items would remain.
     Empty,
-    /// More would go at once than `max_shrink` allows.
+    /// More items would be removed within one interval than `max_shrink` allows.
     Shrink {
-        /// How many would go.
+        /// The number of items that would be removed.
         going: usize,
-        /// Of how many.
+        /// The number of items before the removal.
         of: usize,
     },
-    /// The same names have come and gone before.
+    /// The items have repeatedly disappeared and reappeared.
     Flapping,
 }
 
-/// The memory of one set, such as the servers of a backend.
+/// A guard that tracks the removals from one set, such as the servers of a backend.
 #[derive(Debug, Clone)]
 pub struct Guard<K: Ord> {
     limits: Limits,
-    /// What was there when the present interval began, and what came since: what goes within it goes at once.
+    /// The start of the current interval, and every item that has been present since. Shrinkage is measured against
+    /// this set, so removals within an interval add up.
     baseline: Option<(Instant, BTreeSet<K>)>,
-    /// How many polls in a row lack it, for each thing that is kept.
+    /// For each kept item, the number of consecutive polls that have lacked it.
     absent: BTreeMap<K, u32>,
     last_poll: Option<Instant>,
-    /// When things came back that had gone.
+    /// The times at which each missing item reappeared.
     returns: BTreeMap<K, VecDeque<Instant>>,
-    /// Names that have gone, and when.
+    /// The time at which each recently removed item was removed.
     gone: BTreeMap<K, Instant>,
     is_confirmed: bool,
 }
 
 impl<K: Ord + Clone> Guard<K> {
-    /// A guard that has seen nothing.
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -103,48 +103,48 @@ impl<K: Ord + Clone> Guard<K> {
         }
     }
 
-    /// Other limits from now on.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// A person lets through what is held back at the next ruling.
+    /// Approves the deferred removals. They take effect at the next check.
     pub fn confirm(&mut self) {
         self.is_confirmed = true;
     }
 
-    /// Nothing that was said in a row counts any more: a source has failed in between.
+    /// Restarts the counts of consecutive polls, because a source has failed.
     pub fn interrupt(&mut self) {
         self.absent.values_mut().for_each(|polls| *polls = 0);
     }
 
-    /// Whether `wanted` may replace `present`. `is_poll` says that all who are asked have answered anew since the last poll.
+    /// Decides which items of `current` to keep although `desired` lacks them. `is_poll` is true if every source has
+    /// responded since the last poll.
     pub fn rule(
         &mut self,
-        present: &BTreeSet<K>,
-        wanted: &BTreeSet<K>,
+        current: &BTreeSet<K>,
+        desired: &BTreeSet<K>,
         is_poll: bool,
         now: Instant,
     ) -> Ruling<K> {
-        self.remember(present, wanted, now);
-        let going: BTreeSet<K> = present.difference(wanted).cloned().collect();
-        self.count(&going, is_poll, now);
-        if going.is_empty() || std::mem::take(&mut self.is_confirmed) {
-            self.let_go(&going, wanted, now);
+        self.remember(current, desired, now);
+        let missing: BTreeSet<K> = current.difference(desired).cloned().collect();
+        self.count(&missing, is_poll, now);
+        if missing.is_empty() || std::mem::take(&mut self.is_confirmed) {
+            self.let_go(&missing, desired, now);
             return Ruling {
                 kept: BTreeSet::new(),
                 held: None,
             };
         }
-        let too_many = self.too_many(wanted);
-        let is_held = |key: &K| {
-            let is_suspect = too_many.is_some() || self.is_flapping(key);
+        let shrink_reason = self.too_many(desired);
+        let is_deferred = |key: &K| {
+            let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
             is_suspect && self.absent.get(key).copied().unwrap_or(0) < self.limits.confirm
         };
-        let kept: BTreeSet<K> = going.iter().filter(|key| is_held(key)).cloned().collect();
-        let let_go = going.difference(&kept).cloned().collect();
-        let held = (!kept.is_empty()).then(|| Held {
-            reason: too_many.unwrap_or(Reason::Flapping),
+        let kept: BTreeSet<K> = missing.iter().filter(|key| is_deferred(key)).cloned().collect();
+        let removed = missing.difference(&kept).cloned().collect();
+        let deferred = (!kept.is_empty()).then(|| Held {
+            reason: shrink_reason.unwrap_or(Reason::Flapping),
             seen: kept
                 .iter()
                 .filter_map(|key| self.absent.get(key))
@@ -154,46 +154,46 @@ impl<K: Ord + Clone> Guard<K> {
             needed: self.limits.confirm,
             going: kept.clone(),
         });
-        self.let_go(&let_go, wanted, now);
-        Ruling { kept, held }
+        self.let_go(&removed, desired, now);
+        Ruling { kept, held: deferred }
     }
 
-    /// Notes what came back, and begins a new interval when the present one is over.
-    fn remember(&mut self, present: &BTreeSet<K>, wanted: &BTreeSet<K>, now: Instant) {
-        let memory = self.limits.memory();
-        self.gone.retain(|_, at| now.duration_since(*at) < memory);
+    /// Records reappearances, expires old history, and starts a new interval if the current one has elapsed.
+    fn remember(&mut self, current: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
+        let window = self.limits.memory();
+        self.gone.retain(|_, at| now.duration_since(*at) < window);
         for times in self.returns.values_mut() {
-            times.retain(|at| now.duration_since(*at) < memory);
+            times.retain(|at| now.duration_since(*at) < window);
         }
         self.returns.retain(|_, times| !times.is_empty());
-        for key in wanted {
+        for key in desired {
             let was_missing = self.absent.contains_key(key);
             if self.gone.remove(key).is_some() || was_missing {
                 self.returns.entry(key.clone()).or_default().push_back(now);
             }
         }
         match &mut self.baseline {
-            Some((since, there)) if now.duration_since(*since) < self.limits.interval => {
-                there.extend(present.iter().cloned());
+            Some((since, baseline)) if now.duration_since(*since) < self.limits.interval => {
+                baseline.extend(current.iter().cloned());
             }
-            _ => self.baseline = Some((now, present.clone())),
+            _ => self.baseline = Some((now, current.clone())),
         }
     }
 
-    /// Counts one more poll without them for all that are going, and forgets the count of all others.
-    fn count(&mut self, going: &BTreeSet<K>, is_poll: bool, now: Instant) {
-        let is_apart = self
+    /// Counts a poll for each `missing` item, and drops the counts of all other items.
+    fn count(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
+        let is_spaced = self
             .last_poll
             .is_none_or(|last| now.duration_since(last) >= self.limits.apart());
-        let counts = is_poll && is_apart;
-        if counts {
+        let is_counted = is_poll && is_spaced;
+        if is_counted {
             self.last_poll = Some(now);
         }
-        self.absent.retain(|key, _| going.contains(key));
-        for key in going {
+        self.absent.retain(|key, _| missing.contains(key));
+        for key in missing {
             match self.absent.get_mut(key) {
-                Some(polls) => *polls += u32::from(counts),
-                // The first that is said of it is a poll in any case.
+                Some(polls) => *polls += u32::from(is_counted),
+                // The first response that lacks an item always counts as a poll.
                 None => {
                     self.absent.insert(key.clone(), 1);
                     self.last_poll = Some(now);
@@ -202,15 +202,15 @@ impl<K: Ord + Clone> Guard<K> {
         }
     }
 
-    fn too_many(&self, wanted: &BTreeSet<K>) -> Option<Reason> {
+    fn too_many(&self, desired: &BTreeSet<K>) -> Option<Reason> {
         let (_, baseline) = self.baseline.as_ref()?;
-        let going = baseline.difference(wanted).count();
-        let of = baseline.len();
-        if wanted.is_empty() {
+        let removed = baseline.difference(desired).count();
+        let total = baseline.len();
+        if desired.is_empty() {
             return Some(Reason::Empty);
         }
-        let is_too_many = going * 100 > of * usize::from(self.limits.max_shrink);
-        is_too_many.then_some(Reason::Shrink { going, of })
+        let is_excessive = removed * 100 > total * usize::from(self.limits.max_shrink);
+        is_excessive.then_some(Reason::Shrink { going: removed, of: total })
     }
 
     fn is_flapping(&self, key: &K) -> bool {
@@ -219,14 +219,14 @@ impl<K: Ord + Clone> Guard<K> {
             .is_some_and(|times| times.len() > RETURNS)
     }
 
-    fn let_go(&mut self, going: &BTreeSet<K>, wanted: &BTreeSet<K>, now: Instant) {
-        for key in going {
+    fn let_go(&mut self, removed: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
+        for key in removed {
             self.absent.remove(key);
             self.gone.insert(key.clone(), now);
         }
-        if self.absent.is_empty() && self.too_many(wanted).is_some() {
-            // A large change that is believed now is what the next one is measured by.
-            self.baseline = Some((now, wanted.clone()));
+        if self.absent.is_empty() && self.too_many(desired).is_some() {
+            // An accepted large removal becomes the baseline for the next one.
+            self.baseline = Some((now, desired.clone()));
         }
     }
 }

@@ -16,7 +16,7 @@ fn set(keys: &str) -> BTreeSet<char> {
     keys.chars().collect()
 }
 
-/// A guard, what is served under it, and a clock that polls turn.
+/// A guard with its current items and a simulated clock.
 struct Scene {
     guard: Guard<char>,
     present: BTreeSet<char>,
@@ -24,150 +24,150 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(present: &str) -> Self {
+    fn new(current: &str) -> Self {
         Self {
             guard: Guard::new(limits()),
-            present: set(present),
+            present: set(current),
             now: Instant::now(),
         }
     }
 
-    /// A source answers `wanted` right now; what is served after it.
-    fn say(&mut self, wanted: &str) -> (String, Option<Reason>) {
-        let wanted = set(wanted);
-        let ruling = self.guard.rule(&self.present, &wanted, true, self.now);
-        self.present = wanted.union(&ruling.kept).copied().collect();
+    /// Applies the response `desired` without advancing the clock. Returns the resulting items and the deferral reason.
+    fn say(&mut self, desired: &str) -> (String, Option<Reason>) {
+        let desired = set(desired);
+        let decision = self.guard.rule(&self.present, &desired, true, self.now);
+        self.present = desired.union(&decision.kept).copied().collect();
         let served = self.present.iter().collect();
-        (served, ruling.held.map(|held| held.reason))
+        (served, decision.held.map(|deferred| deferred.reason))
     }
 
-    /// The same, one interval later.
-    fn poll(&mut self, wanted: &str) -> (String, Option<Reason>) {
+    /// Advances the clock by one interval and applies the response `desired`.
+    fn poll(&mut self, desired: &str) -> (String, Option<Reason>) {
         self.now += INTERVAL;
-        self.say(wanted)
+        self.say(desired)
     }
 }
 
 #[test]
-fn what_appears_and_a_little_that_goes_are_believed_at_once() {
-    let mut scene = Scene::new("abcd");
-    assert_eq!(scene.poll("abcdef"), ("abcdef".into(), None));
-    assert_eq!(scene.poll("abc"), ("abc".into(), None));
+fn additions_and_small_removals_apply_immediately() {
+    let mut fixture = Scene::new("abcd");
+    assert_eq!(fixture.poll("abcdef"), ("abcdef".into(), None));
+    assert_eq!(fixture.poll("abc"), ("abc".into(), None));
 }
 
 #[test]
-fn what_has_just_come_does_not_go_all_at_once() {
-    let mut scene = Scene::new("");
-    assert_eq!(scene.say("abcd"), ("abcd".into(), None));
-    scene.now += INTERVAL / 2;
+fn recently_added_items_count_toward_the_shrink_limit() {
+    let mut fixture = Scene::new("");
+    assert_eq!(fixture.say("abcd"), ("abcd".into(), None));
+    fixture.now += INTERVAL / 2;
     let shrink = Reason::Shrink { going: 3, of: 4 };
-    assert_eq!(scene.say("a"), ("abcd".into(), Some(shrink)));
+    assert_eq!(fixture.say("a"), ("abcd".into(), Some(shrink)));
 }
 
 #[test]
-fn an_empty_answer_is_believed_when_it_has_come_three_times_in_a_row() {
-    let mut scene = Scene::new("a");
+fn empty_response_applies_after_three_consecutive_polls() {
+    let mut fixture = Scene::new("a");
     for _ in 0..2 {
-        assert_eq!(scene.poll(""), ("a".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.poll(""), ("a".into(), Some(Reason::Empty)));
     }
-    assert_eq!(scene.poll(""), (String::new(), None));
+    assert_eq!(fixture.poll(""), (String::new(), None));
 }
 
 #[test]
-fn a_large_shrink_is_held_back_while_new_things_are_believed() {
-    let mut scene = Scene::new("abcd");
+fn large_removal_is_deferred_while_additions_apply() {
+    let mut fixture = Scene::new("abcd");
     for _ in 0..2 {
-        let (served, held) = scene.poll("ax");
+        let (served, reason) = fixture.poll("ax");
         assert_eq!(served, "abcdx");
         assert!(
-            matches!(held, Some(Reason::Shrink { going: 3, .. })),
-            "{held:?}"
+            matches!(reason, Some(Reason::Shrink { going: 3, .. })),
+            "{reason:?}"
         );
     }
-    assert_eq!(scene.poll("ax"), ("ax".into(), None));
-    assert_eq!(scene.poll("a"), ("a".into(), None));
+    assert_eq!(fixture.poll("ax"), ("ax".into(), None));
+    assert_eq!(fixture.poll("a"), ("a".into(), None));
 }
 
 #[test]
-fn a_full_answer_in_between_starts_the_count_anew() {
-    let mut scene = Scene::new("abcd");
-    scene.poll("");
-    scene.poll("");
-    assert_eq!(scene.poll("abcd"), ("abcd".into(), None));
+fn full_response_resets_the_poll_count() {
+    let mut fixture = Scene::new("abcd");
+    fixture.poll("");
+    fixture.poll("");
+    assert_eq!(fixture.poll("abcd"), ("abcd".into(), None));
     for _ in 0..2 {
-        assert_eq!(scene.poll(""), ("abcd".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.poll(""), ("abcd".into(), Some(Reason::Empty)));
     }
 }
 
 #[test]
-fn a_failure_in_between_starts_the_count_anew() {
-    let mut scene = Scene::new("a");
-    scene.poll("");
-    scene.poll("");
-    scene.guard.interrupt();
+fn source_failure_resets_the_poll_count() {
+    let mut fixture = Scene::new("a");
+    fixture.poll("");
+    fixture.poll("");
+    fixture.guard.interrupt();
     for _ in 0..2 {
-        assert_eq!(scene.poll(""), ("a".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.poll(""), ("a".into(), Some(Reason::Empty)));
     }
-    assert_eq!(scene.poll(""), (String::new(), None));
+    assert_eq!(fixture.poll(""), (String::new(), None));
 }
 
 #[test]
-fn many_answers_in_a_moment_are_one_poll() {
-    let mut scene = Scene::new("ab");
+fn burst_of_responses_counts_as_one_poll() {
+    let mut fixture = Scene::new("ab");
     for _ in 0..10 {
-        assert_eq!(scene.say(""), ("ab".into(), Some(Reason::Empty)));
+        assert_eq!(fixture.say(""), ("ab".into(), Some(Reason::Empty)));
     }
 }
 
 #[test]
-fn things_that_go_one_by_one_in_a_moment_go_together() {
-    let mut scene = Scene::new("abcdef");
-    scene.poll("abcdef");
-    assert_eq!(scene.say("abcd").0, "abcd");
-    assert_eq!(scene.say("abc").0, "abc");
-    let (served, held) = scene.say("ab");
+fn removals_within_an_interval_add_up() {
+    let mut fixture = Scene::new("abcdef");
+    fixture.poll("abcdef");
+    assert_eq!(fixture.say("abcd").0, "abcd");
+    assert_eq!(fixture.say("abc").0, "abc");
+    let (served, reason) = fixture.say("ab");
     assert_eq!(served, "abc");
-    assert_eq!(held, Some(Reason::Shrink { going: 4, of: 6 }));
+    assert_eq!(reason, Some(Reason::Shrink { going: 4, of: 6 }));
     assert_eq!(
-        scene.poll("ab").0,
+        fixture.poll("ab").0,
         "ab",
         "in the next interval, only one of three items is removed"
     );
 }
 
 #[test]
-fn a_person_can_let_it_through() {
-    let mut scene = Scene::new("abc");
-    scene.poll("");
-    scene.guard.confirm();
-    assert_eq!(scene.say(""), (String::new(), None));
-    scene.poll("abc");
-    assert_eq!(scene.poll("").1, Some(Reason::Empty), "an approval applies only once");
+fn approval_applies_a_deferred_removal() {
+    let mut fixture = Scene::new("abc");
+    fixture.poll("");
+    fixture.guard.confirm();
+    assert_eq!(fixture.say(""), (String::new(), None));
+    fixture.poll("abc");
+    assert_eq!(fixture.poll("").1, Some(Reason::Empty), "an approval applies only once");
 }
 
 #[test]
-fn what_comes_and_goes_stays_until_it_is_gone_for_good() {
-    let mut scene = Scene::new("abcd");
+fn removal_of_a_flapping_item_is_deferred() {
+    let mut fixture = Scene::new("abcd");
     for _ in 0..3 {
-        assert_eq!(scene.poll("abc").1, None);
-        scene.poll("abcd");
+        assert_eq!(fixture.poll("abc").1, None);
+        fixture.poll("abcd");
     }
-    assert_eq!(scene.poll("abc"), ("abcd".into(), Some(Reason::Flapping)));
-    assert_eq!(scene.poll("abc"), ("abcd".into(), Some(Reason::Flapping)));
-    assert_eq!(scene.poll("abc"), ("abc".into(), None));
-    scene.now += INTERVAL * 40;
-    scene.poll("abcd");
+    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(Reason::Flapping)));
+    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(Reason::Flapping)));
+    assert_eq!(fixture.poll("abc"), ("abc".into(), None));
+    fixture.now += INTERVAL * 40;
+    fixture.poll("abcd");
     assert_eq!(
-        scene.poll("abc"),
+        fixture.poll("abc"),
         ("abc".into(), None),
         "the flapping history expires"
     );
 }
 
 proptest! {
-    /// Whatever is said, nothing that is wanted is missing, and what lasts is believed in the end.
+    /// No reported item is ever missing, and a stable response eventually takes effect.
     #[test]
-    fn the_truth_wins(answers in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
+    fn converges_to_a_stable_response(answers in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
         let mut scene = Scene::new("abcdef");
         for answer in answers {
             let (served, _) = scene.poll(&answer);
@@ -179,9 +179,9 @@ proptest! {
         prop_assert_eq!(&scene.present, &set(&last));
     }
 
-    /// No single answer takes more than is allowed.
+    /// A single response never removes more than `max_shrink` percent of the items.
     #[test]
-    fn one_answer_never_takes_too_much(before in "[a-j]{1,10}", answer in "[a-j]{0,10}") {
+    fn one_response_never_exceeds_max_shrink(before in "[a-j]{1,10}", answer in "[a-j]{0,10}") {
         let mut scene = Scene::new(&before);
         let of = scene.present.len();
         let (served, _) = scene.poll(&answer);

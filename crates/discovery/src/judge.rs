@@ -1,8 +1,11 @@
-//! The endpoints that the fleet may have, from the answers of all sources. Pure but for its memory; the time comes in.
+//! Computes the fleet's endpoints from the responses of all sources. This module does no I/O and reads no clock.
 //!
-//! The rules, in their order: a source that failed is taken to say what it said last. A backend is left as it is until
-//! all its sources have said something once, also when it had others before. What appears is believed, unless it is where no source
-//! may have a server ([ground](crate::ground)); what disappears is [guarded](crate::guard).
+//! The rules apply in this order:
+//!
+//! 1. A failed source is treated as if it had repeated its last response.
+//! 2. A backend keeps its servers until each of its sources has responded once, even if they came from other sources.
+//! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
+//! 4. Removals must pass the [guard](crate::guard).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,57 +23,58 @@ use crate::query::Query;
 use crate::states::{SourceState, SourceStates};
 use crate::wanted::{self, Part};
 
-/// The name of all services, where they are guarded like the servers of a backend.
+/// The pseudo-backend that represents all etcd services, so that their removals are guarded like those of servers.
 pub const SERVICES: &str = "services";
 
-/// The endpoints that the fleet may have, and those that are held back.
+/// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
 #[derive(Debug, Clone, Default)]
 pub struct Judgement {
     /// The endpoints to write.
     pub endpoints: Endpoints,
-    /// Certificates that came with services.
+    /// The certificates that etcd services include.
     pub certificates: BTreeMap<CertificateName, Confidential>,
-    /// Every backend that has sources, and the services as one, by name.
+    /// The state of every backend that has sources, and of [`SERVICES`].
     pub backends: BTreeMap<String, BackendState>,
-    /// Items that could not be used, by source.
+    /// Unusable items, by source name.
     pub left_out: BTreeMap<String, BTreeSet<LeftOut>>,
-    /// Those of them that are refused for their address.
+    /// The skipped servers that were rejected because of their address.
     pub refused: BTreeSet<LeftOut>,
-    /// Servers on loopback that stay though no source may have them there.
+    /// Existing loopback servers that are kept although their source does not allow loopback addresses.
     pub on_loopback: BTreeSet<LeftOut>,
 }
 
-/// How far a backend follows its sources.
+/// Whether a backend's servers match its sources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendState {
-    /// It has what they say.
+    /// The backend has exactly the servers that its sources report.
     Followed,
-    /// It is as it was: these sources have not answered yet.
+    /// The backend is unchanged, because the named sources have not responded yet.
     Waiting(Vec<String>),
-    /// It keeps what its sources do not have any more.
+    /// The backend keeps servers that its sources no longer report.
     Held(Held<String>),
 }
 
-/// Judges answers, with a memory of those before.
+/// The state that persists between evaluations, which is mainly the removal guard of each backend.
 #[derive(Debug)]
 pub(crate) struct Judge {
     fleet: String,
     guards: BTreeMap<String, BackendGuard>,
-    /// Where agents of the fleet listen.
+    /// The addresses at which the fleet's agents listen.
     pub(crate) agents: AgentPorts,
 }
 
-/// The guard of one backend, or of all services.
+/// The removal guard of one backend, or of all services.
 #[derive(Debug)]
 struct BackendGuard {
     shrink: Guard<String>,
-    /// How often each source had spoken at the last poll that was counted.
+    /// The update count of each source at the last counted poll.
     counted: BTreeMap<Query, u64>,
 }
 
-/// The servers that a backend's sources have for it.
+/// The combined result of a backend's sources.
 enum Wanted {
     Servers(Vec<Endpoint>),
+    /// The names of the sources that have not responded yet.
     NotYet(Vec<String>),
 }
 
@@ -83,79 +87,80 @@ impl Judge {
         }
     }
 
-    /// Lets through what is held back of `name`, a backend or [`SERVICES`], at the next judgement.
+    /// Approves the deferred removals of `name`, a backend or [`SERVICES`], for the next evaluation.
     pub(crate) fn confirm(&mut self, name: &str) {
         if let Some(guard) = self.guards.get_mut(name) {
             guard.shrink.confirm();
         }
     }
 
-    /// The endpoints that may replace `before`, those that the fleet has.
+    /// Computes the endpoints that should replace `previous`, the fleet's current endpoints.
     pub(crate) fn judge(
         &mut self,
         spec: &Spec,
         states: &SourceStates,
-        before: &Endpoints,
+        previous: &Endpoints,
         now: Instant,
     ) -> Judgement {
-        let mut judgement = Judgement::default();
+        let mut evaluation = Judgement::default();
         let agents = self.agents.clone();
-        let before = &*cleared(before, &agents);
-        self.services(spec, states, before, now, &mut judgement);
-        let services = judgement.endpoints.services.clone();
+        let previous = &*cleared(previous, &agents);
+        self.services(spec, states, previous, now, &mut evaluation);
+        let services = evaluation.endpoints.services.clone();
         let mut by_backend: BTreeMap<String, Vec<Part>> = BTreeMap::new();
-        for part in wanted::parts(spec, &services, &self.fleet) {
+        for binding in wanted::parts(spec, &services, &self.fleet) {
             by_backend
-                .entry(part.backend.clone())
+                .entry(binding.backend.clone())
                 .or_default()
-                .push(part);
+                .push(binding);
         }
         for service in wanted::used(spec, &services) {
             by_backend.entry(service.name.clone()).or_default();
         }
-        for (name, parts) in &by_backend {
+        for (name, bindings) in &by_backend {
             let service = services.iter().find(|service| service.name == *name);
-            let known = before.of(name);
-            let present = present(known, parts, service);
-            let ground = Ground::new(&agents, known);
-            let listed = match (service, Query::of_services(spec)) {
+            let stored = previous.of(name);
+            let current = present(stored, bindings, service);
+            let policy = Ground::new(&agents, stored);
+            let upstream_servers = match (service, Query::of_services(spec)) {
                 (Some(service), Some(query)) => {
-                    let (label, loopback) = (query.to_string(), may_loop_back(spec));
-                    judgement.admit(&label, upstreams(service), &ground, loopback)
+                    let (label, allow_loopback) = (query.to_string(), may_loop_back(spec));
+                    evaluation.admit(&label, upstreams(service), &policy, allow_loopback)
                 }
                 _ => Vec::new(),
             };
-            let wanted = wanted_servers(states, parts, listed, &present, &ground, &mut judgement);
-            let servers = match wanted {
+            let desired = wanted_servers(states, bindings, upstream_servers, &current, &policy, &mut evaluation);
+            let servers = match desired {
                 Wanted::NotYet(waiting) => {
-                    judgement.note(name, BackendState::Waiting(waiting));
-                    known.to_vec()
+                    evaluation.note(name, BackendState::Waiting(waiting));
+                    stored.to_vec()
                 }
-                Wanted::Servers(mut found) => {
-                    mapping::keep_names(&mut found, known);
-                    let found = merged(found);
-                    // That there is nothing is doubted, also when it is the first that a new source says.
-                    let present = match found.is_empty() && present.is_empty() {
-                        true => known.to_vec(),
-                        false => present,
+                Wanted::Servers(mut discovered) => {
+                    mapping::keep_names(&mut discovered, stored);
+                    let discovered = merged(discovered);
+                    // Guard an empty result against all stored servers, even if it is the first response of a new
+                    // source.
+                    let current = match discovered.is_empty() && current.is_empty() {
+                        true => stored.to_vec(),
+                        false => current,
                     };
-                    let names = |list: &[Endpoint]| list.iter().map(|e| e.name.clone()).collect();
-                    let queries: Vec<_> = parts.iter().map(|part| &part.query).collect();
-                    let (old, new) = (names(&present), names(&found));
+                    let names = |list: &[Endpoint]| list.iter().map(|endpoint| endpoint.name.clone()).collect();
+                    let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
+                    let (old, new) = (names(&current), names(&discovered));
                     let guard = self.guard(name, spec);
-                    let kept = guard.rule(states, &queries, &old, &new, now);
-                    let kept = judgement.rule(name, kept);
-                    merged(found.into_iter().chain(keep(present, &kept)))
+                    let decision = guard.rule(states, &queries, &old, &new, now);
+                    let kept = evaluation.rule(name, decision);
+                    merged(discovered.into_iter().chain(keep(current, &kept)))
                 }
             };
-            judgement.note_loopback(spec, parts, &servers, &agents);
-            judgement.endpoints.backends.insert(name.clone(), servers);
+            evaluation.note_loopback(spec, bindings, &servers, &agents);
+            evaluation.endpoints.backends.insert(name.clone(), servers);
         }
-        let others = spec.backends.iter();
-        for backend in others.filter(|backend| !by_backend.contains_key(&backend.name)) {
-            let copies = copies(before, backend);
+        let spec_backends = spec.backends.iter();
+        for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
+            let copies = copies(previous, backend);
             if !copies.is_empty() {
-                judgement
+                evaluation
                     .endpoints
                     .backends
                     .insert(backend.name.clone(), copies);
@@ -163,45 +168,45 @@ impl Judge {
         }
         self.guards
             .retain(|name, _| name == SERVICES || by_backend.contains_key(name));
-        judgement
+        evaluation
     }
 
-    /// The services that the fleet may have.
+    /// Computes the etcd services and stores them in `evaluation`.
     fn services(
         &mut self,
         spec: &Spec,
         states: &SourceStates,
-        before: &Endpoints,
+        previous: &Endpoints,
         now: Instant,
-        judgement: &mut Judgement,
+        evaluation: &mut Judgement,
     ) {
         let Some(query) = Query::of_services(spec) else {
             self.guards.remove(SERVICES);
             return;
         };
-        let Some(answer) = states.asked.get(&query).and_then(SourceState::answer) else {
-            judgement.note(SERVICES, BackendState::Waiting(vec![query.to_string()]));
-            judgement.endpoints.services.clone_from(&before.services);
+        let Some(response) = states.asked.get(&query).and_then(SourceState::answer) else {
+            evaluation.note(SERVICES, BackendState::Waiting(vec![query.to_string()]));
+            evaluation.endpoints.services.clone_from(&previous.services);
             return;
         };
-        judgement.certificates.clone_from(&answer.certificates);
-        judgement.leave_out(&query.to_string(), answer.left_out.iter().cloned());
+        evaluation.certificates.clone_from(&response.certificates);
+        evaluation.leave_out(&query.to_string(), response.left_out.iter().cloned());
         let names = |list: &[Service]| list.iter().map(|service| service.name.clone()).collect();
-        let (old, new) = (names(&before.services), names(&answer.services));
-        let held = self
+        let (old, new) = (names(&previous.services), names(&response.services));
+        let decision = self
             .guard(SERVICES, spec)
             .rule(states, &[&query], &old, &new, now);
-        let kept = judgement.rule(SERVICES, held);
-        let mut services = answer.services.clone();
+        let kept = evaluation.rule(SERVICES, decision);
+        let mut services = response.services.clone();
         let is_kept = |service: &&Service| kept.contains(&service.name);
-        services.extend(before.services.iter().filter(is_kept).cloned());
+        services.extend(previous.services.iter().filter(is_kept).cloned());
         services.sort();
         let unplaced = unplaced(spec, &services).into_iter().map(|item| LeftOut {
             what: item.service,
             why: item.why,
         });
-        judgement.leave_out(&query.to_string(), unplaced);
-        judgement.endpoints.services = services;
+        evaluation.leave_out(&query.to_string(), unplaced);
+        evaluation.endpoints.services = services;
     }
 
     fn guard(&mut self, name: &str, spec: &Spec) -> &mut BackendGuard {
@@ -223,6 +228,7 @@ impl Judge {
 }
 
 impl BackendGuard {
+    /// Runs the guard. The call counts as a poll only if every source has responded since the last poll.
     fn rule(
         &mut self,
         states: &SourceStates,
@@ -253,14 +259,15 @@ impl BackendGuard {
     }
 }
 
-/// How often a source has spoken, and whether the last was an error.
+/// Returns a source's update count and whether its latest update was an error. Docker results are summed over all
+/// nodes.
 fn spoken(states: &SourceStates, query: &Query) -> (u64, bool) {
-    let of = |state: &SourceState| (state.count, state.error.is_some());
+    let progress = |state: &SourceState| (state.count, state.error.is_some());
     if *query == Query::Docker {
-        let asked = states.containers.values().map(of);
-        return asked.fold((0, false), |sum, state| (sum.0 + state.0, sum.1 || state.1));
+        let per_node = states.containers.values().map(progress);
+        return per_node.fold((0, false), |sum, state| (sum.0 + state.0, sum.1 || state.1));
     }
-    states.asked.get(query).map(of).unwrap_or_default()
+    states.asked.get(query).map(progress).unwrap_or_default()
 }
 
 impl Judgement {
@@ -268,47 +275,48 @@ impl Judgement {
         self.backends.insert(name.to_owned(), state);
     }
 
-    fn rule(&mut self, name: &str, ruling: crate::guard::Ruling<String>) -> BTreeSet<String> {
-        let state = ruling
+    /// Records the guard's decision for `name`, and returns the names whose removal is deferred.
+    fn rule(&mut self, name: &str, decision: crate::guard::Ruling<String>) -> BTreeSet<String> {
+        let state = decision
             .held
             .map_or(BackendState::Followed, BackendState::Held);
         self.note(name, state);
-        ruling.kept
+        decision.kept
     }
 
-    /// The servers that a backend may have of those that the source `label` has for it. The others are left out.
+    /// Returns the servers in `mapped` that `policy` allows, and records the others as skipped by the source `label`.
     fn admit(
         &mut self,
         label: &str,
         mut mapped: Mapped,
-        ground: &Ground<'_>,
-        loopback: bool,
+        policy: &Ground<'_>,
+        allow_loopback: bool,
     ) -> Vec<Endpoint> {
-        self.refused.extend(ground.admit(&mut mapped, loopback));
+        self.refused.extend(policy.admit(&mut mapped, allow_loopback));
         self.leave_out(label, mapped.left_out);
         mapped.endpoints
     }
 
-    /// Notes which of a backend's `servers` are on loopback without a person's word: they stay from before that was asked for.
+    /// Records the loopback `servers` whose source does not set `loopback: true`. They predate that requirement.
     fn note_loopback(
         &mut self,
         spec: &Spec,
-        parts: &[Part],
+        bindings: &[Part],
         servers: &[Endpoint],
         agents: &AgentPorts,
     ) {
-        let is_meant = |endpoint: &Endpoint| match endpoint.source.as_str() {
+        let is_allowed = |endpoint: &Endpoint| match endpoint.source.as_str() {
             OF_SPEC => true,
             SERVICES => may_loop_back(spec),
             _ => {
-                let mut parts = parts.iter().filter(|part| part.source.loopback());
-                parts.any(|part| is_from(endpoint, &part.query))
+                let mut bindings = bindings.iter().filter(|binding| binding.source.loopback());
+                bindings.any(|binding| is_from(endpoint, &binding.query))
             }
         };
-        let stay = servers.iter().filter(|endpoint| {
-            agents.judge(endpoint.place()) == Reach::Loopback && !is_meant(endpoint)
+        let unapproved = servers.iter().filter(|endpoint| {
+            agents.judge(endpoint.place()) == Reach::Loopback && !is_allowed(endpoint)
         });
-        self.on_loopback.extend(stay.map(|endpoint| LeftOut {
+        self.on_loopback.extend(unapproved.map(|endpoint| LeftOut {
             what: endpoint.name.clone(),
             why: on_loopback(endpoint.place()),
         }));
@@ -322,29 +330,31 @@ impl Judgement {
     }
 }
 
-fn keep(present: Vec<Endpoint>, kept: &BTreeSet<String>) -> Vec<Endpoint> {
-    present
+fn keep(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpoint> {
+    servers
         .into_iter()
-        .filter(|endpoint| kept.contains(&endpoint.name))
+        .filter(|endpoint| names.contains(&endpoint.name))
         .collect()
 }
 
-/// The servers that a backend has from sources that it still names. What people took out of the spec goes at once.
-fn present(before: &[Endpoint], parts: &[Part], service: Option<&Service>) -> Vec<Endpoint> {
-    let is_named = |endpoint: &&Endpoint| {
-        let is_of = |part: &Part| is_from(endpoint, &part.query);
-        parts.iter().any(is_of) || service.is_some_and(|_| endpoint.source == SERVICES)
+/// Returns the stored servers that came from the backend's current sources. The servers of a source that was removed
+/// from the spec are omitted, so they bypass the guard.
+fn present(stored: &[Endpoint], bindings: &[Part], service: Option<&Service>) -> Vec<Endpoint> {
+    let has_current_source = |endpoint: &&Endpoint| {
+        let is_origin = |binding: &Part| is_from(endpoint, &binding.query);
+        bindings.iter().any(is_origin) || service.is_some_and(|_| endpoint.source == SERVICES)
     };
-    before.iter().filter(is_named).cloned().collect()
+    stored.iter().filter(has_current_source).cloned().collect()
 }
 
-/// The copies of the spec's own servers of `backend`, which are there for the moment at which sources take their place.
-fn copies(before: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
+/// Returns the stored copies of the static servers of `backend`. They stay in service if sources later replace the
+/// static servers.
+fn copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
     let is_copy = |endpoint: &&Endpoint| {
-        let mut own = backend.servers.iter();
-        endpoint.source == OF_SPEC && own.any(|server| server.name == endpoint.name)
+        let mut static_servers = backend.servers.iter();
+        endpoint.source == OF_SPEC && static_servers.any(|server| server.name == endpoint.name)
     };
-    before
+    previous
         .of(&backend.name)
         .iter()
         .filter(is_copy)
@@ -359,13 +369,13 @@ fn is_from(endpoint: &Endpoint, query: &Query) -> bool {
     endpoint.source == query.to_string()
 }
 
-/// Whether services may have upstreams on loopback.
+/// Returns whether services may have upstreams at loopback addresses.
 fn may_loop_back(spec: &Spec) -> bool {
     let services = spec.discovery.services.as_ref();
     services.is_some_and(|services| services.loopback)
 }
 
-/// The servers that a service lists itself.
+/// Converts the upstreams that a service lists to servers.
 fn upstreams(service: &Service) -> Mapped {
     let upstreams = service.upstreams.iter().map(|upstream| Endpoint {
         name: mapping::name_of(&upstream.to_string()),
@@ -381,42 +391,42 @@ fn upstreams(service: &Service) -> Mapped {
     }
 }
 
-/// All that a backend's sources have for it, besides the `servers` that it has otherwise, or which of them have said nothing yet.
+/// Adds the servers of all of a backend's sources to `servers`, or returns the sources that have not responded yet.
 fn wanted_servers(
     states: &SourceStates,
-    parts: &[Part],
+    bindings: &[Part],
     mut servers: Vec<Endpoint>,
-    present: &[Endpoint],
-    ground: &Ground<'_>,
-    judgement: &mut Judgement,
+    current: &[Endpoint],
+    policy: &Ground<'_>,
+    evaluation: &mut Judgement,
 ) -> Wanted {
     let mut waiting = Vec::new();
-    for part in parts {
-        let label = part.query.to_string();
+    for binding in bindings {
+        let label = binding.query.to_string();
         let mut map = |label: &str, state: &SourceState| {
-            let answer = state.answer()?;
-            judgement.leave_out(label, answer.left_out.iter().cloned());
-            let mapped = mapping::endpoints(&part.source, &part.backend, label, &answer.found);
-            Some(judgement.admit(label, mapped, ground, part.source.loopback()))
+            let response = state.answer()?;
+            evaluation.leave_out(label, response.left_out.iter().cloned());
+            let mapped = mapping::endpoints(&binding.source, &binding.backend, label, &response.found);
+            Some(evaluation.admit(label, mapped, policy, binding.source.loopback()))
         };
-        if part.query == Query::Docker {
-            servers.extend(containers(states, present, map));
+        if binding.query == Query::Docker {
+            servers.extend(containers(states, current, map));
             continue;
         }
-        let state = states.asked.get(&part.query);
-        let known = || {
-            present
+        let state = states.asked.get(&binding.query);
+        let stored = || {
+            current
                 .iter()
                 .filter(|endpoint| endpoint.source == label)
                 .cloned()
         };
         match state.and_then(|state| map(&label, state)) {
             Some(mapped) => servers.extend(mapped),
-            // It failed from the start, but an earlier leader had an answer: that stands.
+            // The source has only ever failed for this leader, so keep the servers that an earlier leader stored.
             None if state.is_some_and(|state| state.error.is_some())
-                && known().next().is_some() =>
+                && stored().next().is_some() =>
             {
-                servers.extend(known());
+                servers.extend(stored());
             }
             None => waiting.push(label),
         }
@@ -428,10 +438,11 @@ fn wanted_servers(
     }
 }
 
-/// The containers of all nodes. Those of a node that has said nothing to this leader stand as they are.
+/// Returns the containers of all nodes. A node that has not published a response to this leader keeps its stored
+/// containers.
 fn containers(
     states: &SourceStates,
-    present: &[Endpoint],
+    current: &[Endpoint],
     mut map: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
 ) -> Vec<Endpoint> {
     let mut servers = Vec::new();
@@ -443,10 +454,10 @@ fn containers(
             labels.insert(label);
         }
     }
-    let is_silent = |endpoint: &&Endpoint| {
+    let is_unreported = |endpoint: &&Endpoint| {
         endpoint.source.starts_with("docker ") && !labels.contains(&endpoint.source)
     };
-    servers.extend(present.iter().filter(is_silent).cloned());
+    servers.extend(current.iter().filter(is_unreported).cloned());
     servers
 }
 

@@ -20,12 +20,12 @@ backends:
       - file: {path: /two, port: 80}
 ";
 
-fn found(id: &str, last: u8) -> Found {
+fn found(id: &str, last_octet: u8) -> Found {
     Found {
         id: id.into(),
         addresses: vec![Address {
             kind: AddressKind::Private,
-            ip: Ipv4Addr::new(192, 0, 2, last).into(),
+            ip: Ipv4Addr::new(192, 0, 2, last_octet).into(),
         }],
         port: Some(80),
         weight: None,
@@ -36,9 +36,9 @@ fn found(id: &str, last: u8) -> Found {
 }
 
 fn answer(ids: &[u8]) -> Result<Answer, SourceError> {
-    let found = ids.iter().map(|id| found(&format!("s{id}"), *id));
+    let servers = ids.iter().map(|id| found(&format!("s{id}"), *id));
     Ok(Answer {
-        found: found.collect(),
+        found: servers.collect(),
         ..Answer::default()
     })
 }
@@ -47,7 +47,7 @@ fn failure() -> Result<Answer, SourceError> {
     Err(SourceError::unreachable("it", "no"))
 }
 
-/// A leader: what it was told, the document it writes, and a clock.
+/// A simulated leader with its recorded source states, endpoints document and clock.
 struct Leader {
     spec: Spec,
     judge: Judge,
@@ -67,7 +67,7 @@ impl Leader {
         }
     }
 
-    /// Another one after it, which knows the document only.
+    /// Returns a new leader that inherits the endpoints document but no source state.
     fn successor(self) -> Self {
         Self {
             judge: Judge::new("shop"),
@@ -77,33 +77,33 @@ impl Leader {
     }
 
     fn hear(&mut self, query: Query, result: Result<Answer, SourceError>) {
-        let reading = Reading {
+        let update = Reading {
             count: 0,
             at: self.now,
             result,
         };
-        self.states.asked.entry(query).or_default().note(reading);
+        self.states.asked.entry(query).or_default().note(update);
     }
 
     fn file(&mut self, path: &str, result: Result<Answer, SourceError>) {
         self.hear(Query::File(path.into()), result);
     }
 
-    /// Decides, and writes it; the servers of `app`, and how that backend is.
+    /// Evaluates the sources and stores the endpoints. Returns the server names and state of the backend `app`.
     fn decide(&mut self) -> (String, BackendState) {
-        let judgement = self
+        let evaluation = self
             .judge
             .judge(&self.spec, &self.states, &self.document, self.now);
-        self.document = judgement.endpoints;
-        let servers = self.document.of("app").iter().map(|e| e.name.clone());
+        self.document = evaluation.endpoints;
+        let servers = self.document.of("app").iter().map(|endpoint| endpoint.name.clone());
         let servers: Vec<_> = servers.collect();
-        (servers.join(" "), judgement.backends["app"].clone())
+        (servers.join(" "), evaluation.backends["app"].clone())
     }
 
-    fn poll(&mut self, one: &[u8], two: &[u8]) -> (String, BackendState) {
+    fn poll(&mut self, first_ids: &[u8], second_ids: &[u8]) -> (String, BackendState) {
         self.now += Duration::from_secs(10);
-        self.file("/one", answer(one));
-        self.file("/two", answer(two));
+        self.file("/one", answer(first_ids));
+        self.file("/two", answer(second_ids));
         self.decide()
     }
 }
@@ -113,7 +113,7 @@ fn is_held(state: &BackendState) -> bool {
 }
 
 #[test]
-fn nothing_is_written_before_all_sources_have_answered() {
+fn backend_waits_until_all_sources_have_responded() {
     let mut leader = Leader::new(SPEC);
     leader.file("/one", answer(&[1]));
     let waiting = BackendState::Waiting(vec!["file /two".into()]);
@@ -125,7 +125,7 @@ fn nothing_is_written_before_all_sources_have_answered() {
 }
 
 #[test]
-fn what_served_before_serves_until_new_sources_have_answered() {
+fn old_servers_are_kept_until_new_sources_respond() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     leader.spec = spec::load(&SPEC.replace("/two", "/three")).unwrap().spec;
@@ -138,11 +138,11 @@ fn what_served_before_serves_until_new_sources_have_answered() {
 }
 
 #[test]
-fn a_first_answer_without_servers_is_doubted_where_others_serve() {
+fn empty_first_response_of_new_sources_is_deferred() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
-    let other = SPEC.replace("/one", "/three").replace("/two", "/four");
-    leader.spec = spec::load(&other).unwrap().spec;
+    let new_spec = SPEC.replace("/one", "/three").replace("/two", "/four");
+    leader.spec = spec::load(&new_spec).unwrap().spec;
     let mut poll = || {
         leader.now += Duration::from_secs(10);
         leader.file("/three", answer(&[]));
@@ -156,9 +156,9 @@ fn a_first_answer_without_servers_is_doubted_where_others_serve() {
 }
 
 #[test]
-fn copies_of_the_specs_servers_are_there_when_sources_take_their_place() {
-    let own = "version: 1\nbackends:\n  - {name: app, servers: [{name: s9, address: 192.0.2.9, port: 80}]}\n";
-    let mut leader = Leader::new(own);
+fn static_servers_are_kept_until_replacing_sources_respond() {
+    let static_spec = "version: 1\nbackends:\n  - {name: app, servers: [{name: s9, address: 192.0.2.9, port: 80}]}\n";
+    let mut leader = Leader::new(static_spec);
     let copy = |name: &str| Endpoint {
         name: name.into(),
         address: Ipv4Addr::new(192, 0, 2, 9).into(),
@@ -170,17 +170,17 @@ fn copies_of_the_specs_servers_are_there_when_sources_take_their_place() {
     let copies = vec![copy("s8"), copy("s9")];
     leader.document.backends = [("app".to_owned(), copies)].into();
     let names = |leader: &mut Leader| {
-        let judgement =
+        let evaluation =
             leader
                 .judge
                 .judge(&leader.spec, &leader.states, &leader.document, leader.now);
-        leader.document = judgement.endpoints;
+        leader.document = evaluation.endpoints;
         let servers = leader.document.of("app").iter();
         servers
             .map(|server| server.name.clone())
             .collect::<Vec<_>>()
     };
-    // One that the spec does not list is nobody's copy.
+    // The copy of `s8` is dropped, because the spec does not list that server.
     assert_eq!(names(&mut leader), ["s9"]);
     leader.spec = spec::load(SPEC).unwrap().spec;
     assert_eq!(names(&mut leader), ["s9"]);
@@ -190,7 +190,7 @@ fn copies_of_the_specs_servers_are_there_when_sources_take_their_place() {
 }
 
 #[test]
-fn an_error_is_never_empty() {
+fn errors_never_remove_servers() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     for _ in 0..10 {
@@ -202,22 +202,22 @@ fn an_error_is_never_empty() {
 }
 
 #[test]
-fn a_source_that_went_empty_is_believed_when_it_says_so_again_and_again() {
-    let impatient = SPEC.replace("frontends:", "discovery: {shrink_confirm: 2}\nfrontends:");
-    for (spec, polls) in [(SPEC, 3), (impatient.as_str(), 2)] {
+fn empty_response_applies_after_shrink_confirm_polls() {
+    let two_poll_spec = SPEC.replace("frontends:", "discovery: {shrink_confirm: 2}\nfrontends:");
+    for (spec, polls) in [(SPEC, 3), (two_poll_spec.as_str(), 2)] {
         let mut leader = Leader::new(spec);
         leader.poll(&[1], &[]);
         for _ in 1..polls {
             let (servers, state) = leader.poll(&[], &[]);
             assert!(servers == "s1" && is_held(&state), "{polls}: {state:?}");
         }
-        let gone = (String::new(), BackendState::Followed);
-        assert_eq!(leader.poll(&[], &[]), gone, "{polls}");
+        let empty = (String::new(), BackendState::Followed);
+        assert_eq!(leader.poll(&[], &[]), empty, "{polls}");
     }
 }
 
 #[test]
-fn errors_between_empty_answers_keep_what_was_there() {
+fn errors_between_empty_responses_keep_the_servers() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[]);
     for _ in 0..5 {
@@ -229,7 +229,7 @@ fn errors_between_empty_answers_keep_what_was_there() {
 }
 
 #[test]
-fn a_person_lets_a_held_change_through() {
+fn approval_applies_a_deferred_removal() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1, 2], &[3]);
     assert!(is_held(&leader.poll(&[1], &[]).1));
@@ -238,7 +238,7 @@ fn a_person_lets_a_held_change_through() {
 }
 
 #[test]
-fn a_new_leader_begins_with_the_document() {
+fn new_leader_starts_from_the_stored_endpoints() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     let mut leader = leader.successor();
@@ -250,7 +250,7 @@ fn a_new_leader_begins_with_the_document() {
 }
 
 #[test]
-fn a_source_taken_out_of_the_spec_takes_its_servers_along_at_once() {
+fn removing_a_source_removes_its_servers_immediately() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1, 2, 3], &[4]);
     leader.spec.backends[0].sources.remove(0);
@@ -258,27 +258,27 @@ fn a_source_taken_out_of_the_spec_takes_its_servers_along_at_once() {
 }
 
 #[test]
-fn containers_of_a_silent_node_stay_and_those_of_one_that_left_go() {
+fn containers_are_kept_until_their_node_publishes_again() {
     let text = SPEC.replace("file: {path: /two, port: 80}", "docker: {}");
     let mut leader = Leader::new(&text);
     let node = |id: &str| NodeId::new(id).unwrap();
-    let publish = |leader: &mut Leader, id: &str, mut answer: Answer| {
-        for found in &mut answer.found {
-            found
+    let publish = |leader: &mut Leader, id: &str, mut response: Answer| {
+        for server in &mut response.found {
+            server
                 .labels
                 .insert(mapping::BACKEND_LABEL.into(), "app".into());
         }
-        let reading = Reading {
+        let update = Reading {
             count: 0,
             at: leader.now,
-            result: Ok(answer),
+            result: Ok(response),
         };
         leader
             .states
             .containers
             .entry(node(id))
             .or_default()
-            .note(reading);
+            .note(update);
     };
     leader.file("/one", answer(&[1]));
     publish(&mut leader, "a", answer(&[2]).unwrap());
@@ -293,7 +293,7 @@ fn containers_of_a_silent_node_stay_and_those_of_one_that_left_go() {
 }
 
 #[test]
-fn services_become_backends_with_servers_and_are_guarded_too() {
+fn services_become_backends_and_their_removal_is_guarded() {
     let text = SPEC.replace("frontends:", "discovery:\n  etcd: {endpoints: ['http://192.0.2.1:2379']}\n  services: {prefix: /haproxy-a, frontend: web}\nfrontends:");
     let mut leader = Leader::new(&text);
     let query = Query::of_services(&leader.spec).unwrap();
@@ -317,22 +317,22 @@ fn services_become_backends_with_servers_and_are_guarded_too() {
             ..Answer::default()
         })
     };
-    let both = vec![
+    let initial = vec![
         service("db", None),
         service("shop", Some("192.0.2.7:80")),
         service("app", None),
     ];
-    leader.hear(query.clone(), services(both));
+    leader.hear(query.clone(), services(initial));
     leader.decide();
-    let judgement = leader
+    let evaluation = leader
         .judge
         .judge(&leader.spec, &leader.states, &leader.document, leader.now);
     assert_eq!(leader.document.of("shop")[0].name, "192.0.2.7:80");
     let waiting = BackendState::Waiting(vec!["dns db A".into()]);
-    assert_eq!(judgement.backends["db"], waiting);
-    let left_out: Vec<_> = judgement.left_out[&query.to_string()].iter().collect();
+    assert_eq!(evaluation.backends["db"], waiting);
+    let skipped: Vec<_> = evaluation.left_out[&query.to_string()].iter().collect();
     assert_eq!(
-        left_out[0].what, "app",
+        skipped[0].what, "app",
         "the spec already has a backend with this name"
     );
     for _ in 0..2 {
@@ -347,30 +347,30 @@ fn services_become_backends_with_servers_and_are_guarded_too() {
     assert!(leader.document.services.is_empty() && leader.document.of("shop").is_empty());
 }
 
-/// A server at this place, whatever kind of source finds it.
-fn at(id: &str, place: &str) -> Found {
-    let place: std::net::SocketAddr = place.parse().unwrap();
+/// Returns a server at `socket_addr` that is valid for every kind of source.
+fn at(id: &str, socket_addr: &str) -> Found {
+    let socket_addr: std::net::SocketAddr = socket_addr.parse().unwrap();
     let address = |kind| Address {
         kind,
-        ip: place.ip(),
+        ip: socket_addr.ip(),
     };
     Found {
         addresses: vec![address(AddressKind::Private)],
-        port: Some(place.port()),
+        port: Some(socket_addr.port()),
         labels: [(mapping::BACKEND_LABEL.to_owned(), "app".to_owned())].into(),
         ..found(id, 1)
     }
 }
 
-fn answer_at(places: &[(&str, &str)]) -> Result<Answer, SourceError> {
-    let found = places.iter().map(|(id, place)| at(id, place));
+fn answer_at(addresses: &[(&str, &str)]) -> Result<Answer, SourceError> {
+    let servers = addresses.iter().map(|(id, socket_addr)| at(id, socket_addr));
     Ok(Answer {
-        found: found.collect(),
+        found: servers.collect(),
         ..Answer::default()
     })
 }
 
-/// The leader of a fleet with an agent at 192.0.2.11:6666, whose backend has one source.
+/// Returns a leader whose fleet has an agent at 192.0.2.11:6666 and a backend with `source`.
 fn guarded(source: &str) -> Leader {
     let text = format!(
         "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends:\n- name: app\n  sources: [{source}]\n"
@@ -381,33 +381,33 @@ fn guarded(source: &str) -> Leader {
     leader
 }
 
-fn judged(leader: &mut Leader, answer: Result<Answer, SourceError>) -> Judgement {
+fn judged(leader: &mut Leader, result: Result<Answer, SourceError>) -> Judgement {
     leader.now += Duration::from_secs(10);
-    let part = wanted::parts(&leader.spec, &[], "shop").remove(0);
-    if part.query == Query::Docker {
+    let binding = wanted::parts(&leader.spec, &[], "shop").remove(0);
+    if binding.query == Query::Docker {
         let state = leader.states.containers.entry("lb1".parse().unwrap());
         state.or_default().note(Reading {
             count: 0,
             at: leader.now,
-            result: answer,
+            result: result,
         });
     } else {
-        leader.hear(part.query, answer);
+        leader.hear(binding.query, result);
     }
-    let judgement = leader
+    let evaluation = leader
         .judge
         .judge(&leader.spec, &leader.states, &leader.document, leader.now);
-    leader.document = judgement.endpoints.clone();
-    judgement
+    leader.document = evaluation.endpoints.clone();
+    evaluation
 }
 
-fn names(judgement: &Judgement) -> Vec<&str> {
-    let servers = judgement.endpoints.of("app").iter();
+fn names(evaluation: &Judgement) -> Vec<&str> {
+    let servers = evaluation.endpoints.of("app").iter();
     servers.map(|server| server.name.as_str()).collect()
 }
 
 #[test]
-fn no_source_leads_to_an_agent_and_the_others_of_its_servers_are_had() {
+fn every_source_skips_only_the_servers_at_agent_ports() {
     for (source, port) in [
         ("file: {path: /x", ""),
         ("etcd: {port: 1", ""),
@@ -416,62 +416,62 @@ fn no_source_leads_to_an_agent_and_the_others_of_its_servers_are_had() {
         ("ec2: {vpc: vpc-1", ", port: 6666"),
     ] {
         let mut leader = guarded(&format!("{{{source}{port}}}}}"));
-        let there = [
+        let addresses = [
             ("bad", "192.0.2.11:6666"),
             ("own", "127.0.0.11:6666"),
             ("fine", "192.0.2.7:6666"),
         ];
-        let judgement = judged(&mut leader, answer_at(&there));
-        assert_eq!(names(&judgement).len(), 1, "{source}: {judgement:?}");
+        let evaluation = judged(&mut leader, answer_at(&addresses));
+        assert_eq!(names(&evaluation).len(), 1, "{source}: {evaluation:?}");
         assert_eq!(
-            judgement.endpoints.of("app")[0].address,
+            evaluation.endpoints.of("app")[0].address,
             Ipv4Addr::new(192, 0, 2, 7)
         );
-        assert_eq!(judgement.refused.len(), 2);
-        let told = judgement.left_out.values().flatten();
-        let told: Vec<_> = told
+        assert_eq!(evaluation.refused.len(), 2);
+        let skipped = evaluation.left_out.values().flatten();
+        let skipped: Vec<_> = skipped
             .filter(|item| item.why.contains("a port of the agent of lb1"))
             .collect();
-        assert_eq!(told.len(), 2, "{judgement:?}");
+        assert_eq!(skipped.len(), 2, "{evaluation:?}");
     }
 }
 
 #[test]
-fn loopback_needs_a_persons_word_and_what_was_there_stays() {
-    let there = [("here", "127.0.0.5:80"), ("fine", "192.0.2.7:80")];
+fn loopback_requires_opt_in_but_existing_servers_are_kept() {
+    let addresses = [("here", "127.0.0.5:80"), ("fine", "192.0.2.7:80")];
     let mut leader = guarded("{file: {path: /x, loopback: true}}");
-    let judgement = judged(&mut leader, answer_at(&there));
-    assert_eq!(names(&judgement), ["fine", "here"]);
-    assert!(judgement.refused.is_empty() && judgement.on_loopback.is_empty());
+    let evaluation = judged(&mut leader, answer_at(&addresses));
+    assert_eq!(names(&evaluation), ["fine", "here"]);
+    assert!(evaluation.refused.is_empty() && evaluation.on_loopback.is_empty());
 
     let mut leader = guarded("{file: {path: /x}}");
-    let judgement = judged(&mut leader, answer_at(&there));
-    assert_eq!(names(&judgement), ["fine"]);
-    let refused = judgement.refused.first().unwrap();
+    let evaluation = judged(&mut leader, answer_at(&addresses));
+    assert_eq!(names(&evaluation), ["fine"]);
+    let rejected = evaluation.refused.first().unwrap();
     assert!(
-        refused.what == "here" && refused.why.contains("127.0.0.5:80"),
-        "{refused:?}"
+        rejected.what == "here" && rejected.why.contains("127.0.0.5:80"),
+        "{rejected:?}"
     );
-    assert!(refused.why.contains("`loopback: true`"), "{refused:?}");
+    assert!(rejected.why.contains("`loopback: true`"), "{rejected:?}");
 
-    // As a fleet has them that was there before this was asked for.
+    // The fleet stored a loopback server before `loopback: true` was required.
     let mut leader = guarded("{file: {path: /x}}");
-    leader.document = written_before(&there);
-    let more = [there.as_slice(), &[("new", "127.0.0.6:80")]].concat();
-    let judgement = judged(&mut leader, answer_at(&more));
-    assert_eq!(names(&judgement), ["fine", "here"]);
-    assert_eq!(judgement.on_loopback.first().unwrap().what, "here");
-    assert_eq!(judgement.refused.first().unwrap().what, "new");
+    leader.document = written_before(&addresses);
+    let extended = [addresses.as_slice(), &[("new", "127.0.0.6:80")]].concat();
+    let evaluation = judged(&mut leader, answer_at(&extended));
+    assert_eq!(names(&evaluation), ["fine", "here"]);
+    assert_eq!(evaluation.on_loopback.first().unwrap().what, "here");
+    assert_eq!(evaluation.refused.first().unwrap().what, "new");
 }
 
-/// What a leader of an earlier version wrote.
-fn written_before(there: &[(&str, &str)]) -> Endpoints {
-    let servers = there.iter().map(|(name, place)| {
-        let place: std::net::SocketAddr = place.parse().unwrap();
+/// Returns endpoints as written by a release without address restrictions.
+fn written_before(addresses: &[(&str, &str)]) -> Endpoints {
+    let servers = addresses.iter().map(|(name, socket_addr)| {
+        let socket_addr: std::net::SocketAddr = socket_addr.parse().unwrap();
         Endpoint {
             name: (*name).into(),
-            address: place.ip(),
-            port: place.port(),
+            address: socket_addr.ip(),
+            port: socket_addr.port(),
             weight: 100,
             zone: None,
             source: "file /x".into(),
@@ -484,12 +484,12 @@ fn written_before(there: &[(&str, &str)]) -> Endpoints {
 }
 
 #[test]
-fn none_stays_at_an_agents_port_whatever_its_source_says() {
-    let there = [("bad", "127.0.0.11:6666"), ("here", "127.0.0.5:80")];
-    for answer in [answer_at(&there), failure()] {
+fn stored_server_at_an_agent_port_is_always_removed() {
+    let addresses = [("bad", "127.0.0.11:6666"), ("here", "127.0.0.5:80")];
+    for result in [answer_at(&addresses), failure()] {
         let mut leader = guarded("{file: {path: /x, loopback: true}}");
-        leader.document = written_before(&there);
-        assert_eq!(names(&judged(&mut leader, answer)), ["here"]);
+        leader.document = written_before(&addresses);
+        assert_eq!(names(&judged(&mut leader, result)), ["here"]);
     }
 }
 
@@ -498,9 +498,9 @@ fn servers_that_share_a_name_are_never_renamed() {
     let mut leader = Leader::new(SPEC);
     let mut poll = |addresses: &[u8]| {
         leader.now += Duration::from_secs(10);
-        let found = addresses.iter().map(|last| found("web", *last)).collect();
+        let servers = addresses.iter().map(|last_octet| found("web", *last_octet)).collect();
         let shared = Answer {
-            found,
+            found: servers,
             ..Answer::default()
         };
         leader.file("/one", Ok(shared));
@@ -508,9 +508,9 @@ fn servers_that_share_a_name_are_never_renamed() {
         leader.decide().0
     };
     assert_eq!(poll(&[2]), "s9 web");
-    // A server that sorts first does not take the plain name over.
+    // A new server does not take over the plain name, even if it sorts first.
     assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
-    // Nor does it inherit that name, together with the other server's drain.
+    // It also does not inherit the name later, which would give it the other server's drain state.
     assert_eq!(poll(&[1]), "s9 web-192.0.2.1:80");
     assert_eq!(poll(&[1, 3]), "s9 web-192.0.2.1:80 web-192.0.2.3:80");
 }

@@ -1,11 +1,16 @@
-//! Where servers come from: the sources that a spec names, and what of their answers may be believed.
+//! Service discovery: queries the sources in a spec and decides which servers each backend gets.
 //!
-//! One way through: a spec's sources become [`Query`]s, equal ones asked once ([`query`]); each query has a [`Source`]
-//! that runs as a task and gives [`Answer`]s; [`mapping`] makes a backend's servers of them; [`guard`] decides whether
-//! those may replace the ones before; [`judge`] puts it all together. Those three are pure. [`Engine`] runs the sources and
-//! is what the leader holds.
+//! 1. The spec's sources are reduced to [`Query`] values. Backends with equal queries share one source.
+//! 2. Each query runs as a [`Source`] task (EC2, DNS, etcd or a file) that sends a [`SourceResponse`] or an error. Each
+//!    node runs the Docker source for its own host and publishes the result to the leader.
+//! 3. [`mapping`] converts the responses to the servers of a backend.
+//! 4. [`guard`] defers removals that are more likely to come from a faulty source than from a real change.
+//! 5. [`evaluator`] combines these steps into an [`Evaluation`], which contains the new endpoints.
 //!
-//! This crate writes no document and knows no leader: the agent starts and stops the sources, and writes what comes out.
+//! Steps 3 to 5 do no I/O. [`Engine`] is the entry point: it runs the sources and evaluates their responses.
+//!
+//! This crate knows nothing about leadership or replication. The agent runs an [`Engine`] while it is the leader, and
+//! writes the resulting endpoints document.
 
 #![cfg_attr(
     test,

@@ -1,4 +1,4 @@
-//! From what a source found to the servers of one backend. Pure.
+//! Converts discovered servers to the endpoints of a backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,46 +8,45 @@ use hafleet_model::spec::{DockerSource, Ec2Address, Ec2Source, Server, Source, S
 
 use crate::answer::{AddressKind, Condition, Found, LeftOut};
 
-/// The label by which a container says whose server it is.
+/// The container label that names the container's backend.
 pub const BACKEND_LABEL: &str = "hafleet.backend";
 
-/// The label by which a container says in which network its address is.
+/// The container label that selects the network whose address is used.
 pub const NETWORK_LABEL: &str = "hafleet.network";
 
-/// The servers that one source has for one backend.
+/// The servers that one source provides for one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mapped {
-    /// Those that can be used, in the order of their ids.
+    /// The usable servers, ordered by ID.
     pub endpoints: Vec<Endpoint>,
-    /// The others, and why.
     pub left_out: Vec<LeftOut>,
 }
 
-/// The servers that `source` has for `backend` in `found`; `label` is how the source is named. The order of `found` does
-/// not matter.
-pub fn endpoints(source: &Source, backend: &str, label: &str, found: &[Found]) -> Mapped {
-    let mut sorted: Vec<_> = found.iter().collect();
+/// Converts `servers` to endpoints of `backend`, according to the settings of `source`. `label` is the source name to
+/// store in each endpoint. The result does not depend on the order of `servers`.
+pub fn endpoints(source: &Source, backend: &str, label: &str, servers: &[Found]) -> Mapped {
+    let mut sorted: Vec<_> = servers.iter().collect();
     sorted.sort();
     let mut mapped = Mapped::default();
-    for item in sorted {
-        match endpoint(source, backend, label, item) {
+    for server in sorted {
+        match endpoint(source, backend, label, server) {
             Ok(endpoint) => mapped.endpoints.extend(endpoint),
-            Err(why) => mapped.left_out.push(LeftOut {
-                what: item.id.clone(),
-                why,
+            Err(reason) => mapped.left_out.push(LeftOut {
+                what: server.id.clone(),
+                why: reason,
             }),
         }
     }
     mapped
 }
 
-/// All servers of a backend from all its sources, each address and port once and each name once. Where two want one name,
-/// the later one's gets its address and port after it.
-pub fn merged(parts: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
-    let mut places = BTreeSet::new();
+/// Merges the servers of all of a backend's sources, dropping duplicates of an address and port. If two servers have
+/// the same name, the later one gets its address and port appended.
+pub fn merged(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
+    let mut socket_addrs = BTreeSet::new();
     let mut by_name = BTreeMap::new();
-    for mut endpoint in parts {
-        if !places.insert((endpoint.address, endpoint.port)) {
+    for mut endpoint in endpoints {
+        if !socket_addrs.insert((endpoint.address, endpoint.port)) {
             continue;
         }
         if by_name.contains_key(&endpoint.name) {
@@ -58,21 +57,23 @@ pub fn merged(parts: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     by_name.into_values().collect()
 }
 
-/// Names the servers in `found` so that no server in `stored` is renamed, because drains and weights refer to servers by name.
+/// Names the servers in `discovered` so that no server in `stored` is renamed, because drains and weights refer to
+/// servers by name.
 ///
-/// A new server gets its plain name only if no other server asks for that name; otherwise its address and port are appended.
-pub(crate) fn keep_names(found: &mut [Endpoint], stored: &[Endpoint]) {
+/// A new server gets its plain name only if no other server claims that name; otherwise its address and port are
+/// appended.
+pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
     let stored: BTreeMap<SocketAddr, &str> = stored
         .iter()
         .map(|endpoint| (endpoint.place(), endpoint.name.as_str()))
         .collect();
     // Two sources may find the same server, so addresses are counted instead of entries.
     let mut claimants: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
-    for endpoint in &*found {
-        let places = claimants.entry(endpoint.name.clone()).or_default();
-        places.insert(endpoint.place());
+    for endpoint in &*discovered {
+        let socket_addrs = claimants.entry(endpoint.name.clone()).or_default();
+        socket_addrs.insert(endpoint.place());
     }
-    for endpoint in found {
+    for endpoint in discovered {
         let stored_name = stored.get(&endpoint.place()).copied();
         if stored_name == Some(&endpoint.name) {
             continue;
@@ -80,7 +81,7 @@ pub(crate) fn keep_names(found: &mut [Endpoint], stored: &[Endpoint]) {
         let qualified = qualified_name(endpoint);
         let is_shared = claimants
             .get(&endpoint.name)
-            .is_some_and(|places| places.len() > 1);
+            .is_some_and(|socket_addrs| socket_addrs.len() > 1);
         if is_shared || stored_name == Some(&qualified) {
             endpoint.name = qualified;
         }
@@ -91,7 +92,7 @@ fn qualified_name(endpoint: &Endpoint) -> String {
     name_of(&format!("{}-{}", endpoint.name, endpoint.place()))
 }
 
-/// `text` as a name of HAProxy's (Configuration Manual, section 4, "Proxies"): what is not allowed becomes `-`.
+/// Replaces the characters that HAProxy forbids in names with `-` (Configuration Manual, section 4, "Proxies").
 pub fn name_of(text: &str) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     text.chars()
@@ -99,21 +100,21 @@ pub fn name_of(text: &str) -> String {
         .collect()
 }
 
-/// One server; none if it is another backend's.
+/// Converts one server. Returns `None` for a container that belongs to another backend.
 fn endpoint(
     source: &Source,
     backend: &str,
     label: &str,
-    found: &Found,
+    server: &Found,
 ) -> Result<Option<Endpoint>, String> {
     if let Source::Docker(docker) = source {
-        let wanted = docker.label.as_deref().unwrap_or(backend);
-        if found.labels.get(BACKEND_LABEL).map(String::as_str) != Some(wanted) {
+        let backend_label = docker.label.as_deref().unwrap_or(backend);
+        if server.labels.get(BACKEND_LABEL).map(String::as_str) != Some(backend_label) {
             return Ok(None);
         }
     }
-    let mut weight = weight(source, found)?;
-    if found.condition == Condition::SetAside {
+    let mut weight = weight(source, server)?;
+    if server.condition == Condition::SetAside {
         match source {
             Source::Ec2(Ec2Source {
                 standby: Standby::Drain,
@@ -123,49 +124,49 @@ fn endpoint(
         }
     }
     let name = match source {
-        Source::Ec2(ec2) => tag(found, ec2.name_tag.as_deref()).unwrap_or(&found.id),
-        _ => &found.id,
+        Source::Ec2(ec2) => tag(server, ec2.name_tag.as_deref()).unwrap_or(&server.id),
+        _ => &server.id,
     };
     Ok(Some(Endpoint {
         name: name_of(name),
-        address: address(source, found)?,
-        port: port(source, found)?,
+        address: address(source, server)?,
+        port: port(source, server)?,
         weight,
-        zone: found.zone.clone(),
+        zone: server.zone.clone(),
         source: label.to_owned(),
     }))
 }
 
-fn address(source: &Source, found: &Found) -> Result<IpAddr, String> {
-    let of = |kind: &AddressKind| {
-        let mut addresses = found.addresses.iter();
+fn address(source: &Source, server: &Found) -> Result<IpAddr, String> {
+    let find_address = |kind: &AddressKind| {
+        let mut addresses = server.addresses.iter();
         addresses
             .find(|address| address.kind == *kind)
             .map(|address| address.ip)
     };
     let (address, missing) = match source {
         Source::Ec2(ec2) => match ec2.address {
-            Ec2Address::Private => (of(&AddressKind::Private), "private IPv4 address"),
-            Ec2Address::Public => (of(&AddressKind::Public), "public IPv4 address"),
-            Ec2Address::Ipv6 => (of(&AddressKind::Ipv6), "IPv6 address"),
+            Ec2Address::Private => (find_address(&AddressKind::Private), "private IPv4 address"),
+            Ec2Address::Public => (find_address(&AddressKind::Public), "public IPv4 address"),
+            Ec2Address::Ipv6 => (find_address(&AddressKind::Ipv6), "IPv6 address"),
         },
-        Source::Docker(docker) => return container_address(docker, found),
-        _ => (found.addresses.first().map(|address| address.ip), "address"),
+        Source::Docker(docker) => return container_address(docker, server),
+        _ => (server.addresses.first().map(|address| address.ip), "address"),
     };
     address.ok_or_else(|| format!("no {missing}"))
 }
 
-fn container_address(docker: &DockerSource, found: &Found) -> Result<IpAddr, String> {
-    let label = found.labels.get(NETWORK_LABEL);
-    if let Some(wanted) = docker.network.as_ref().or(label) {
-        let kind = AddressKind::Network(wanted.clone());
-        let mut addresses = found.addresses.iter();
+fn container_address(docker: &DockerSource, server: &Found) -> Result<IpAddr, String> {
+    let label = server.labels.get(NETWORK_LABEL);
+    if let Some(network) = docker.network.as_ref().or(label) {
+        let kind = AddressKind::Network(network.clone());
+        let mut addresses = server.addresses.iter();
         let address = addresses.find(|address| address.kind == kind);
         return address
             .map(|address| address.ip)
-            .ok_or_else(|| format!("no address in network {wanted:?}"));
+            .ok_or_else(|| format!("no address in network {network:?}"));
     }
-    match found.addresses.as_slice() {
+    match server.addresses.as_slice() {
         [] => Err("no address".to_owned()),
         [only] => Ok(only.ip),
         [first, rest @ ..] if rest.iter().all(|other| other.kind == first.kind) => Ok(first.ip),
@@ -175,16 +176,16 @@ fn container_address(docker: &DockerSource, found: &Found) -> Result<IpAddr, Str
     }
 }
 
-fn port(source: &Source, found: &Found) -> Result<u16, String> {
+fn port(source: &Source, server: &Found) -> Result<u16, String> {
     let port = match source {
-        Source::Ec2(ec2) => match tag(found, ec2.port_tag.as_deref()) {
+        Source::Ec2(ec2) => match tag(server, ec2.port_tag.as_deref()) {
             Some(text) => Some(number(ec2.port_tag.as_deref(), text, u16::MAX)?),
             None => ec2.port,
         },
-        Source::Dns(dns) => dns.port.or(found.port),
-        Source::Etcd(etcd) => found.port.or(etcd.port),
-        Source::Docker(docker) => found.port.or(docker.port),
-        Source::File(file) => found.port.or(file.port),
+        Source::Dns(dns) => dns.port.or(server.port),
+        Source::Etcd(etcd) => server.port.or(etcd.port),
+        Source::Docker(docker) => server.port.or(docker.port),
+        Source::File(file) => server.port.or(file.port),
     };
     match port {
         Some(port) if port > 0 => Ok(port),
@@ -193,16 +194,16 @@ fn port(source: &Source, found: &Found) -> Result<u16, String> {
     }
 }
 
-fn weight(source: &Source, found: &Found) -> Result<u16, String> {
+fn weight(source: &Source, server: &Found) -> Result<u16, String> {
     let weight = match source {
-        Source::Ec2(ec2) => match tag(found, ec2.weight_tag.as_deref()) {
+        Source::Ec2(ec2) => match tag(server, ec2.weight_tag.as_deref()) {
             Some(text) => Some(number(ec2.weight_tag.as_deref(), text, Server::MAX_WEIGHT)?),
             None => ec2.weight,
         },
-        Source::Dns(dns) => dns.weight.or(found.weight),
-        Source::Etcd(etcd) => found.weight.or(etcd.weight),
-        Source::Docker(docker) => found.weight.or(docker.weight),
-        Source::File(file) => found.weight.or(file.weight),
+        Source::Dns(dns) => dns.weight.or(server.weight),
+        Source::Etcd(etcd) => server.weight.or(etcd.weight),
+        Source::Docker(docker) => server.weight.or(docker.weight),
+        Source::File(file) => server.weight.or(file.weight),
     };
     let weight = weight.unwrap_or(Server::DEFAULT_WEIGHT);
     if weight > Server::MAX_WEIGHT {
@@ -214,15 +215,15 @@ fn weight(source: &Source, found: &Found) -> Result<u16, String> {
     Ok(weight)
 }
 
-fn tag<'f>(found: &'f Found, name: Option<&str>) -> Option<&'f str> {
-    let value = found.labels.get(name?)?;
+fn tag<'f>(server: &'f Found, name: Option<&str>) -> Option<&'f str> {
+    let value = server.labels.get(name?)?;
     Some(value.trim()).filter(|value| !value.is_empty())
 }
 
-fn number(tag: Option<&str>, text: &str, most: u16) -> Result<u16, String> {
+fn number(tag: Option<&str>, text: &str, max: u16) -> Result<u16, String> {
     let tag = tag.unwrap_or_default();
-    let number = text.parse().ok().filter(|number| *number <= most);
-    number.ok_or_else(|| format!("tag {tag} is {text:?}: expected a number up to {most}"))
+    let number = text.parse().ok().filter(|number| *number <= max);
+    number.ok_or_else(|| format!("tag {tag} is {text:?}: expected a number up to {max}"))
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@ use hafleet_model::spec::{DnsSource, FileSource};
 use super::*;
 use crate::answer::Address;
 
-fn found(id: &str, last: u8) -> Found {
+fn found(id: &str, last_octet: u8) -> Found {
     Found {
         id: id.into(),
         addresses: vec![Address {
             kind: AddressKind::Private,
-            ip: Ipv4Addr::new(192, 0, 2, last).into(),
+            ip: Ipv4Addr::new(192, 0, 2, last_octet).into(),
         }],
         port: None,
         weight: None,
@@ -20,13 +20,13 @@ fn found(id: &str, last: u8) -> Found {
     }
 }
 
-fn labelled(id: &str, last: u8, labels: &[(&str, &str)]) -> Found {
+fn labelled(id: &str, last_octet: u8, labels: &[(&str, &str)]) -> Found {
     let labels = labels
         .iter()
         .map(|(name, value)| ((*name).into(), (*value).into()));
     Found {
         labels: labels.collect(),
-        ..found(id, last)
+        ..found(id, last_octet)
     }
 }
 
@@ -49,7 +49,7 @@ fn why(mapped: &Mapped) -> Vec<&str> {
 }
 
 #[test]
-fn tags_say_name_port_and_weight_where_they_are() {
+fn tags_override_name_port_and_weight() {
     let tagged = labelled(
         "i-2",
         2,
@@ -61,17 +61,17 @@ fn tags_say_name_port_and_weight_where_they_are() {
         "ec2",
         &[tagged, found("i-1", 1)],
     );
-    let seen: Vec<_> = mapped
+    let actual: Vec<_> = mapped
         .endpoints
         .iter()
-        .map(|e| (e.name.as_str(), e.port, e.weight))
+        .map(|endpoint| (endpoint.name.as_str(), endpoint.port, endpoint.weight))
         .collect();
-    assert_eq!(seen, [("i-1", 80, 100), ("web-two", 8080, 7)]);
+    assert_eq!(actual, [("i-1", 80, 100), ("web-two", 8080, 7)]);
 }
 
 #[test]
-fn what_cannot_be_used_is_named_and_all_else_is_used() {
-    let bad = [
+fn unusable_servers_are_skipped_with_a_reason() {
+    let servers = [
         labelled("i-1", 1, &[("port", "http")]),
         labelled("i-2", 2, &[("weight", "257")]),
         Found {
@@ -84,35 +84,35 @@ fn what_cannot_be_used_is_named_and_all_else_is_used() {
         },
         found("i-5", 5),
     ];
-    let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &bad);
+    let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &servers);
     assert_eq!(mapped.endpoints.len(), 1);
-    let words = ["number", "256", "no private", "out of service"];
-    for (why, words) in why(&mapped).into_iter().zip(words) {
-        assert!(why.contains(words), "{why}");
+    let fragments = ["number", "256", "no private", "out of service"];
+    for (reason, fragment) in why(&mapped).into_iter().zip(fragments) {
+        assert!(reason.contains(fragment), "{reason}");
     }
 }
 
 #[test]
-fn instances_set_aside_can_be_drained_instead() {
+fn standby_instances_can_be_drained() {
     let source = Ec2Source {
         standby: Standby::Drain,
         ..ec2()
     };
-    let aside = Found {
+    let standby = Found {
         condition: Condition::SetAside,
         ..labelled("i-1", 1, &[("weight", "50")])
     };
-    let mapped = endpoints(&Source::Ec2(source), "app", "ec2", &[aside]);
+    let mapped = endpoints(&Source::Ec2(source), "app", "ec2", &[standby]);
     assert_eq!(mapped.endpoints[0].weight, 0);
 }
 
 #[test]
-fn containers_belong_to_the_backend_of_their_label_and_to_one_network() {
-    let network = |name: &str, last| Address {
+fn containers_are_selected_by_label_and_network() {
+    let network = |name: &str, last_octet| Address {
         kind: AddressKind::Network(name.into()),
-        ip: Ipv4Addr::new(172, 17, 0, last).into(),
+        ip: Ipv4Addr::new(172, 17, 0, last_octet).into(),
     };
-    let mine = Found {
+    let matching = Found {
         addresses: vec![network("a", 1), network("b", 2)],
         port: Some(80),
         ..labelled("mine", 1, &[(BACKEND_LABEL, "app")])
@@ -124,7 +124,7 @@ fn containers_belong_to_the_backend_of_their_label_and_to_one_network() {
             ..DockerSource::default()
         })
     };
-    let map = |source| endpoints(&source, "app", "docker", &[mine.clone(), other.clone()]);
+    let map = |source| endpoints(&source, "app", "docker", &[matching.clone(), other.clone()]);
     let ambiguous = map(source(None));
     assert!(ambiguous.endpoints.is_empty() && why(&ambiguous)[0].contains("several networks"));
     assert_eq!(
@@ -135,7 +135,7 @@ fn containers_belong_to_the_backend_of_their_label_and_to_one_network() {
 }
 
 #[test]
-fn the_order_of_what_was_found_does_not_matter() {
+fn result_is_independent_of_server_order() {
     let source = Source::Dns(DnsSource {
         name: "app.test".into(),
         record: Default::default(),
@@ -144,21 +144,21 @@ fn the_order_of_what_was_found_does_not_matter() {
         resolvers: Vec::new(),
         loopback: false,
     });
-    let (one, two) = (found("192.0.2.1", 1), found("192.0.2.2", 2));
-    let forward = endpoints(&source, "app", "dns", &[one.clone(), two.clone()]);
-    assert_eq!(forward, endpoints(&source, "app", "dns", &[two, one]));
+    let (first, second) = (found("192.0.2.1", 1), found("192.0.2.2", 2));
+    let forward = endpoints(&source, "app", "dns", &[first.clone(), second.clone()]);
+    assert_eq!(forward, endpoints(&source, "app", "dns", &[second, first]));
 }
 
 #[test]
-fn a_server_that_two_sources_know_is_one_and_two_of_one_name_are_two() {
+fn merge_drops_duplicate_addresses_and_qualifies_duplicate_names() {
     let source = Source::File(FileSource {
         path: "/x".into(),
         port: Some(80),
         weight: None,
         loopback: false,
     });
-    let of = |id: &str, last| endpoints(&source, "app", "file", &[found(id, last)]).endpoints;
-    let all = merged([of("a", 1), of("b", 1), of("a", 2)].concat());
-    let names: Vec<_> = all.iter().map(|e| e.name.as_str()).collect();
+    let map_server = |id: &str, last_octet| endpoints(&source, "app", "file", &[found(id, last_octet)]).endpoints;
+    let servers = merged([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
+    let names: Vec<_> = servers.iter().map(|endpoint| endpoint.name.as_str()).collect();
     assert_eq!(names, ["a", "a-192.0.2.2:80"]);
 }

@@ -1,17 +1,17 @@
-//! Pauses between questions: even ones while answers come, growing ones after errors. Each is a little different, so that
-//! many agents do not ask in step.
+//! Delays between polls: regular after a response, and growing after errors. Jitter keeps agents from polling in
+//! lockstep.
 
 use std::time::Duration;
 
 use hafleet_kit::backoff::{Backoff, spread};
 
-/// The first pause after an error is this part of the interval; each further one is twice as long, up to the interval.
+/// The first delay after an error is the interval divided by this value. It then doubles, up to the interval.
 const FIRST_PART: u32 = 16;
 
 /// The longest delay after throttling, in intervals.
 const MAX_THROTTLED_INTERVALS: u32 = 8;
 
-/// How long one source waits before it asks again.
+/// The polling and retry delays of one source.
 #[derive(Debug)]
 pub(crate) struct Pauses {
     interval: Duration,
@@ -20,7 +20,6 @@ pub(crate) struct Pauses {
 }
 
 impl Pauses {
-    /// For a source that is asked each `interval`.
     pub(crate) fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -29,7 +28,7 @@ impl Pauses {
         }
     }
 
-    /// After an answer: the interval, or up to a tenth less. The time that an answer takes comes on top.
+    /// Resets the backoff and returns 90% to 100% of the interval. The delay excludes the duration of the query.
     pub(crate) fn after_answer(&mut self) -> Duration {
         self.backoff.reset();
         self.throttling.reset();
@@ -41,7 +40,8 @@ impl Pauses {
         spread(self.throttling.failed(), rand::random())
     }
 
-    /// After an error: more each time in a row, never more than the interval; half of it is chance.
+    /// Returns the delay after an error. It grows with each consecutive error, up to the interval. Half of it is
+    /// jitter.
     pub(crate) fn after_error(&mut self) -> Duration {
         spread(self.backoff.failed(), rand::random())
     }
@@ -53,27 +53,27 @@ mod tests {
 
     #[test]
     fn throttled_polls_slow_down_until_one_succeeds() {
-        let mut pauses = Pauses::new(Duration::from_secs(10));
-        for longest in [20, 40, 80, 80] {
-            let pause = pauses.after_throttling().as_secs();
-            assert!((longest / 2..=longest).contains(&pause), "{pause}");
+        let mut schedule = Pauses::new(Duration::from_secs(10));
+        for max_seconds in [20, 40, 80, 80] {
+            let delay = schedule.after_throttling().as_secs();
+            assert!((max_seconds / 2..=max_seconds).contains(&delay), "{delay}");
         }
-        pauses.after_answer();
-        assert!(pauses.after_throttling().as_secs() <= 20);
+        schedule.after_answer();
+        assert!(schedule.after_throttling().as_secs() <= 20);
     }
 
     #[test]
-    fn pauses_after_errors_grow_to_the_interval_and_begin_anew_after_an_answer() {
+    fn backoff_grows_to_the_interval_and_resets_after_a_response() {
         let interval = Duration::from_secs(16);
-        let mut pauses = Pauses::new(interval);
+        let mut schedule = Pauses::new(interval);
         for (at_least, at_most) in [(500, 1000), (1000, 2000), (2000, 4000), (4000, 8000)] {
-            let pause = pauses.after_error().as_millis();
-            assert!((at_least..=at_most).contains(&pause), "{pause}");
+            let delay = schedule.after_error().as_millis();
+            assert!((at_least..=at_most).contains(&delay), "{delay}");
         }
         for _ in 0..100 {
-            assert!(pauses.after_error() <= interval);
+            assert!(schedule.after_error() <= interval);
         }
-        assert!(pauses.after_answer() >= interval.mul_f64(0.9));
-        assert!(pauses.after_error() <= Duration::from_secs(1));
+        assert!(schedule.after_answer() >= interval.mul_f64(0.9));
+        assert!(schedule.after_error() <= Duration::from_secs(1));
     }
 }

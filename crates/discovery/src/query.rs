@@ -1,4 +1,4 @@
-//! Queries, to which a spec's sources come down. One that several backends share is asked once.
+//! The queries that a spec's sources reduce to. A query that several backends share runs only once.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,45 +7,44 @@ use hafleet_aws::InstanceQuery;
 use hafleet_model::Spec;
 use hafleet_model::spec::{DnsRecord, Resolver, Source};
 
-/// One question to one source. Its text is how `hafleet sources` and the endpoints document name it.
+/// A request for servers from one source.
+///
+/// Its `Display` form identifies the source in `hafleet source list` and in the endpoints document.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Query {
-    /// `DescribeInstances` with these filters.
+    /// An EC2 `DescribeInstances` call with these filters.
     Ec2(InstanceQuery),
-    /// A name and a type.
+    /// A DNS lookup.
     Dns(DnsQuery),
-    /// All servers below a prefix.
+    /// All servers under an etcd prefix.
     Etcd(EtcdQuery),
-    /// All services below a prefix.
+    /// All services under an etcd prefix.
     Services(EtcdQuery),
-    /// The containers of all nodes. Its answers are what nodes publish, not what the leader asks.
+    /// The containers of all nodes. The nodes publish the results; the leader does not run this query.
     Docker,
-    /// A file.
+    /// The JSON file at this path.
     File(String),
 }
 
-/// A question to DNS.
+/// A DNS lookup of one name and record type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DnsQuery {
-    /// The name.
     pub name: String,
-    /// Which records.
     pub record: DnsRecord,
-    /// The name servers; none: the system's.
+    /// The name servers to query. If empty, the system's name servers are used.
     pub resolvers: BTreeSet<Resolver>,
 }
 
-/// A question to etcd.
+/// A range of keys in an etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EtcdQuery {
-    /// The members' client URLs.
+    /// The client URLs of the cluster's members.
     pub endpoints: BTreeSet<String>,
-    /// The beginning of the keys.
     pub prefix: String,
 }
 
 impl Query {
-    /// The question that `source` of the backend `backend` asks, in a fleet of the name `fleet`.
+    /// Returns the query for `source`. The names of the backend and the fleet determine the default etcd prefix.
     pub fn of(source: &Source, backend: &str, spec: &Spec, fleet: &str) -> Self {
         match source {
             Source::Ec2(ec2) => Self::Ec2(InstanceQuery {
@@ -67,8 +66,8 @@ impl Query {
                 resolvers: dns.resolvers.iter().copied().collect(),
             }),
             Source::Etcd(etcd) => {
-                let whole = etcd.prefix.clone();
-                let prefix = whole
+                let explicit_prefix = etcd.prefix.clone();
+                let prefix = explicit_prefix
                     .unwrap_or_else(|| format!("{}backends/{backend}/", etcd_prefix(spec, fleet)));
                 Self::Etcd(EtcdQuery {
                     endpoints: etcd_endpoints(spec),
@@ -80,7 +79,7 @@ impl Query {
         }
     }
 
-    /// The question for whole services, if the spec wants them.
+    /// Returns the query for etcd services, if the spec enables them.
     pub fn of_services(spec: &Spec) -> Option<Self> {
         let source = spec.discovery.services.as_ref()?;
         Some(Self::Services(EtcdQuery {
@@ -89,7 +88,7 @@ impl Query {
         }))
     }
 
-    /// The kind's name, as in the spec.
+    /// Returns the kind of source, as spelled in the spec.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Ec2(_) => "ec2",
@@ -115,12 +114,12 @@ fn etcd_endpoints(spec: &Spec) -> BTreeSet<String> {
 }
 
 fn etcd_prefix(spec: &Spec, fleet: &str) -> String {
-    let given = spec
+    let configured = spec
         .discovery
         .etcd
         .as_ref()
         .and_then(|etcd| etcd.prefix.clone());
-    let prefix = given.unwrap_or_else(|| format!("/hafleet/{fleet}/"));
+    let prefix = configured.unwrap_or_else(|| format!("/hafleet/{fleet}/"));
     if prefix.ends_with('/') {
         prefix
     } else {

@@ -1,4 +1,4 @@
-//! The contract of all sources. `tests/contract` holds every one of them to it.
+//! The interface of all sources. `tests/contract` verifies that each implementation meets its contract.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,33 +10,37 @@ use tokio_util::sync::CancellationToken;
 
 use crate::answer::{Answer, SourceError};
 
-/// Something that can be asked for servers, over and over or by watching it.
+/// A provider of servers that is either polled or watched.
 ///
-/// - It gives whole answers or errors, never a part of an answer; what came before an error stands until the next answer.
-/// - It gives one of both at once when it starts, whenever something changes, and at least once in each
-///   [`SourceSettings::interval`] and a tenth, also when nothing changed. A throttled source may take longer.
-/// - After an error it goes on by itself, with growing pauses and jitter; it ends only when it is told to stop, and then
-///   soon, leaving no task and no connection behind.
+/// Every implementation meets this contract:
+///
+/// - It sends complete responses or errors, never a partial response. An error does not invalidate the previous
+///   response.
+/// - It sends an update at startup, after every change, and at least once per 1.1 times [`SourceSettings::interval`],
+///   even if nothing changed. A throttled source may take longer.
+/// - It retries after an error, with exponential backoff and jitter.
+/// - It runs until it is stopped, and then exits promptly without leaking tasks or connections.
 #[async_trait]
 pub trait Source: Send + Sync + 'static {
-    /// Puts answers and errors into `answers`, for ever. All that it holds goes with the future.
-    async fn follow(&self, answers: &Answers);
+    /// Sends responses and errors to `sender` indefinitely. Dropping the future releases all of its resources.
+    async fn follow(&self, sender: &Answers);
 
-    /// Follows until `answers` is [stopped](Answers::stopped) or nobody listens.
-    async fn run(self: Box<Self>, answers: Answers) {
+    /// Runs [`discover`](Self::discover) until `sender` is [stopped](ResponseSender::stopped) or its receivers are
+    /// dropped.
+    async fn run(self: Box<Self>, sender: Answers) {
         tokio::select! {
-            () = answers.stopped() => {}
-            () = self.follow(&answers) => {}
+            () = sender.stopped() => {}
+            () = self.follow(&sender) => {}
         }
     }
 }
 
-/// The settings of all sources.
+/// Timing settings that apply to every kind of source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceSettings {
-    /// Time between two questions, or between two answers of one that is watched.
+    /// The time between polls, or between repeated responses of a watched source.
     pub interval: Duration,
-    /// How long one question may take.
+    /// The time limit of one query.
     pub timeout: Duration,
 }
 
@@ -49,64 +53,63 @@ impl Default for SourceSettings {
     }
 }
 
-/// The newest answer or error of a source. `count` grows with each, so that equal answers can be told apart.
+/// The latest response or error of a source.
 #[derive(Debug, Clone)]
 pub struct Reading {
-    /// How many answers and errors there have been, this one too.
+    /// The number of updates so far, including this one. It distinguishes consecutive equal responses.
     pub count: u64,
-    /// When.
+    /// The time at which the source sent the update.
     pub at: Instant,
-    /// The answer, or the error.
     pub result: Result<Answer, SourceError>,
 }
 
-/// Where a source puts what it says.
+/// The channel on which a source sends its updates. Receivers see only the latest update.
 #[derive(Debug, Clone)]
 pub struct Answers {
     newest: watch::Sender<Option<Reading>>,
     stop: CancellationToken,
-    /// Told at each answer, besides those who watch.
+    /// Notified after each update, so that the engine can wait for all sources together.
     told: Option<Arc<Notify>>,
 }
 
 impl Answers {
-    /// A place for answers, and where they are read. Cancel `stop` to end the source.
+    /// Creates a sender and its receiver. Cancelling `stop` stops the source.
     pub fn new(stop: CancellationToken) -> (Self, watch::Receiver<Option<Reading>>) {
-        let (newest, reading) = watch::channel(None);
+        let (latest, receiver) = watch::channel(None);
         (
             Self {
-                newest,
+                newest: latest,
                 stop,
                 told: None,
             },
-            reading,
+            receiver,
         )
     }
 
-    /// The same, and `told` is notified whenever the source says something.
-    pub(crate) fn telling(self, told: Arc<Notify>) -> Self {
+    /// Makes the sender notify `notify` after each update.
+    pub(crate) fn telling(self, notify: Arc<Notify>) -> Self {
         Self {
-            told: Some(told),
+            told: Some(notify),
             ..self
         }
     }
 
-    /// Says something.
+    /// Replaces the latest update with `result`.
     pub fn put(&self, result: Result<Answer, SourceError>) {
-        self.newest.send_modify(|reading| {
-            let count = reading.as_ref().map_or(0, |reading| reading.count) + 1;
-            *reading = Some(Reading {
+        self.newest.send_modify(|update| {
+            let count = update.as_ref().map_or(0, |update| update.count) + 1;
+            *update = Some(Reading {
                 count,
                 at: Instant::now(),
                 result,
             });
         });
-        if let Some(told) = &self.told {
-            told.notify_one();
+        if let Some(notify) = &self.told {
+            notify.notify_one();
         }
     }
 
-    /// Resolves when the source should end.
+    /// Completes when the source is cancelled or all receivers are dropped.
     pub async fn stopped(&self) {
         tokio::select! {
             () = self.stop.cancelled() => {}

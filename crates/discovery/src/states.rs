@@ -1,4 +1,4 @@
-//! The last answer and error of each source. Pure.
+//! The latest response and error of each source.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,63 +10,60 @@ use crate::answer::{Answer, Found, SourceError};
 use crate::query::Query;
 use crate::source::Reading;
 
-/// The state of all sources.
+/// The recorded state of every source.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SourceStates {
-    /// Those that the leader asks.
+    /// The sources that the leader runs.
     pub(crate) asked: BTreeMap<Query, SourceState>,
-    /// Containers, by the node whose engine has them.
+    /// The Docker results that each node has published.
     pub(crate) containers: BTreeMap<NodeId, SourceState>,
 }
 
-/// The state of one source.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SourceState {
-    /// How many answers and errors.
+    /// The number of responses and errors recorded so far.
     pub(crate) count: u64,
-    /// The last answer, and when; errors after it do not touch it.
+    /// The latest response and its time. Later errors do not clear it.
     pub(crate) answer: Option<(Instant, Answer)>,
-    /// The last error, and since when there are nothing but errors.
+    /// The time of the first of the current consecutive errors, and the latest error.
     pub(crate) error: Option<(Instant, SourceError)>,
-    /// The last difference between two answers.
+    /// The most recent difference between consecutive responses.
     pub(crate) change: Option<Change>,
 }
 
-/// A difference between two answers.
+/// A summary of the difference between two responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
-    /// When it was seen.
     pub at: Instant,
-    /// Servers and services that are new.
+    /// The number of new servers and services.
     pub added: usize,
-    /// Those that are gone.
+    /// The number of removed servers and services.
     pub removed: usize,
-    /// Those that are not as before.
+    /// The number of servers and services whose attributes changed.
     pub altered: usize,
 }
 
 impl SourceState {
-    /// Takes down what was said.
-    pub(crate) fn note(&mut self, reading: Reading) {
+    pub(crate) fn note(&mut self, update: Reading) {
         self.count += 1;
-        match reading.result {
-            Ok(answer) => {
+        match update.result {
+            Ok(response) => {
                 self.error = None;
-                let before = self.answer.take().map(|(_, answer)| answer);
-                let change = change(&before.unwrap_or_default(), &answer, reading.at);
+                let previous = self.answer.take().map(|(_, response)| response);
+                let change = change(&previous.unwrap_or_default(), &response, update.at);
                 self.change = change.or(self.change);
-                self.answer = Some((reading.at, answer));
+                self.answer = Some((update.at, response));
             }
             Err(error) => {
-                let since = self.error.as_ref().map_or(reading.at, |(since, _)| *since);
+                let since = self.error.as_ref().map_or(update.at, |(since, _)| *since);
                 self.error = Some((since, error));
             }
         }
     }
 
-    /// The last answer, if there ever was one.
+    /// Returns the latest response, or `None` if the source has never responded.
     pub(crate) fn answer(&self) -> Option<&Answer> {
-        self.answer.as_ref().map(|(_, answer)| answer)
+        self.answer.as_ref().map(|(_, response)| response)
     }
 }
 
@@ -74,37 +71,37 @@ fn change(before: &Answer, after: &Answer, at: Instant) -> Option<Change> {
     let (old, new) = (items(before), items(after));
     let added = new.keys().filter(|key| !old.contains_key(*key)).count();
     let removed = old.keys().filter(|key| !new.contains_key(*key)).count();
-    let altered = new
+    let modified = new
         .iter()
-        .filter(|(key, item)| old.get(*key).is_some_and(|was| was != *item));
+        .filter(|(key, item)| old.get(*key).is_some_and(|old_item| old_item != *item));
     let change = Change {
         at,
         added,
         removed,
-        altered: altered.count(),
+        altered: modified.count(),
     };
     (change.added + change.removed + change.altered > 0).then_some(change)
 }
 
-/// Something in an answer that can come, go and change.
+/// An entry of a response that can be added, removed or modified.
 #[derive(PartialEq)]
 enum Item<'a> {
     Server(&'a Found),
     Service(&'a Service),
 }
 
-/// The items of an answer, by kind and name.
-fn items(answer: &Answer) -> BTreeMap<(bool, &str), Item<'_>> {
-    let servers = answer.found.iter();
-    let servers = servers.map(|found| ((false, found.id.as_str()), Item::Server(found)));
+/// Indexes the items of a response by whether they are services, and by name.
+fn items(response: &Answer) -> BTreeMap<(bool, &str), Item<'_>> {
+    let servers = response.found.iter();
+    let servers = servers.map(|server| ((false, server.id.as_str()), Item::Server(server)));
     let mut items: BTreeMap<_, _> = servers.collect();
-    let services = answer.services.iter();
+    let services = response.services.iter();
     items.extend(services.map(|service| ((true, service.name.as_str()), Item::Service(service))));
     items
 }
 
 impl SourceStates {
-    /// Forgets all sources but these.
+    /// Drops the state of every source that is not in `queries`.
     pub(crate) fn keep(&mut self, queries: &BTreeSet<Query>) {
         self.asked.retain(|query, _| queries.contains(query));
     }

@@ -1,4 +1,4 @@
-//! The state of sources and backends, for `hafleet sources`.
+//! The status of sources and backends, as shown by `hafleet source list`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,50 +11,46 @@ use crate::query::Query;
 use crate::states::{Change, SourceState, SourceStates};
 use crate::wanted;
 
-/// All sources and the backends that follow them.
+/// The status of all sources and of the backends that use them.
 #[derive(Debug, Clone, Default)]
 pub struct Status {
-    /// By name.
+    /// The sources, ordered by query.
     pub sources: Vec<SourceStatus>,
-    /// By name; [`SERVICES`] stands for all services.
+    /// The backends, sorted by name. The entry [`SERVICES`] represents all etcd services.
     pub backends: Vec<BackendStatus>,
-    /// Servers that are refused for their addresses.
+    /// Servers that were rejected because of their address.
     pub refused: BTreeSet<LeftOut>,
-    /// Servers on loopback that stay though no source may have them there.
+    /// Existing loopback servers that are kept although their source does not allow loopback addresses.
     pub on_loopback: BTreeSet<LeftOut>,
 }
 
-/// One source.
 #[derive(Debug, Clone)]
 pub struct SourceStatus {
-    /// The question, as the endpoints document names it.
+    /// The query, as it appears in the endpoints document.
     pub name: String,
-    /// Its kind, as in the spec.
+    /// The kind of source, as spelled in the spec.
     pub kind: &'static str,
-    /// The backends that get servers from it.
+    /// The backends that use this source.
     pub backends: BTreeSet<String>,
-    /// When it last answered; none if it never did.
+    /// The time of the latest response, or `None` if the source has never responded.
     pub answered: Option<Instant>,
-    /// How many servers and services that answer had.
+    /// The number of servers and services in the latest response.
     pub found: usize,
-    /// The last change, if there was any.
+    /// The most recent difference between consecutive responses.
     pub change: Option<Change>,
-    /// The error, and since when.
+    /// The time since which the source has been failing, and its latest error.
     pub error: Option<(Instant, SourceError)>,
-    /// Its items that cannot be used.
+    /// The items that cannot be used.
     pub left_out: BTreeSet<LeftOut>,
     /// The warnings of the last response.
     pub warnings: BTreeSet<String>,
 }
 
-/// One backend.
 #[derive(Debug, Clone)]
 pub struct BackendStatus {
-    /// Its name.
     pub name: String,
-    /// How many servers it has from sources.
+    /// The number of discovered servers, or of services for [`SERVICES`].
     pub servers: usize,
-    /// Whether it has what its sources say.
     pub state: BackendState,
 }
 
@@ -62,56 +58,56 @@ pub(crate) fn status(
     spec: &Spec,
     fleet: &str,
     states: &SourceStates,
-    judgement: &Judgement,
+    evaluation: &Judgement,
 ) -> Status {
-    let parts = wanted::parts(spec, &judgement.endpoints.services, fleet);
-    let mut users: BTreeMap<&Query, BTreeSet<String>> = BTreeMap::new();
-    for part in &parts {
-        users
-            .entry(&part.query)
+    let bindings = wanted::parts(spec, &evaluation.endpoints.services, fleet);
+    let mut backends_by_query: BTreeMap<&Query, BTreeSet<String>> = BTreeMap::new();
+    for binding in &bindings {
+        backends_by_query
+            .entry(&binding.query)
             .or_default()
-            .insert(part.backend.clone());
+            .insert(binding.backend.clone());
     }
     let services = Query::of_services(spec);
     if let Some(query) = &services {
-        users.entry(query).or_default().insert(SERVICES.to_owned());
+        backends_by_query.entry(query).or_default().insert(SERVICES.to_owned());
     }
-    let silent = SourceState::default();
+    let empty_state = SourceState::default();
     let mut sources = Vec::new();
-    for (query, backends) in users {
+    for (query, backends) in backends_by_query {
         if *query == Query::Docker {
-            let of_nodes = states.containers.iter().map(|(node, state)| {
+            let per_node = states.containers.iter().map(|(node, state)| {
                 source(
                     format!("docker {node}"),
                     query,
                     backends.clone(),
                     state,
-                    judgement,
+                    evaluation,
                 )
             });
-            sources.extend(of_nodes);
+            sources.extend(per_node);
             continue;
         }
-        let state = states.asked.get(query).unwrap_or(&silent);
-        sources.push(source(query.to_string(), query, backends, state, judgement));
+        let state = states.asked.get(query).unwrap_or(&empty_state);
+        sources.push(source(query.to_string(), query, backends, state, evaluation));
     }
-    let backends = judgement
+    let backends = evaluation
         .backends
         .iter()
         .map(|(name, state)| BackendStatus {
             name: name.clone(),
             servers: if name == SERVICES {
-                judgement.endpoints.services.len()
+                evaluation.endpoints.services.len()
             } else {
-                judgement.endpoints.of(name).len()
+                evaluation.endpoints.of(name).len()
             },
             state: state.clone(),
         });
     Status {
         sources,
         backends: backends.collect(),
-        refused: judgement.refused.clone(),
-        on_loopback: judgement.on_loopback.clone(),
+        refused: evaluation.refused.clone(),
+        on_loopback: evaluation.on_loopback.clone(),
     }
 }
 
@@ -120,19 +116,19 @@ fn source(
     query: &Query,
     backends: BTreeSet<String>,
     state: &SourceState,
-    judgement: &Judgement,
+    evaluation: &Judgement,
 ) -> SourceStatus {
-    let answer = state.answer();
+    let response = state.answer();
     SourceStatus {
         kind: query.kind(),
         backends,
         answered: state.answer.as_ref().map(|(at, _)| *at),
-        found: answer.map_or(0, |answer| answer.found.len() + answer.services.len()),
+        found: response.map_or(0, |response| response.found.len() + response.services.len()),
         change: state.change,
         error: state.error.clone(),
-        left_out: judgement.left_out.get(&name).cloned().unwrap_or_default(),
-        warnings: answer
-            .map(|answer| answer.warnings.clone())
+        left_out: evaluation.left_out.get(&name).cloned().unwrap_or_default(),
+        warnings: response
+            .map(|response| response.warnings.clone())
             .unwrap_or_default(),
         name,
     }

@@ -1,4 +1,4 @@
-//! The queries of a spec, by backend. Pure.
+//! Determines which queries a spec needs, and which backend uses each query.
 
 use std::collections::BTreeSet;
 
@@ -8,27 +8,25 @@ use hafleet_model::spec::{DnsSource, ServicesSource, Source};
 
 use crate::query::Query;
 
-/// One source of one backend.
+/// The association of a backend with one of its sources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Part {
-    /// The backend that gets its servers.
     pub(crate) backend: String,
-    /// The query.
     pub(crate) query: Query,
-    /// How the answer is read.
+    /// The source's settings in the spec, which control how the response is mapped to servers.
     pub(crate) source: Source,
 }
 
-/// The sources of all backends: those of the spec in its order, then those of the services.
+/// Returns the bindings of the spec's backends in spec order, followed by those of the etcd services.
 pub(crate) fn parts(spec: &Spec, services: &[Service], fleet: &str) -> Vec<Part> {
-    let of_spec = spec.backends.iter().flat_map(|backend| {
+    let from_spec = spec.backends.iter().flat_map(|backend| {
         backend.sources.iter().map(|source| Part {
             backend: backend.name.clone(),
             query: Query::of(source, &backend.name, spec, fleet),
             source: source.clone(),
         })
     });
-    let of_services = used(spec, services).into_iter().filter_map(|service| {
+    let from_services = used(spec, services).into_iter().filter_map(|service| {
         let source = Source::Dns(dns(spec.discovery.services.as_ref()?, service)?);
         Some(Part {
             backend: service.name.clone(),
@@ -36,29 +34,29 @@ pub(crate) fn parts(spec: &Spec, services: &[Service], fleet: &str) -> Vec<Part>
             source,
         })
     });
-    of_spec.chain(of_services).collect()
+    from_spec.chain(from_services).collect()
 }
 
-/// All that has to be asked.
+/// Returns the distinct queries that the spec and the services need.
 pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSet<Query> {
-    let parts = parts(spec, services, fleet).into_iter();
-    parts
-        .map(|part| part.query)
+    let bindings = parts(spec, services, fleet).into_iter();
+    bindings
+        .map(|binding| binding.query)
         .chain(Query::of_services(spec))
         .collect()
 }
 
-/// The services that become backends beside what the spec has.
+/// Returns the services that become backends in addition to those of the spec.
 pub(crate) fn used<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&'s Service> {
     let unplaced = unplaced(spec, services);
-    let is_used = |name: &str| unplaced.iter().all(|item| item.service != name);
+    let is_usable = |name: &str| unplaced.iter().all(|item| item.service != name);
     services
         .iter()
-        .filter(|service| is_used(&service.name))
+        .filter(|service| is_usable(&service.name))
         .collect()
 }
 
-/// Where the servers of a service are in DNS; none if it lists them.
+/// Returns the DNS source that resolves a service's servers, or `None` if the service lists its upstreams.
 fn dns(source: &ServicesSource, service: &Service) -> Option<DnsSource> {
     service.upstreams.is_empty().then(|| DnsSource {
         name: format!(
