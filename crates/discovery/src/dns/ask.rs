@@ -42,8 +42,8 @@ impl NameServers {
     /// When the system's configuration cannot be read or names none.
     pub(super) fn of(given: &BTreeSet<Resolver>, limit: Duration) -> Result<Self, SourceError> {
         let unconfigured = |error: NetError| SourceError::Unconfigured {
-            what: "the system's name servers".to_owned(),
-            why: format!("{error}: give `resolvers`, or see to /etc/resolv.conf"),
+            what: "the system resolver".to_owned(),
+            why: format!("{error}: set `resolvers` or check /etc/resolv.conf"),
         };
         let configs = if given.is_empty() {
             let (system, _) = read_system_conf().map_err(unconfigured)?;
@@ -87,7 +87,7 @@ impl NameServers {
         }
         Err(SourceError::Malformed {
             what: name.to_string(),
-            why: "its aliases have no end".to_owned(),
+            why: "CNAME chain is too long or loops".to_owned(),
         })
     }
 
@@ -95,7 +95,7 @@ impl NameServers {
         let first = self.first.load(Ordering::Relaxed);
         let mut last = SourceError::Unconfigured {
             what: name.to_string(),
-            why: "there is no name server".to_owned(),
+            why: "no name server is configured".to_owned(),
         };
         for number in 0..self.servers.len() {
             let number = (first + number) % self.servers.len();

@@ -85,7 +85,7 @@ impl Source for DnsSource {
             let whole = asked.unwrap_or_else(|_| {
                 Err(SourceError::Unreachable {
                     what: self.query.name.clone(),
-                    why: format!("there was no whole answer within {limit:?}"),
+                    why: format!("no complete response within {limit:?}"),
                 })
             });
             let pause = match whole {
@@ -113,7 +113,7 @@ fn fully_qualified(text: &str) -> Result<Name, SourceError> {
     });
     name.map_err(|error| SourceError::Unconfigured {
         what: text.to_owned(),
-        why: format!("it is no name of DNS: {error}"),
+        why: format!("invalid DNS name: {error}"),
     })
 }
 
@@ -182,7 +182,7 @@ fn add(answer: &mut Answer, service: &Service, ips: &BTreeSet<IpAddr>) {
     if ips.is_empty() {
         answer.left_out.push(LeftOut {
             what: id,
-            why: "the target of this SRV record has no address".to_owned(),
+            why: "the SRV target has no address".to_owned(),
         });
         return;
     }

@@ -49,14 +49,14 @@ pub(super) fn read(
         Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused))) => {
             Err(SourceError::Refused {
                 what: server.to_owned(),
-                why: format!("it answers REFUSED when asked for {name}"),
+                why: format!("REFUSED for {name}"),
             })
         }
         Err(NetError::Dns(DnsError::ResponseCode(code))) => {
-            Err(failed(format!("{code} when asked for {name}")))
+            Err(failed(format!("{code} for {name}")))
         }
         Err(NetError::Proto(error)) => Err(failed(error.to_string())),
-        Err(NetError::Truncated) => Err(failed("it cuts off its answer over TCP too".to_owned())),
+        Err(NetError::Truncated) => Err(failed("truncated even over TCP".to_owned())),
         Err(error) => Err(SourceError::Unreachable {
             what: server.to_owned(),
             why: error.to_string(),
@@ -68,11 +68,11 @@ pub(super) fn read(
 fn nothing(none: &NoRecords) -> Result<Reply, String> {
     match none.response_code {
         ResponseCode::NXDomain | ResponseCode::NoError => {}
-        code => return Err(format!("it answers {code} and no records")),
+        code => return Err(format!("{code} without records")),
     }
     // Section 2.2: without a SOA, name servers in the authority section are a referral and say nothing about the name.
     if none.soa.is_none() && none.ns.is_some() {
-        return Err("it refers to other name servers: give one that looks further".to_owned());
+        return Err("referral to other name servers: use a recursive resolver".to_owned());
     }
     Ok(Reply::Known(Records {
         data: Vec::new(),
@@ -84,7 +84,7 @@ fn message_of(message: &Message, asked: &Name, kind: RecordType) -> Result<Reply
     let nonexistent = match message.response_code {
         ResponseCode::NoError => false,
         ResponseCode::NXDomain => true,
-        code => return Err(format!("it answers {code}")),
+        code => return Err(format!("response code {code}")),
     };
     let mut name = asked;
     let mut life = u32::MAX;
@@ -111,7 +111,7 @@ fn message_of(message: &Message, asked: &Name, kind: RecordType) -> Result<Reply
         life = life.min(ttl);
         name = target;
     }
-    Err(format!("its aliases for {asked} have no end"))
+    Err(format!("CNAME chain of {asked} is too long or loops"))
 }
 
 /// The answer leads to `name` and says no more of it.
@@ -123,7 +123,7 @@ fn ended(name: &Name, asked: &Name, nonexistent: bool, life: u32) -> Result<Repl
         }));
     }
     if name == asked {
-        return Err(format!("it answers with other records than {asked}'s"));
+        return Err(format!("the records do not match the query for {asked}"));
     }
     Ok(Reply::Alias(name.clone(), seconds(life)))
 }

@@ -68,5 +68,5 @@ fn a_referral_is_an_error_and_a_name_without_records_is_not() {
     );
     assert_eq!(known(nothing(&none).map_err(|_| unreachable!())), (0, None));
     none.ns = Some([].into());
-    assert!(nothing(&none).unwrap_err().contains("refers"));
+    assert!(nothing(&none).unwrap_err().contains("referral"));
 }

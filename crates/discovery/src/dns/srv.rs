@@ -75,7 +75,7 @@ mod tests {
         assert_eq!(
             weights(&[1, 100, 256]),
             [1, 100, 256].map(Some),
-            "no factor"
+            "weights up to 256 are not scaled"
         );
         assert_eq!(weights(&[0, 10]), [Some(1), Some(10)]);
         assert_eq!(weights(&[0, 0]), [None, None]);

@@ -47,7 +47,7 @@ fn found(
     networks: HashMap<String, EndpointSettings>,
 ) -> Result<Found, String> {
     if state.paused.unwrap_or(false) {
-        return Err("it is paused".to_owned());
+        return Err("container is paused".to_owned());
     }
     let labels: BTreeMap<_, _> = labels
         .into_iter()
@@ -58,7 +58,7 @@ fn found(
         .is_none_or(|backend| backend.trim().is_empty())
     {
         return Err(format!(
-            "its label {BACKEND_LABEL} is empty: name a backend"
+            "label {BACKEND_LABEL} is empty: set it to a backend name"
         ));
     }
     let addresses = addresses(networks, labels.get(NETWORK_LABEL))?;
@@ -82,7 +82,7 @@ fn addresses(
     if let Some(wanted) = wanted.filter(|wanted| !networks.contains_key(*wanted)) {
         let names: Vec<_> = networks.keys().map(String::as_str).collect();
         return Err(format!(
-            "its label {NETWORK_LABEL} is {wanted:?}, and its networks are: {}",
+            "label {NETWORK_LABEL} is {wanted:?}, but the container's networks are: {}",
             names.join(", ")
         ));
     }
@@ -95,7 +95,7 @@ fn addresses(
     let addresses: Vec<_> = addresses.collect();
     if addresses.is_empty() {
         return Err(
-            "it has no address of its own, as with the networks `host` and `none`: connect it to another".to_owned(),
+            "container has no IP address, as with the `host` and `none` networks: connect it to another network".to_owned(),
         );
     }
     Ok(addresses)
@@ -119,7 +119,7 @@ fn number(
     let number = number.filter(|number| (least..=most).contains(number));
     number
         .map(Some)
-        .ok_or_else(|| format!("its label {label} is {text:?}: give a number, {least} to {most}"))
+        .ok_or_else(|| format!("label {label} is {text:?}: expected a number from {least} to {most}"))
 }
 
 fn condition(state: &ContainerState) -> Condition {

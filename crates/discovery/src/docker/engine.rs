@@ -44,7 +44,7 @@ impl DockerEngine {
             Self::Loopback(address) if !address.ip().is_loopback() => {
                 return Err(SourceError::Unconfigured {
                     what: self.to_string(),
-                    why: "without TLS only a loopback address is allowed: use the socket or TLS"
+                    why: "only loopback addresses are allowed without TLS: use the Unix socket or TLS"
                         .to_owned(),
                 });
             }

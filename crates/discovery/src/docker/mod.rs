@@ -87,7 +87,7 @@ impl DockerSource {
             match timeout_at(due, next_change(&mut events)).await {
                 Ok(Ok(())) | Err(_) => {}
                 Ok(Err(Some(error @ Error::DockerResponseServerError { .. }))) => {
-                    warn!(%error, "no events of {}: it is looked at each interval only", self.engine);
+                    warn!(%error, "cannot watch events of {}; falling back to polling", self.engine);
                     events = stream::pending().boxed();
                     sleep_until(due).await;
                 }

@@ -67,7 +67,7 @@ impl Cluster {
             return Ok(member);
         }
         let Some(endpoint) = self.endpoints.get(link.index % self.endpoints.len().max(1)) else {
-            let why = "the spec names none of its members: give `discovery.etcd.endpoints`";
+            let why = "no members are configured: set `discovery.etcd.endpoints`";
             return Err(SourceError::unconfigured("etcd", why.to_owned()));
         };
         let share = question / u32::try_from(self.size()).unwrap_or(u32::MAX);
@@ -188,6 +188,6 @@ pub(super) fn is_out_of_range(error: &Error) -> bool {
 pub(super) fn silent(url: &str, after: std::time::Duration) -> SourceError {
     SourceError::unreachable(
         format!("etcd at {url}"),
-        format!("no answer within {} ms", after.as_millis()),
+        format!("no response within {} ms", after.as_millis()),
     )
 }

@@ -79,7 +79,7 @@ impl Follower {
                 Ok(()) => {
                     tracing::debug!(
                         prefix = self.prefix,
-                        "the watch of etcd is stale: reading anew"
+                        "etcd watch is stale; rereading all keys"
                     );
                 }
                 Err(error) => {
@@ -163,7 +163,8 @@ impl Follower {
             None if self.has_version2.load(Ordering::Relaxed) => {
                 return Err(SourceError::Refused {
                     what: format!("etcd at {}", member.url),
-                    why: "it no longer answers for keys of version 2, which these servers are from: start it with --enable-v2, or write the keys with version 3".to_owned(),
+                    why: "the v2 API, which provided these servers, is now disabled: start etcd with \
+                         --enable-v2, or write the keys with the v3 API".to_owned(),
                 });
             }
             _ => {}
@@ -255,7 +256,7 @@ impl Source for Follower {
             let Err(error) = self.with_member(answers, &mut retry).await else {
                 continue;
             };
-            tracing::debug!(prefix = self.prefix, %error, "following etcd");
+            tracing::debug!(prefix = self.prefix, %error, "etcd member failed");
             if let Some(pause) = retry.failed(rand::random()) {
                 answers.put(Err(error));
                 sleep(pause).await;
@@ -303,14 +304,14 @@ fn canceled(member: &Member, response: &WatchResponse) -> Result<(), SourceError
     }
     Err(SourceError::Refused {
         what: format!("etcd at {}", member.url),
-        why: format!("the watch was ended: {}", response.cancel_reason()),
+        why: format!("watch canceled: {}", response.cancel_reason()),
     })
 }
 
 fn ended(member: &Member) -> SourceError {
     SourceError::Unreachable {
         what: format!("etcd at {}", member.url),
-        why: "it ended the watch".to_owned(),
+        why: "the member closed the watch".to_owned(),
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn all(member: &Member, prefix: &str) -> Result<Keys, SourceErr
             // Too large, or compacted under way: both go away with smaller pages of a new revision.
             None if page > 1 => page /= 8,
             None => {
-                let why = "a key is too large, or its history is compacted faster than it is read";
+                let why = "a key is too large, or the history is compacted faster than the keys can be read";
                 return Err(malformed(member, why.to_owned()));
             }
         }
@@ -72,7 +72,7 @@ async fn pages(member: &Member, prefix: &str, page: i64) -> Result<Option<Keys>,
         let mut next = last.clone();
         next.push(0);
         if next <= from {
-            let why = "a page of keys ended before it began".to_owned();
+            let why = "a page ended before its start key".to_owned();
             return Err(malformed(member, why));
         }
         from = next;
@@ -85,7 +85,7 @@ pub(super) fn expect_few(member: &Member, prefix: &str, count: usize) -> Result<
         return Ok(());
     }
     let why =
-        format!("{prefix} has more than {MAX_KEYS} keys below it: give the prefix that is meant");
+        format!("{prefix} has more than {MAX_KEYS} keys: use a more specific prefix");
     Err(malformed(member, why))
 }
 
@@ -114,7 +114,7 @@ fn revision(member: &Member, response: &GetResponse) -> Result<i64, SourceError>
     if revision > 0 {
         return Ok(revision);
     }
-    Err(malformed(member, "an answer without a revision".to_owned()))
+    Err(malformed(member, "missing revision".to_owned()))
 }
 
 fn malformed(member: &Member, why: String) -> SourceError {

@@ -36,11 +36,11 @@ pub(super) fn answer(prefix: &str, keys: &Keys) -> Answer {
 }
 
 fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
-    let name = std::str::from_utf8(name).map_err(|_| "its name is not text".to_owned())?;
+    let name = std::str::from_utf8(name).map_err(|_| "key is not valid UTF-8".to_owned())?;
     if name.is_empty() || name.contains('/') {
-        return Err("it is no server: those stand right below the prefix, by name".to_owned());
+        return Err("not a server key: put the server name directly after the prefix".to_owned());
     }
-    let value = std::str::from_utf8(value).map_err(|_| "its value is not text".to_owned())?;
+    let value = std::str::from_utf8(value).map_err(|_| "value is not valid UTF-8".to_owned())?;
     let value = value.trim();
     let Written {
         address,
@@ -48,7 +48,7 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
         weight,
         zone,
     } = if value.starts_with('{') {
-        let fault = |error| format!("its JSON cannot be used: {error}");
+        let fault = |error| format!("invalid JSON: {error}");
         serde_json::from_str(value).map_err(fault)?
     } else {
         Written {
@@ -61,12 +61,12 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
     })?;
     let port = port.or(own_port);
     if port == Some(0) {
-        return Err("0 is not a port: 1 to 65535 are".to_owned());
+        return Err("invalid port 0: use 1 to 65535".to_owned());
     }
     if let Some(weight) = weight.filter(|weight| *weight > Server::MAX_WEIGHT) {
         let most = Server::MAX_WEIGHT;
         return Err(format!(
-            "weight {weight} is too large: 0 to {most} are allowed"
+            "weight {weight} is too large: use 0 to {most}"
         ));
     }
     let is_zone = |zone: &String| {
@@ -75,7 +75,7 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
     if let Some(zone) = zone.as_ref().filter(|zone| !is_zone(zone)) {
         let zone = short(zone);
         return Err(format!(
-            "{zone:?} is no zone: use printable ASCII without spaces"
+            "invalid zone {zone:?}: use printable ASCII without spaces"
         ));
     }
     let kind = AddressKind::Private;
@@ -100,7 +100,7 @@ pub(crate) fn place(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     let alone = bare.parse().map(|ip| (ip, None));
     alone.or_else(|_| text.parse().map(with_port)).map_err(|_| {
         format!(
-            "{:?} is not an IP address with or without a port: write 192.0.2.7:8080 or [2001:db8::7]:8080",
+            "{:?} is not an IP address with an optional port: use 192.0.2.7:8080 or [2001:db8::7]:8080",
             short(text)
         )
     })

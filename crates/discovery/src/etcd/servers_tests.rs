@@ -49,13 +49,13 @@ fn what_cannot_be_used_is_named_with_its_reason() {
     for (value, words) in [
         ("", "not an IP address"),
         ("db.internal:80", "not an IP address"),
-        ("192.0.2.7:0", "0 is not a port"),
+        ("192.0.2.7:0", "invalid port 0"),
         ("192.0.2.7:70000", "not an IP address"),
         ("{", "JSON"),
         ("{}", "address"),
         (r#"{"address":"192.0.2.7","port":"80"}"#, "JSON"),
         (r#"{"address":"192.0.2.7","weight":257}"#, "weight 257"),
-        (r#"{"address":"192.0.2.7","zone":"a b"}"#, "no zone"),
+        (r#"{"address":"192.0.2.7","zone":"a b"}"#, "invalid zone"),
     ] {
         let why = only(value).unwrap_err();
         assert!(why.contains(words), "{value}: {why}");

@@ -122,7 +122,7 @@ impl Loaded {
         if url.starts_with("https://") {
             let Some(ca) = &self.ca else {
                 let why =
-                    "it speaks TLS, and nothing says which authority vouches for it: give `ca`";
+                    "TLS requires a CA certificate: set `ca`";
                 return Err(SourceError::unconfigured(url, why.to_owned()));
             };
             let mut tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca.expose()));
@@ -145,7 +145,7 @@ fn both<'a, A, B>(
         (Some(_), None) => (first_name, second_name),
         (None, Some(_)) => (second_name, first_name),
     };
-    let why = format!("`{given}` is given without `{missing}`: give both");
+    let why = format!("`{given}` is set without `{missing}`: set both");
     Err(SourceError::unconfigured("etcd", why))
 }
 
@@ -153,7 +153,7 @@ fn read(setting: &str, file: &Path) -> Result<Confidential, SourceError> {
     std::fs::read_to_string(file)
         .map(Confidential::new)
         .map_err(|error| {
-            let why = format!("`{setting}`: {} cannot be read: {error}", file.display());
+            let why = format!("`{setting}`: {} is unreadable: {error}", file.display());
             SourceError::unconfigured("etcd", why)
         })
 }

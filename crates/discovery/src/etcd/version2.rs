@@ -103,7 +103,7 @@ impl Access {
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
         let answer = self.body(response).await?;
         if status.is_server_error() {
-            return Err(self.unreachable(format!("it answers {status}")));
+            return Err(self.unreachable(format!("HTTP status {status}")));
         }
         let (Some(answer), Some(index)) = (answer, index) else {
             return Ok(None);
@@ -126,7 +126,7 @@ impl Access {
     pub(super) async fn changed(&self, prefix: &str, index: i64) -> Result<(), SourceError> {
         let query = format!("recursive=true&wait=true&waitIndex={}", index + 1);
         let Some(response) = self.ask(prefix, &query).await? else {
-            return Err(self.unreachable("it ended the watch".to_owned()));
+            return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
         // Its head comes at once, and its body with the change. An empty one is the end of the time that the member gives.
@@ -136,7 +136,7 @@ impl Access {
                 ..
             }) => Ok(()),
             None if status == StatusCode::OK => Ok(()),
-            _ => Err(self.unreachable(format!("its watch answers {status}"))),
+            _ => Err(self.unreachable(format!("watch failed with HTTP status {status}"))),
         }
     }
 
@@ -171,7 +171,7 @@ impl Access {
             .collect()
             .await;
         let body =
-            body.map_err(|error| self.unreachable(format!("its answer broke off: {error}")))?;
+            body.map_err(|error| self.unreachable(format!("cannot read the response: {error}")))?;
         Ok(serde_json::from_slice(&body.to_bytes()).ok())
     }
 }

@@ -15,14 +15,14 @@ use crate::answer::{Address, AddressKind, Condition, Found};
 pub(super) enum ListError {
     /// Not the JSON that is expected; the cause says line and column.
     #[error(
-        "{0}; a list of mappings is expected, each with `address`, and `name`, `port`, `weight` and `zone` if it has one"
+        "{0}; expected an array of objects with `address` and optional `name`, `port`, `weight` and `zone`"
     )]
     Json(#[from] serde_json::Error),
     /// Two servers that cannot be told apart.
-    #[error("it lists {0:?} twice: give each server a `name` of its own")]
+    #[error("duplicate server {0:?}: give each server a unique `name`")]
     Twice(String),
     /// Too many.
-    #[error("it lists {0} servers, and {MAX_ENDPOINTS} are the most")]
+    #[error("{0} servers exceed the limit of {MAX_ENDPOINTS}")]
     TooMany(usize),
 }
 
@@ -48,7 +48,7 @@ impl TryFrom<u64> for Weight {
         let allowed = weight.filter(|weight| *weight <= Server::MAX_WEIGHT);
         allowed
             .map(Self)
-            .ok_or_else(|| format!("weight {number} is not 0 to {}", Server::MAX_WEIGHT))
+            .ok_or_else(|| format!("weight {number} is out of range: use 0 to {}", Server::MAX_WEIGHT))
     }
 }
 

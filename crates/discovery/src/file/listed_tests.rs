@@ -46,7 +46,7 @@ fn what_is_wrong_is_told_with_its_line() {
         (r#"{"address":"192.0.2.7"}"#, "line 1"),
         (
             r#"[{"address":"192.0.2.7"},{"address":"192.0.2.7"}]"#,
-            "twice",
+            "duplicate",
         ),
     ] {
         let error = error(content);

@@ -72,7 +72,7 @@ async fn read_within(path: &Path, limit: Duration) -> Result<Answer, SourceError
     read.unwrap_or_else(|_| {
         Err(SourceError::Unreachable {
             what: name(path),
-            why: format!("it was not read within {limit:?}"),
+            why: format!("reading timed out after {limit:?}"),
         })
     })
 }
@@ -82,7 +82,7 @@ async fn read(path: &Path) -> Result<Answer, SourceError> {
     if !path.is_absolute() {
         return Err(SourceError::Unconfigured {
             what: name(path),
-            why: "give the whole path, from / on".to_owned(),
+            why: "use an absolute path".to_owned(),
         });
     }
     let content = content(path).await.map_err(|error| {
@@ -106,13 +106,13 @@ async fn read(path: &Path) -> Result<Answer, SourceError> {
 async fn content(path: &Path) -> io::Result<Vec<u8>> {
     // Asked before it is opened: to open a pipe waits for someone to write.
     if !tokio::fs::metadata(path).await?.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     let mut content = Vec::new();
     let mut file = File::open(path).await?.take(MAX_SIZE + 1);
     file.read_to_end(&mut content).await?;
     if content.len() as u64 > MAX_SIZE {
-        let why = format!("it is larger than {MAX_SIZE} bytes, which is the most that is read");
+        let why = format!("larger than the limit of {MAX_SIZE} bytes");
         return Err(io::Error::other(why));
     }
     Ok(content)

@@ -66,7 +66,7 @@ impl DirectoryWatch {
             }
             Err(error) if !self.failed => {
                 let directory = self.directory.display();
-                warn!(%error, "{directory} cannot be watched: its file is read at each interval only");
+                warn!(%error, "cannot watch {directory}; falling back to polling");
                 self.failed = true;
             }
             Err(_) => {}

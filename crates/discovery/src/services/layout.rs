@@ -72,7 +72,7 @@ impl<'a> Layout<'a> {
         for (key, value) in keys.below(prefix) {
             let (Ok(key), value) = (std::str::from_utf8(key), std::str::from_utf8(value)) else {
                 let what = format!("{prefix}{}", String::from_utf8_lossy(key));
-                let why = "its name is not text".to_owned();
+                let why = "key is not valid UTF-8".to_owned();
                 left_out.push(LeftOut { what, why });
                 continue;
             };
@@ -106,17 +106,17 @@ fn enter<'a>(
     value: Result<&'a str, std::str::Utf8Error>,
 ) -> Result<(), String> {
     let known = raw.section.fields();
-    let value = value.map_err(|_| "its value is not text".to_owned());
+    let value = value.map_err(|_| "value is not valid UTF-8".to_owned());
     match field.strip_prefix("upstreams/") {
         // Entered even if it cannot be used: a service with upstreams is not one that has none.
         Some(upstream) => raw
             .upstreams
-            .insert(upstream, value.unwrap_or("bytes that are no text")),
+            .insert(upstream, value.unwrap_or("<invalid UTF-8>")),
         None if known.contains(&field) => raw.fields.insert(field, value?),
         None => {
             let known = known.join(", ");
             return Err(format!(
-                "{:?} is no key of a service: {known} and upstreams/<name> are",
+                "unknown service key {:?}: expected {known} or upstreams/<name>",
                 short(field)
             ));
         }

@@ -69,7 +69,7 @@ impl Taken {
     fn take(&mut self, service: &Service) -> Result<(), String> {
         let name = &service.name;
         if let Some(kind) = self.names.get(name) {
-            return Err(format!("{kind} has the same name: give it another one"));
+            return Err(format!("{kind} has the same name: rename one of them"));
         }
         let kind = match &service.kind {
             ServiceKind::Http {
@@ -82,7 +82,7 @@ impl Taken {
                 let path = path.trim_end_matches('/').to_owned();
                 if let Some(other) = self.places.get(&(domain.clone(), path.clone())) {
                     return Err(format!(
-                        "the service {other:?} has the same `domain` and `url_beg`: change one of them"
+                        "service {other:?} has the same `domain` and `url_beg`: change one of them"
                     ));
                 }
                 self.places.insert((domain.clone(), path), name.clone());
@@ -91,7 +91,7 @@ impl Taken {
             ServiceKind::Tcp { external_port } => {
                 if let Some(other) = self.ports.get(external_port) {
                     return Err(format!(
-                        "the service {other:?} has `external_port` {external_port} too: give it another one"
+                        "service {other:?} already uses `external_port` {external_port}: choose another port"
                     ));
                 }
                 self.ports.insert(*external_port, name.clone());

@@ -58,7 +58,7 @@ impl<'a> Reading<'a> {
     fn http(&mut self, certificates: &dyn Certificates) -> Service {
         let is_anywhere = self.raw.field("domain").is_some() || self.raw.field("url_beg").is_some();
         if !is_anywhere {
-            let why = "neither `domain` nor `url_beg` is there: give one, or both";
+            let why = "neither `domain` nor `url_beg` is set: set at least one";
             self.faults.push(why.to_owned());
         }
         let kind = ServiceKind::Http {
@@ -102,7 +102,7 @@ impl<'a> Reading<'a> {
     /// A port, which has to be there.
     fn port(&mut self, key: &str) -> u16 {
         if self.raw.field(key).is_none() {
-            self.faults.push(format!("`{key}` is missing: give a port"));
+            self.faults.push(format!("`{key}` is missing: set it to a port"));
         }
         self.value(key, values::port).unwrap_or_default()
     }
@@ -135,7 +135,7 @@ impl<'a> Reading<'a> {
         }
         if upstreams.is_empty() && !self.raw.upstreams.is_empty() {
             let first = self.notes.last().map_or("", |(_, why)| why);
-            let why = format!("none of its `upstreams` can be used: {first}");
+            let why = format!("all `upstreams` are invalid: {first}");
             self.faults.push(why);
         }
         upstreams.sort_unstable();
@@ -185,7 +185,7 @@ fn wanted(service: &str, cert: &str, certificates: &dyn Certificates) -> Result<
         Err(why) if certificates.has(&name) => Ok(Wanted {
             name,
             pem: None,
-            note: Some(format!("{why}; the certificate from before serves on")),
+            note: Some(format!("{why}; keeping the previous certificate")),
         }),
         Err(why) => Err(why),
     }
@@ -194,7 +194,7 @@ fn wanted(service: &str, cert: &str, certificates: &dyn Certificates) -> Result<
 fn known(name: CertificateName, certificates: &dyn Certificates) -> Result<Wanted, String> {
     if !certificates.has(&name) {
         return Err(format!(
-            "the fleet has no certificate {name}: add it, or put the PEM itself here"
+            "the fleet has no certificate {name}: add it, or store the PEM in this key"
         ));
     }
     Ok(Wanted {

@@ -15,7 +15,7 @@ impl Certificates for Fleet {
         let is_good = pem.expose().contains("good");
         is_good
             .then(|| Confidential::new("in order"))
-            .ok_or_else(|| "it has no key".to_owned())
+            .ok_or_else(|| "missing private key".to_owned())
     }
 
     fn has(&self, name: &CertificateName) -> bool {
@@ -39,7 +39,7 @@ fn why<'a>(answer: &'a Answer, what: &str) -> &'a str {
     let what = format!("{PREFIX}{what}");
     let mut left_out = answer.left_out.iter();
     left_out.find(|item| item.what == what).map_or_else(
-        || panic!("{what} is not left out: {answer:?}"),
+        || panic!("{what} was not skipped: {answer:?}"),
         |item| item.why.as_str(),
     )
 }
@@ -103,7 +103,7 @@ fn a_service_that_cannot_be_used_is_named_with_all_its_faults_and_the_others_wor
     for words in ["`domain`: ", "`url_beg`: ", "`port`: ", "`balance`: "] {
         assert!(why(&answer, "services/wrong").contains(words));
     }
-    assert!(why(&answer, "services/no name").contains("not a name for HAProxy"));
+    assert!(why(&answer, "services/no name").contains("not a valid HAProxy name"));
     for words in ["`internal_port` is missing", "`external_port`: "] {
         assert!(why(&answer, "tcp-services/half").contains(words));
     }
@@ -120,7 +120,7 @@ fn keys_that_mean_nothing_are_named_and_the_service_works() {
     ]);
     assert_eq!(names(&answer), ["shop"]);
     assert_eq!(answer.services[0].upstreams, [([192, 0, 2, 7], 80).into()]);
-    assert!(why(&answer, "services/shop/certs").contains("is no key of a service"));
+    assert!(why(&answer, "services/shop/certs").contains("unknown service key"));
     assert!(why(&answer, "services/shop/upstreams/b").contains("not an IP address"));
 }
 
@@ -132,7 +132,7 @@ fn a_service_whose_upstreams_are_all_wrong_is_not_looked_for_in_dns() {
         ("services/shop/upstreams/a", "nowhere"),
     ]);
     assert!(answer.services.is_empty());
-    assert!(why(&answer, "services/shop").contains("none of its `upstreams`"));
+    assert!(why(&answer, "services/shop").contains("all `upstreams` are invalid"));
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn certificates_come_along_checked() {
     let held: Vec<_> = answer.certificates.iter().collect();
     let name = CertificateName::new("etcd-a@b.pem").unwrap();
     assert_eq!(held, [(&name, &Confidential::new("in order"))]);
-    assert!(why(&answer, "services/broken").contains("`cert`: it has no key"));
-    assert!(why(&answer, "services/held/cert").contains("serves on"));
+    assert!(why(&answer, "services/broken").contains("`cert`: missing private key"));
+    assert!(why(&answer, "services/held/cert").contains("keeping the previous certificate"));
     assert!(why(&answer, "services/other").contains("no certificate unknown.pem"));
 }
 
@@ -242,7 +242,7 @@ proptest! {
         for service in answer.services {
             prop_assert!(service.port > 0);
             let ServiceKind::Http { domain, path_prefix, .. } = service.kind else {
-                return Err(TestCaseError::fail("it is HTTP"));
+                return Err(TestCaseError::fail("expected an HTTP service"));
             };
             prop_assert!(domain.is_some() || path_prefix.is_some());
             prop_assert!(path_prefix.is_none_or(|path| path.starts_with('/')));

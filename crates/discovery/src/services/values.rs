@@ -30,7 +30,8 @@ pub(super) fn name(text: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{:?} is not a name for HAProxy: use 1 to {MAX_NAME_BYTES} of A-Z, a-z, 0-9, '-', '_', '.' and ':'",
+        "{:?} is not a valid HAProxy name: use 1 to {MAX_NAME_BYTES} characters from A-Z, a-z, 0-9, \
+         '-', '_', '.' and ':'",
         short(text)
     ))
 }
@@ -38,7 +39,7 @@ pub(super) fn name(text: &str) -> Result<(), String> {
 /// A TCP port.
 pub(super) fn port(text: &str) -> Result<u16, String> {
     let port = text.parse().ok().filter(|port| *port > 0);
-    port.ok_or_else(|| format!("{:?} is not a port: 1 to 65535 are", short(text)))
+    port.ok_or_else(|| format!("invalid port {:?}: use 1 to 65535", short(text)))
 }
 
 /// A host as requests name it, in lower case; `*.example.com` is all names below that one.
@@ -52,7 +53,7 @@ pub(super) fn domain(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "{:?} is not a host: write one name without port, such as www.example.com or *.example.com",
+        "invalid hostname {:?}: use a single name without a port, such as www.example.com or *.example.com",
         short(text)
     ))
 }
@@ -64,7 +65,7 @@ pub(super) fn path(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "{:?} is not a path: it begins with / and has no space, ? or #",
+        "invalid path {:?}: it must start with / and contain no spaces, ? or #",
         short(text)
     ))
 }
@@ -99,7 +100,7 @@ pub(super) fn http_balance(text: &str) -> Result<String, String> {
         return Ok(words.join(" "));
     }
     Err(format!(
-        "{:?} is not an algorithm: one of {}, uri, uri depth <n>, url_param <name>, hdr(<name>)",
+        "invalid algorithm {:?}: use one of {}, uri, uri depth <n>, url_param <name>, hdr(<name>)",
         short(text),
         PLAIN_ALGORITHMS.join(", ")
     ))
@@ -111,7 +112,7 @@ pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "{:?} is not an algorithm for TCP: one of {}",
+        "invalid TCP algorithm {:?}: use one of {}",
         short(text),
         PLAIN_ALGORITHMS.join(", ")
     ))
@@ -120,7 +121,7 @@ pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
 /// A server of a service: an address and a port, which is the service's own if it says none.
 pub(super) fn upstream(text: &str, port: u16) -> Result<SocketAddr, String> {
     match place(text.trim())? {
-        (_, Some(0)) => Err("0 is not a port: 1 to 65535 are".to_owned()),
+        (_, Some(0)) => Err("invalid port 0: use 1 to 65535".to_owned()),
         (ip, own) => Ok(SocketAddr::new(ip, own.unwrap_or(port))),
     }
 }
