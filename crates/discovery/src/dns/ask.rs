@@ -1,4 +1,4 @@
-//! Asking name servers, one after the other, until one knows.
+//! A stub resolver that tries each name server in turn until one returns a usable reply.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,68 +20,70 @@ use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 use super::reply::{self, MOST_ALIASES, Records, Reply};
 use crate::answer::SourceError;
 
-/// The longest that one name server is waited for.
+/// The upper bound of the timeout for one name server.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-/// Name servers, each over UDP, and over TCP when its answer does not fit. The one that answered last is asked first.
+/// A list of name servers with failover. Queries use UDP, and fall back to TCP if the reply is truncated.
 pub(super) struct NameServers {
     servers: Vec<NameServer>,
+    /// The index of the server that replied most recently, which is queried first.
     first: AtomicUsize,
 }
 
 struct NameServer {
     name: String,
-    /// Of one only: hickory's own way from one to the next takes SERVFAIL for the last word.
+    /// A pool with only this server, because hickory's own failover treats SERVFAIL as final.
     pool: NameServerPool<TokioRuntimeProvider>,
 }
 
 impl NameServers {
-    /// Those given, or the system's if none is. Together they may take half of `limit`.
+    /// Creates a resolver for `resolvers`, or for the system's name servers if the set is empty. The timeouts of all
+    /// servers add up to at most half of `time_limit`.
     ///
     /// # Errors
-    /// When the system's configuration cannot be read or names none.
-    pub(super) fn of(given: &BTreeSet<Resolver>, limit: Duration) -> Result<Self, SourceError> {
+    /// Fails if the system's resolver configuration is unreadable or has no name servers.
+    pub(super) fn of(resolvers: &BTreeSet<Resolver>, time_limit: Duration) -> Result<Self, SourceError> {
         let unconfigured = |error: NetError| SourceError::Unconfigured {
             what: "the system resolver".to_owned(),
             why: format!("{error}: set `resolvers` or check /etc/resolv.conf"),
         };
-        let configs = if given.is_empty() {
+        let configs = if resolvers.is_empty() {
             let (system, _) = read_system_conf().map_err(unconfigured)?;
             system.name_servers
         } else {
-            given
+            resolvers
                 .iter()
                 .map(|Resolver(address)| config(*address))
                 .collect()
         };
-        let parts = u32::try_from(configs.len())
+        let divisor = u32::try_from(configs.len())
             .unwrap_or(u32::MAX)
             .saturating_mul(2);
-        let wait = (limit / parts.max(1)).min(LONGEST_WAIT);
-        let servers: Result<_, _> = configs.into_iter().map(|one| server(one, wait)).collect();
+        let server_timeout = (time_limit / divisor.max(1)).min(LONGEST_WAIT);
+        let servers: Result<_, _> = configs.into_iter().map(|server_config| server(server_config, server_timeout)).collect();
         Ok(Self {
             servers: servers.map_err(unconfigured)?,
             first: AtomicUsize::new(0),
         })
     }
 
-    /// All records of this name and type, aliases followed.
+    /// Returns all records of a name and type, following CNAMEs.
     ///
     /// # Errors
-    /// When no name server says which there are; the error is that of the last one asked.
-    pub(super) async fn ask(&self, name: &Name, kind: RecordType) -> Result<Records, SourceError> {
-        let mut wanted = name.clone();
-        let mut lives = Vec::new();
+    /// Returns the last server's error if no name server gives a usable reply.
+    pub(super) async fn ask(&self, name: &Name, record_type: RecordType) -> Result<Records, SourceError> {
+        let mut current_name = name.clone();
+        let mut ttls = Vec::new();
         for _ in 0..=MOST_ALIASES {
-            match self.ask_any(&wanted, kind).await? {
+            match self.ask_any(&current_name, record_type).await? {
                 Reply::Known(mut records) => {
-                    lives.extend(records.life);
-                    records.life = lives.into_iter().min();
+                    ttls.extend(records.life);
+                    records.life = ttls.into_iter().min();
                     return Ok(records);
                 }
-                Reply::Alias(target, life) => {
-                    lives.push(life);
-                    wanted = target;
+                Reply::Alias(target, ttl) => {
+                    ttls.push(ttl);
+                    current_name = target;
                 }
             }
         }
@@ -91,32 +93,32 @@ impl NameServers {
         })
     }
 
-    async fn ask_any(&self, name: &Name, kind: RecordType) -> Result<Reply, SourceError> {
-        let first = self.first.load(Ordering::Relaxed);
-        let mut last = SourceError::Unconfigured {
+    async fn ask_any(&self, name: &Name, record_type: RecordType) -> Result<Reply, SourceError> {
+        let preferred = self.first.load(Ordering::Relaxed);
+        let mut last_error = SourceError::Unconfigured {
             what: name.to_string(),
             why: "no name server is configured".to_owned(),
         };
-        for number in 0..self.servers.len() {
-            let number = (first + number) % self.servers.len();
-            let server = &self.servers[number];
-            match reply::read(server.ask(name, kind).await, &server.name, name, kind) {
+        for offset in 0..self.servers.len() {
+            let index = (preferred + offset) % self.servers.len();
+            let server = &self.servers[index];
+            match reply::read(server.ask(name, record_type).await, &server.name, name, record_type) {
                 Ok(reply) => {
-                    self.first.store(number, Ordering::Relaxed);
+                    self.first.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 impl NameServer {
-    async fn ask(&self, name: &Name, kind: RecordType) -> Result<Message, NetError> {
+    async fn ask(&self, name: &Name, record_type: RecordType) -> Result<Message, NetError> {
         let mut options = DnsRequestOptions::default();
         options.use_edns = true;
-        let mut replies = self.pool.lookup(Query::query(name.clone(), kind), options);
+        let mut replies = self.pool.lookup(Query::query(name.clone(), record_type), options);
         match replies.next().await {
             Some(reply) => reply.map(DnsResponse::into_message),
             None => Err(NetError::NoConnections),
@@ -133,11 +135,11 @@ fn config(address: SocketAddr) -> NameServerConfig {
     NameServerConfig::new(address.ip(), true, connections.into())
 }
 
-fn server(config: NameServerConfig, wait: Duration) -> Result<NameServer, NetError> {
+fn server(config: NameServerConfig, timeout: Duration) -> Result<NameServer, NetError> {
     let port = config.connections.first().map_or(53, |first| first.port);
     let address = SocketAddr::new(config.ip, port);
     let mut options = ResolverOpts::default();
-    options.timeout = wait;
+    options.timeout = timeout;
     let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
     Ok(NameServer {
         name: format!("name server {address}"),

@@ -1,9 +1,8 @@
-//! Servers that a name in DNS stands for. Every question reaches the name servers: nothing is kept here from one question
-//! to the next, and `/etc/hosts` is not read.
+//! Discovers servers from DNS records. Every poll reaches the name servers: nothing is cached, and `/etc/hosts` is
+//! ignored.
 //!
-//! It is asked again when the answer's time to live is over, after a second at the least and after the interval at the
-//! most. That a name does not exist, or has no such records, is an answer without servers (RFC 2308); everything else
-//! that brings no records is an error.
+//! The next poll is due when the TTL expires, but after at least one second and at most one interval. NXDOMAIN and
+//! NODATA (RFC 2308) are valid responses without servers. Any other reply without records is an error.
 
 mod ask;
 mod reply;
@@ -26,31 +25,30 @@ use crate::pauses::Pauses;
 use crate::query::DnsQuery;
 use crate::source::{Answers, Source, SourceSettings};
 
-/// Nothing is asked again sooner, whatever its time to live, unless the interval itself is shorter.
+/// The minimum delay between polls, regardless of the TTL. A shorter poll interval takes precedence.
 const SHORTEST_LIFE: Duration = Duration::from_secs(1);
 
-/// So many targets of SRV records are asked for at once.
+/// The number of SRV targets that are resolved concurrently.
 const TARGETS_AT_ONCE: usize = 8;
 
-/// One name and type in DNS.
+/// A source that polls one DNS name and record type.
 ///
-/// Of SRV records, those with the lowest priority are servers (RFC 2782: the others are for when these cannot be reached,
-/// which health checks know and DNS does not). Each address of a target is a server; IPv6 is asked for where a target has
-/// no IPv4 address, so that one with both is not there twice.
+/// Only the SRV records with the lowest priority value become servers. RFC 2782 reserves the others for when those are
+/// unreachable, which only health checks can determine. Each address of a target becomes a server. AAAA records are
+/// queried only for targets without A records, so that a dual-stack target does not appear twice.
 #[derive(Debug)]
 pub struct DnsSource {
     query: DnsQuery,
     settings: SourceSettings,
 }
 
-/// A whole answer and how long it is good for, if it says so.
+/// A complete response with its TTL, if the name server provided one.
 struct Whole {
     answer: Answer,
     life: Option<Duration>,
 }
 
 impl DnsSource {
-    /// The source that asks `query`.
     pub fn new(query: DnsQuery, settings: SourceSettings) -> Self {
         Self { query, settings }
     }
@@ -58,11 +56,11 @@ impl DnsSource {
     async fn ask(
         &self,
         servers: &mut Option<NameServers>,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<Whole, SourceError> {
         let servers = match servers {
             Some(servers) => servers,
-            None => servers.insert(NameServers::of(&self.query.resolvers, limit)?),
+            None => servers.insert(NameServers::of(&self.query.resolvers, time_limit)?),
         };
         let name = fully_qualified(&self.query.name)?;
         match self.query.record {
@@ -75,33 +73,33 @@ impl DnsSource {
 
 #[async_trait]
 impl Source for DnsSource {
-    async fn follow(&self, answers: &Answers) {
+    async fn follow(&self, sender: &Answers) {
         let SourceSettings { interval, .. } = self.settings;
-        let limit = self.settings.timeout.min(interval);
-        let mut pauses = Pauses::new(interval);
+        let time_limit = self.settings.timeout.min(interval);
+        let mut schedule = Pauses::new(interval);
         let mut servers = None;
         loop {
-            let asked = timeout(limit, self.ask(&mut servers, limit)).await;
-            let whole = asked.unwrap_or_else(|_| {
+            let timed_result = timeout(time_limit, self.ask(&mut servers, time_limit)).await;
+            let result = timed_result.unwrap_or_else(|_| {
                 Err(SourceError::Unreachable {
                     what: self.query.name.clone(),
-                    why: format!("no complete response within {limit:?}"),
+                    why: format!("no complete response within {time_limit:?}"),
                 })
             });
-            let pause = match whole {
-                Ok(Whole { answer, life }) => {
-                    answers.put(Ok(answer));
-                    let even = pauses.after_answer();
-                    life.map_or(even, |life| even.min(life.max(SHORTEST_LIFE)))
+            let delay = match result {
+                Ok(Whole { answer: response, life: ttl }) => {
+                    sender.put(Ok(response));
+                    let regular_delay = schedule.after_answer();
+                    ttl.map_or(regular_delay, |ttl| regular_delay.min(ttl.max(SHORTEST_LIFE)))
                 }
                 Err(error) => {
-                    // The system's name servers may be others by now.
+                    // Reload the system's resolver configuration, which may have changed.
                     servers = None;
-                    answers.put(Err(error));
-                    pauses.after_error()
+                    sender.put(Err(error));
+                    schedule.after_error()
                 }
             };
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 }
@@ -120,14 +118,14 @@ fn fully_qualified(text: &str) -> Result<Name, SourceError> {
 async fn addresses(
     servers: &NameServers,
     name: &Name,
-    kind: RecordType,
+    record_type: RecordType,
 ) -> Result<Whole, SourceError> {
-    let records = servers.ask(name, kind).await?;
+    let records = servers.ask(name, record_type).await?;
     let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
-    let found = ips.into_iter().map(|ip| found(ip.to_string(), ip));
+    let discovered = ips.into_iter().map(|ip| found(ip.to_string(), ip));
     Ok(Whole {
         answer: Answer {
-            found: found.collect(),
+            found: discovered.collect(),
             ..Answer::default()
         },
         life: records.life,
@@ -136,51 +134,53 @@ async fn addresses(
 
 async fn services(servers: &NameServers, name: &Name) -> Result<Whole, SourceError> {
     let records = servers.ask(name, RecordType::SRV).await?;
-    let services = srv::chosen(records.data.iter().filter_map(|data| match data {
+    let selected = srv::chosen(records.data.iter().filter_map(|data| match data {
         RData::SRV(srv) => Some(srv),
         _ => None,
     }));
-    let targets = services.iter().map(|service| service.target.clone());
+    let targets = selected.iter().map(|srv_target| srv_target.target.clone());
     let targets: BTreeSet<_> = targets.collect();
-    let asked = stream::iter(targets)
+    let lookups = stream::iter(targets)
         .map(|target| async move {
-            let known = both(servers, &target).await?;
-            Ok((target, known))
+            let addresses = both(servers, &target).await?;
+            Ok((target, addresses))
         })
         .buffer_unordered(TARGETS_AT_ONCE);
-    let known: BTreeMap<_, _> = asked.try_collect().await?;
-    let lives = known.values().map(|(_, life)| *life);
-    let life = lives.chain([records.life]).flatten().min();
-    let mut answer = Answer::default();
-    for service in &services {
-        let ips = known.get(&service.target).map(|(ips, _)| ips);
-        add(&mut answer, service, ips.unwrap_or(&BTreeSet::new()));
+    let addresses_by_target: BTreeMap<_, _> = lookups.try_collect().await?;
+    let ttls = addresses_by_target.values().map(|(_, ttl)| *ttl);
+    let ttl = ttls.chain([records.life]).flatten().min();
+    let mut response = Answer::default();
+    for srv_target in &selected {
+        let ips = addresses_by_target.get(&srv_target.target).map(|(ips, _)| ips);
+        add(&mut response, srv_target, ips.unwrap_or(&BTreeSet::new()));
     }
-    Ok(Whole { answer, life })
+    Ok(Whole { answer: response, life: ttl })
 }
 
+/// The addresses of a target and their TTL.
 type Addresses = (BTreeSet<IpAddr>, Option<Duration>);
 
-/// The IPv4 addresses of a target, or else its IPv6 addresses.
+/// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none.
 async fn both(servers: &NameServers, target: &Name) -> Result<Addresses, SourceError> {
-    let mut lives = Vec::new();
-    for kind in [RecordType::A, RecordType::AAAA] {
-        let records = servers.ask(target, kind).await?;
-        lives.push(records.life);
+    let mut ttls = Vec::new();
+    for record_type in [RecordType::A, RecordType::AAAA] {
+        let records = servers.ask(target, record_type).await?;
+        ttls.push(records.life);
         let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
         if !ips.is_empty() {
-            return Ok((ips, lives.into_iter().flatten().min()));
+            return Ok((ips, ttls.into_iter().flatten().min()));
         }
     }
-    Ok((BTreeSet::new(), lives.into_iter().flatten().min()))
+    Ok((BTreeSet::new(), ttls.into_iter().flatten().min()))
 }
 
-/// A target with one address gives its server its own name, which stays when the address changes.
-fn add(answer: &mut Answer, service: &Service, ips: &BTreeSet<IpAddr>) {
-    let target = service.target.to_utf8();
-    let id = format!("{}:{}", target.trim_end_matches('.'), service.port);
+/// Adds a server for each of a target's addresses. If there is only one, the ID omits the address, so that the server
+/// keeps its name when the address changes.
+fn add(response: &mut Answer, srv_target: &Service, ips: &BTreeSet<IpAddr>) {
+    let target = srv_target.target.to_utf8();
+    let id = format!("{}:{}", target.trim_end_matches('.'), srv_target.port);
     if ips.is_empty() {
-        answer.left_out.push(LeftOut {
+        response.left_out.push(LeftOut {
             what: id,
             why: "the SRV target has no address".to_owned(),
         });
@@ -192,9 +192,9 @@ fn add(answer: &mut Answer, service: &Service, ips: &BTreeSet<IpAddr>) {
         } else {
             format!("{id}:{ip}")
         };
-        answer.found.push(Found {
-            port: Some(service.port),
-            weight: service.weight,
+        response.found.push(Found {
+            port: Some(srv_target.port),
+            weight: srv_target.weight,
             ..found(id, *ip)
         });
     }

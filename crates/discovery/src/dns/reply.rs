@@ -1,4 +1,4 @@
-//! The meaning of a reply from a name server, for one question. Pure.
+//! Interprets a name server's reply to one query.
 
 use std::time::Duration;
 
@@ -8,44 +8,44 @@ use hickory_resolver::proto::rr::{Name, RData, RecordType};
 
 use crate::answer::SourceError;
 
-/// So many aliases may follow one another.
+/// The maximum length of a CNAME chain.
 pub(super) const MOST_ALIASES: usize = 8;
 
 /// All records of one name and type.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Records {
-    /// Their data; nothing if there are none.
+    /// The record data, which is empty for a negative response.
     pub(super) data: Vec<RData>,
-    /// How long that is good for, if the name server says so.
+    /// The lowest TTL in the reply, if it has one.
     pub(super) life: Option<Duration>,
 }
 
-/// The result of a reply.
+/// A usable reply.
 #[derive(Debug, PartialEq)]
 pub(super) enum Reply {
-    /// The records, or that there are none.
+    /// The final result, which may have no records.
     Known(Records),
-    /// Another name has to be asked for instead; the alias is good for so long.
+    /// The target and TTL of a CNAME that needs another query.
     Alias(Name, Duration),
 }
 
-/// Reads what came from `server` for `name` and `kind`.
+/// Interprets the reply of `server` to a query for `name` and `record_type`.
 ///
 /// # Errors
-/// When it says neither which records there are nor that there are none.
+/// Fails if the reply neither contains records or a CNAME, nor states that there are none.
 pub(super) fn read(
     reply: Result<Message, NetError>,
     server: &str,
     name: &Name,
-    kind: RecordType,
+    record_type: RecordType,
 ) -> Result<Reply, SourceError> {
-    let failed = |why: String| SourceError::Malformed {
+    let malformed = |reason: String| SourceError::Malformed {
         what: server.to_owned(),
-        why,
+        why: reason,
     };
     match reply {
-        Ok(message) => message_of(&message, name, kind).map_err(failed),
-        Err(NetError::Dns(DnsError::NoRecordsFound(none))) => nothing(&none).map_err(failed),
+        Ok(message) => message_of(&message, name, record_type).map_err(malformed),
+        Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => nothing(&no_records).map_err(malformed),
         Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused))) => {
             Err(SourceError::Refused {
                 what: server.to_owned(),
@@ -53,10 +53,10 @@ pub(super) fn read(
             })
         }
         Err(NetError::Dns(DnsError::ResponseCode(code))) => {
-            Err(failed(format!("{code} for {name}")))
+            Err(malformed(format!("{code} for {name}")))
         }
-        Err(NetError::Proto(error)) => Err(failed(error.to_string())),
-        Err(NetError::Truncated) => Err(failed("truncated even over TCP".to_owned())),
+        Err(NetError::Proto(error)) => Err(malformed(error.to_string())),
+        Err(NetError::Truncated) => Err(malformed("truncated even over TCP".to_owned())),
         Err(error) => Err(SourceError::Unreachable {
             what: server.to_owned(),
             why: error.to_string(),
@@ -64,37 +64,38 @@ pub(super) fn read(
     }
 }
 
-/// A name that does not exist, or has no such records (RFC 2308, section 2).
-fn nothing(none: &NoRecords) -> Result<Reply, String> {
-    match none.response_code {
+/// Interprets an NXDOMAIN or NODATA reply (RFC 2308, section 2).
+fn nothing(no_records: &NoRecords) -> Result<Reply, String> {
+    match no_records.response_code {
         ResponseCode::NXDomain | ResponseCode::NoError => {}
         code => return Err(format!("{code} without records")),
     }
-    // Section 2.2: without a SOA, name servers in the authority section are a referral and say nothing about the name.
-    if none.soa.is_none() && none.ns.is_some() {
+    // NS records without an SOA in the authority section are a referral, which proves nothing about the name (section
+    // 2.2).
+    if no_records.soa.is_none() && no_records.ns.is_some() {
         return Err("referral to other name servers: use a recursive resolver".to_owned());
     }
     Ok(Reply::Known(Records {
         data: Vec::new(),
-        life: none.negative_ttl.map(seconds),
+        life: no_records.negative_ttl.map(seconds),
     }))
 }
 
-fn message_of(message: &Message, asked: &Name, kind: RecordType) -> Result<Reply, String> {
-    let nonexistent = match message.response_code {
+fn message_of(message: &Message, queried_name: &Name, record_type: RecordType) -> Result<Reply, String> {
+    let is_nxdomain = match message.response_code {
         ResponseCode::NoError => false,
         ResponseCode::NXDomain => true,
         code => return Err(format!("response code {code}")),
     };
-    let mut name = asked;
-    let mut life = u32::MAX;
+    let mut name = queried_name;
+    let mut min_ttl = u32::MAX;
     for _ in 0..=MOST_ALIASES {
         let mut records = Vec::new();
         let mut alias = None;
         for record in message.answers.iter().filter(|record| record.name == *name) {
-            if record.record_type() == kind {
+            if record.record_type() == record_type {
                 records.push(record.data.clone());
-                life = life.min(record.ttl);
+                min_ttl = min_ttl.min(record.ttl);
             } else if let RData::CNAME(target) = &record.data {
                 alias = Some((&target.0, record.ttl));
             }
@@ -102,30 +103,30 @@ fn message_of(message: &Message, asked: &Name, kind: RecordType) -> Result<Reply
         if !records.is_empty() {
             return Ok(Reply::Known(Records {
                 data: records,
-                life: Some(seconds(life)),
+                life: Some(seconds(min_ttl)),
             }));
         }
         let Some((target, ttl)) = alias else {
-            return ended(name, asked, nonexistent, life);
+            return ended(name, queried_name, is_nxdomain, min_ttl);
         };
-        life = life.min(ttl);
+        min_ttl = min_ttl.min(ttl);
         name = target;
     }
-    Err(format!("CNAME chain of {asked} is too long or loops"))
+    Err(format!("CNAME chain of {queried_name} is too long or loops"))
 }
 
-/// The answer leads to `name` and says no more of it.
-fn ended(name: &Name, asked: &Name, nonexistent: bool, life: u32) -> Result<Reply, String> {
-    if nonexistent {
+/// Handles a reply whose CNAME chain, if any, ends at `name` without records.
+fn ended(name: &Name, queried_name: &Name, is_nxdomain: bool, ttl: u32) -> Result<Reply, String> {
+    if is_nxdomain {
         return Ok(Reply::Known(Records {
             data: Vec::new(),
-            life: Some(seconds(life)),
+            life: Some(seconds(ttl)),
         }));
     }
-    if name == asked {
-        return Err(format!("the records do not match the query for {asked}"));
+    if name == queried_name {
+        return Err(format!("the records do not match the query for {queried_name}"));
     }
-    Ok(Reply::Alias(name.clone(), seconds(life)))
+    Ok(Reply::Alias(name.clone(), seconds(ttl)))
 }
 
 fn seconds(ttl: u32) -> Duration {

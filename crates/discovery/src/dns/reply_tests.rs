@@ -8,8 +8,8 @@ fn name(text: &str) -> Name {
     Name::from_ascii(text).unwrap()
 }
 
-fn a(owner: &str, ttl: u32, last: u8) -> Record {
-    let ip = std::net::IpAddr::from([192, 0, 2, last]);
+fn a(owner: &str, ttl: u32, last_octet: u8) -> Record {
+    let ip = std::net::IpAddr::from([192, 0, 2, last_octet]);
     Record::from_rdata(name(owner), ttl, RData::from(ip))
 }
 
@@ -17,56 +17,56 @@ fn alias(owner: &str, ttl: u32, target: &str) -> Record {
     Record::from_rdata(name(owner), ttl, RData::CNAME(CNAME(name(target))))
 }
 
-fn reply(code: ResponseCode, answers: &[Record]) -> Result<Reply, SourceError> {
+fn reply(code: ResponseCode, records: &[Record]) -> Result<Reply, SourceError> {
     let mut message = Message::response(0, OpCode::Query);
     message.add_query(Query::query(name("app.test."), RecordType::A));
-    message.add_answers(answers.iter().cloned());
+    message.add_answers(records.iter().cloned());
     message.metadata.response_code = code;
     read(Ok(message), "it", &name("app.test."), RecordType::A)
 }
 
 fn known(reply: Result<Reply, SourceError>) -> (usize, Option<u64>) {
     match reply {
-        Ok(Reply::Known(records)) => (records.data.len(), records.life.map(|life| life.as_secs())),
+        Ok(Reply::Known(records)) => (records.data.len(), records.life.map(|ttl| ttl.as_secs())),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn an_answer_lives_as_long_as_what_lives_shortest_in_it() {
-    let answers = [a("app.test.", 60, 1), a("App.Test.", 30, 2)];
-    assert_eq!(known(reply(ResponseCode::NoError, &answers)), (2, Some(30)));
-    let answers = [a("x.test.", 60, 1), alias("app.test.", 5, "x.test.")];
-    assert_eq!(known(reply(ResponseCode::NoError, &answers)), (1, Some(5)));
+fn reply_has_the_lowest_ttl_of_its_records() {
+    let records = [a("app.test.", 60, 1), a("App.Test.", 30, 2)];
+    assert_eq!(known(reply(ResponseCode::NoError, &records)), (2, Some(30)));
+    let records = [a("x.test.", 60, 1), alias("app.test.", 5, "x.test.")];
+    assert_eq!(known(reply(ResponseCode::NoError, &records)), (1, Some(5)));
 }
 
 #[test]
-fn an_alias_to_elsewhere_is_followed_and_one_to_nothing_is_no_server() {
-    let answers = [alias("app.test.", 5, "x.test.")];
-    let elsewhere = Reply::Alias(name("x.test."), Duration::from_secs(5));
-    assert_eq!(reply(ResponseCode::NoError, &answers), Ok(elsewhere));
-    assert_eq!(known(reply(ResponseCode::NXDomain, &answers)), (0, Some(5)));
+fn unresolved_cname_is_followed_unless_nxdomain() {
+    let records = [alias("app.test.", 5, "x.test.")];
+    let expected = Reply::Alias(name("x.test."), Duration::from_secs(5));
+    assert_eq!(reply(ResponseCode::NoError, &records), Ok(expected));
+    assert_eq!(known(reply(ResponseCode::NXDomain, &records)), (0, Some(5)));
 }
 
 #[test]
-fn aliases_in_a_circle_and_records_of_others_are_errors() {
-    let circle = [
+fn cname_loops_and_unrelated_records_are_errors() {
+    let cname_loop = [
         alias("app.test.", 5, "x.test."),
         alias("x.test.", 5, "app.test."),
     ];
-    for answers in [&circle[..], &[a("other.test.", 60, 1)]] {
-        let error = reply(ResponseCode::NoError, answers).unwrap_err();
+    for records in [&cname_loop[..], &[a("other.test.", 60, 1)]] {
+        let error = reply(ResponseCode::NoError, records).unwrap_err();
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
 }
 
 #[test]
-fn a_referral_is_an_error_and_a_name_without_records_is_not() {
-    let mut none = NoRecords::new(
+fn referral_is_an_error_but_nodata_is_not() {
+    let mut no_records = NoRecords::new(
         Query::query(name("app.test."), RecordType::A),
         ResponseCode::NoError,
     );
-    assert_eq!(known(nothing(&none).map_err(|_| unreachable!())), (0, None));
-    none.ns = Some([].into());
-    assert!(nothing(&none).unwrap_err().contains("referral"));
+    assert_eq!(known(nothing(&no_records).map_err(|_| unreachable!())), (0, None));
+    no_records.ns = Some([].into());
+    assert!(nothing(&no_records).unwrap_err().contains("referral"));
 }

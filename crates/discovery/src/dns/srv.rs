@@ -1,4 +1,4 @@
-//! SRV records as servers with weights. Pure.
+//! Selects SRV records and converts their weights to HAProxy's range.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,26 @@ use hafleet_model::spec::Server;
 use hickory_resolver::proto::rr::Name;
 use hickory_resolver::proto::rr::rdata::SRV;
 
-/// One server's worth of an SRV record, its target's address still unknown.
+/// A selected SRV record whose target has not been resolved yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Service {
-    /// The host whose addresses are meant.
     pub(super) target: Name,
-    /// TCP port.
     pub(super) port: u16,
-    /// In HAProxy's measure; none where the records make no difference.
+    /// The HAProxy weight, or `None` if all selected records have weight 0.
     pub(super) weight: Option<u16>,
 }
 
-/// The records of the lowest priority, each target and port once, in an order of their own.
+/// Returns the records with the lowest priority value, deduplicated and sorted by target and port.
 ///
-/// Weights are 0 to 65535 in DNS and 1 to 256 here. They stay as they are while none is above 256; otherwise all are made
-/// smaller by the same factor, so that the largest becomes 256. 0 becomes 1: "a very small chance of being selected" (RFC
-/// 2782). Where all are 0 there is no difference to be made, and the weight is left to the spec. A target of `.` means
-/// that there is no such service, and is no server.
+/// DNS weights range from 0 to 65535, and the resulting weights from 1 to 256. If any weight exceeds 256, all are
+/// scaled proportionally so that the largest becomes 256. Weight 0 becomes 1, "a very small chance of being selected"
+/// (RFC 2782). If all weights are 0, the spec's weight applies. The target `.` means that the service is unavailable,
+/// and is ignored.
 pub(super) fn chosen<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<Service> {
-    let there = records.filter(|srv| !srv.target.is_root());
-    let lowest = there.clone().map(|srv| srv.priority).min();
+    let available = records.filter(|srv| !srv.target.is_root());
+    let lowest = available.clone().map(|srv| srv.priority).min();
     let mut weights = BTreeMap::new();
-    for srv in there.filter(|srv| Some(srv.priority) == lowest) {
+    for srv in available.filter(|srv| Some(srv.priority) == lowest) {
         let mut target = srv.target.to_lowercase();
         target.set_fqdn(true);
         let weight = weights.entry((target, srv.port)).or_insert(0);
@@ -45,11 +43,11 @@ pub(super) fn chosen<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<
 }
 
 fn scaled(weight: u16, largest: u16) -> u16 {
-    let most = u32::from(Server::MAX_WEIGHT);
-    let (weight, largest) = (u32::from(weight), u32::from(largest).max(most));
-    let rounded = (weight * most + largest / 2) / largest;
-    // At most 256 by the line above.
-    u16::try_from(rounded.clamp(1, most)).unwrap_or(Server::MAX_WEIGHT)
+    let max = u32::from(Server::MAX_WEIGHT);
+    let (weight, largest) = (u32::from(weight), u32::from(largest).max(max));
+    let rounded = (weight * max + largest / 2) / largest;
+    // The clamped value always fits.
+    u16::try_from(rounded.clamp(1, max)).unwrap_or(Server::MAX_WEIGHT)
 }
 
 #[cfg(test)]
@@ -60,18 +58,18 @@ mod tests {
         SRV::new(priority, weight, 80, Name::from_ascii(target).unwrap())
     }
 
-    fn weights(given: &[u16]) -> Vec<Option<u16>> {
-        let records: Vec<_> = given
+    fn weights(srv_weights: &[u16]) -> Vec<Option<u16>> {
+        let records: Vec<_> = srv_weights
             .iter()
             .enumerate()
-            .map(|(number, weight)| record(1, *weight, &format!("s{number}.test.")))
+            .map(|(index, weight)| record(1, *weight, &format!("s{index}.test.")))
             .collect();
-        let chosen = chosen(records.iter());
-        chosen.into_iter().map(|service| service.weight).collect()
+        let targets = chosen(records.iter());
+        targets.into_iter().map(|target| target.weight).collect()
     }
 
     #[test]
-    fn weights_that_haproxy_has_too_stay_as_they_are() {
+    fn weights_in_haproxy_range_are_unchanged() {
         assert_eq!(
             weights(&[1, 100, 256]),
             [1, 100, 256].map(Some),
@@ -82,30 +80,30 @@ mod tests {
     }
 
     #[test]
-    fn larger_weights_keep_their_proportion() {
+    fn large_weights_are_scaled_proportionally() {
         assert_eq!(weights(&[65535, 32768, 1]), [256, 128, 1].map(Some));
         assert_eq!(weights(&[512, 256, 0]), [256, 128, 1].map(Some));
     }
 
     #[test]
-    fn only_the_lowest_priority_and_no_target_twice() {
+    fn selects_lowest_priority_and_deduplicates_targets() {
         let records = [
             record(2, 1, "later.test."),
             record(1, 5, "b.test."),
             record(1, 7, "B.test."),
             record(1, 3, "a.test."),
         ];
-        let mut turned = records.to_vec();
-        turned.reverse();
-        let services = chosen(records.iter());
-        assert_eq!(services, chosen(turned.iter()));
-        let targets: Vec<_> = services.iter().map(|s| s.target.to_utf8()).collect();
+        let mut reversed = records.to_vec();
+        reversed.reverse();
+        let selected = chosen(records.iter());
+        assert_eq!(selected, chosen(reversed.iter()));
+        let targets: Vec<_> = selected.iter().map(|srv| srv.target.to_utf8()).collect();
         assert_eq!(targets, ["a.test.", "b.test."]);
-        assert_eq!(services[1].weight, Some(7));
+        assert_eq!(selected[1].weight, Some(7));
     }
 
     #[test]
-    fn the_root_is_no_target() {
+    fn root_target_is_ignored() {
         assert_eq!(chosen([record(0, 0, ".")].iter()), []);
     }
 }

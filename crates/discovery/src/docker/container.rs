@@ -1,4 +1,4 @@
-//! A container as a server. Pure.
+//! Converts an inspected container to a discovered server.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -11,16 +11,16 @@ use hafleet_model::spec::Server;
 use crate::answer::{Address, AddressKind, Condition, Found, LeftOut};
 use crate::mapping::{BACKEND_LABEL, NETWORK_LABEL};
 
-/// The label that says a container's TCP port.
+/// The label that sets a container's TCP port.
 const PORT_LABEL: &str = "hafleet.port";
 
-/// The label that says a container's weight, 0 to 256.
+/// The label that sets a container's weight, from 0 to 256.
 const WEIGHT_LABEL: &str = "hafleet.weight";
 
-/// Only labels that begin like this are told further: images bring long ones of their own.
+/// Only labels with this prefix are reported, because images often have long, unrelated labels.
 const OUR_LABELS: &str = "hafleet.";
 
-/// The server that a container is, or why it cannot be used; none if it does not run.
+/// Returns the container as a server, or the reason why it is unusable. Returns `None` if it is not running.
 pub(super) fn read(container: ContainerInspectResponse) -> Option<Result<Found, LeftOut>> {
     let state = container.state.unwrap_or_default();
     if !state.running.unwrap_or(false) || state.restarting.unwrap_or(false) {
@@ -31,13 +31,13 @@ pub(super) fn read(container: ContainerInspectResponse) -> Option<Result<Found, 
     let labels = container.config.and_then(|config| config.labels);
     let settings = container.network_settings;
     let networks = settings.and_then(|settings| settings.networks);
-    let found = found(
+    let server = found(
         &name,
         &state,
         labels.unwrap_or_default(),
         networks.unwrap_or_default(),
     );
-    Some(found.map_err(|why| LeftOut { what: name, why }))
+    Some(server.map_err(|reason| LeftOut { what: name, why: reason }))
 }
 
 fn found(
@@ -73,16 +73,16 @@ fn found(
     })
 }
 
-/// In each network the IPv4 address, or else the IPv6 address; by the networks' names.
+/// Returns one address per network, preferring IPv4, sorted by network name.
 fn addresses(
     networks: HashMap<String, EndpointSettings>,
-    wanted: Option<&String>,
+    selected_network: Option<&String>,
 ) -> Result<Vec<Address>, String> {
     let networks: BTreeMap<_, _> = networks.into_iter().collect();
-    if let Some(wanted) = wanted.filter(|wanted| !networks.contains_key(*wanted)) {
+    if let Some(selected_network) = selected_network.filter(|selected_network| !networks.contains_key(*selected_network)) {
         let names: Vec<_> = networks.keys().map(String::as_str).collect();
         return Err(format!(
-            "label {NETWORK_LABEL} is {wanted:?}, but the container's networks are: {}",
+            "label {NETWORK_LABEL} is {selected_network:?}, but the container's networks are: {}",
             names.join(", ")
         ));
     }
@@ -101,7 +101,8 @@ fn addresses(
     Ok(addresses)
 }
 
-/// Docker writes no address as an empty text; newer engines, an invalid one as a text of theirs.
+/// Parses an address. Docker reports a missing address as an empty string, and newer engines report an invalid address
+/// as placeholder text.
 fn ip(text: Option<String>) -> Option<IpAddr> {
     text?.parse().ok()
 }
@@ -109,17 +110,17 @@ fn ip(text: Option<String>) -> Option<IpAddr> {
 fn number(
     labels: &BTreeMap<String, String>,
     label: &str,
-    least: u16,
-    most: u16,
+    min: u16,
+    max: u16,
 ) -> Result<Option<u16>, String> {
     let Some(text) = labels.get(label) else {
         return Ok(None);
     };
     let number = text.trim().parse().ok();
-    let number = number.filter(|number| (least..=most).contains(number));
+    let number = number.filter(|number| (min..=max).contains(number));
     number
         .map(Some)
-        .ok_or_else(|| format!("label {label} is {text:?}: expected a number from {least} to {most}"))
+        .ok_or_else(|| format!("label {label} is {text:?}: expected a number from {min} to {max}"))
 }
 
 fn condition(state: &ContainerState) -> Condition {

@@ -1,4 +1,4 @@
-//! The address of a Docker engine, and its errors as errors of a source.
+//! Connects to a Docker engine and converts its errors to [`SourceError`].
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -11,31 +11,32 @@ use tokio::time::timeout;
 
 use crate::answer::SourceError;
 
-/// A Docker engine. Whoever reaches one is root on its machine, so there is no way without protection over a network.
+/// The endpoint of a Docker engine. Access to an engine is equivalent to root on its host, so remote endpoints require
+/// TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DockerEngine {
-    /// On this machine, by its socket, mostly `/var/run/docker.sock`.
+    /// A local Unix socket, usually `/var/run/docker.sock`.
     Socket(PathBuf),
-    /// On this machine, by TCP without TLS. Other than loopback addresses are refused.
+    /// Plain TCP. Only loopback addresses are accepted.
     Loopback(SocketAddr),
-    /// By TLS with a client certificate, as `dockerd --tlsverify` wants it.
+    /// TLS with a client certificate, as `dockerd --tlsverify` requires.
     Tls {
-        /// Its name or address, and its port. The name is checked against its certificate.
+        /// The host and port. The host is verified against the engine's certificate.
         address: String,
-        /// File with the certificate of its authority, PEM. Those that the system trusts are trusted too.
+        /// The PEM file with the CA certificate. The system's CAs are also trusted.
         authority: PathBuf,
-        /// File with our certificate, PEM.
+        /// The PEM file with the client certificate.
         certificate: PathBuf,
-        /// File with the key to that, PEM.
+        /// The PEM file with the client's private key.
         key: PathBuf,
     },
 }
 
 impl DockerEngine {
-    /// Reaches the engine and settles on the version of its API. Nothing stays connected between two calls.
-    pub(super) async fn connect(&self, limit: Duration) -> Result<Docker, SourceError> {
-        // Whole seconds, at least one; what is shorter is cut by our own timeouts.
-        let seconds = limit.as_secs().max(1);
+    /// Connects to the engine and negotiates the API version. No connection is kept open between calls.
+    pub(super) async fn connect(&self, time_limit: Duration) -> Result<Docker, SourceError> {
+        // The client accepts only whole seconds. Shorter limits are enforced with `timeout`.
+        let seconds = time_limit.as_secs().max(1);
         let docker = match self {
             Self::Socket(path) => {
                 let path = path.to_string_lossy();
@@ -53,29 +54,29 @@ impl DockerEngine {
             }
             Self::Tls {
                 address,
-                authority,
+                authority: ca,
                 certificate,
                 key,
             } => {
-                self.readable([authority, certificate, key])?;
+                self.readable([ca, certificate, key])?;
                 Docker::connect_with_ssl(
                     address,
                     key,
                     certificate,
-                    authority,
+                    ca,
                     seconds,
                     API_DEFAULT_VERSION,
                 )
             }
         };
         let docker = docker.map_err(|error| self.failure(&error))?;
-        let settled = timeout(limit, docker.negotiate_version()).await;
-        let settled = settled.unwrap_or(Err(Error::RequestTimeoutError));
-        settled.map_err(|error| self.failure(&error))
+        let negotiated = timeout(time_limit, docker.negotiate_version()).await;
+        let negotiated = negotiated.unwrap_or(Err(Error::RequestTimeoutError));
+        negotiated.map_err(|error| self.failure(&error))
     }
 
-    /// The client reads the files when it connects, and goes on without a certificate if it cannot; then the engine refuses it
-    /// with words that do not help.
+    /// Checks that the TLS files are readable. The client would silently connect without a certificate, and the
+    /// engine's resulting error would not reveal the cause.
     fn readable(&self, files: [&PathBuf; 3]) -> Result<(), SourceError> {
         for file in files {
             std::fs::File::open(file).map_err(|error| SourceError::Unconfigured {
@@ -86,38 +87,38 @@ impl DockerEngine {
         Ok(())
     }
 
-    /// The error of a failed call.
+    /// Classifies the error of a failed call.
     pub(super) fn failure(&self, error: &Error) -> SourceError {
         let what = self.to_string();
-        let why = with_causes(error);
+        let reason = with_causes(error);
         match error {
             Error::DockerResponseServerError {
                 status_code: 401 | 403,
                 ..
-            } => SourceError::Refused { what, why },
+            } => SourceError::Refused { what, why: reason },
             Error::DockerResponseServerError {
                 status_code: 429, ..
-            } => SourceError::Throttled { what, why },
+            } => SourceError::Throttled { what, why: reason },
             Error::DockerResponseServerError { .. }
             | Error::JsonDataError { .. }
             | Error::JsonSerdeError { .. }
-            | Error::APIVersionParseError {} => SourceError::Malformed { what, why },
+            | Error::APIVersionParseError {} => SourceError::Malformed { what, why: reason },
             Error::CertPathError { .. }
             | Error::CertParseError { .. }
-            | Error::CertMultipleKeys { .. } => SourceError::Unconfigured { what, why },
-            _ => SourceError::Unreachable { what, why },
+            | Error::CertMultipleKeys { .. } => SourceError::Unconfigured { what, why: reason },
+            _ => SourceError::Unreachable { what, why: reason },
         }
     }
 }
 
-/// The error and what led to it: the client's own words alone say no more than that a connection failed.
+/// Formats `error` with its causes, because the client's top-level message only says that a connection failed.
 fn with_causes(error: &Error) -> String {
     let mut text = error.to_string();
     let mut cause = std::error::Error::source(error);
     while let Some(next) = cause {
-        let words = next.to_string();
-        if !text.ends_with(&words) {
-            text = format!("{text}: {words}");
+        let message = next.to_string();
+        if !text.ends_with(&message) {
+            text = format!("{text}: {message}");
         }
         cause = next.source();
     }

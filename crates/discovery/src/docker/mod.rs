@@ -1,7 +1,7 @@
-//! Containers of this node's Docker engine that say by labels whose servers they are.
+//! Discovers labelled containers on this node's Docker engine.
 //!
-//! The engine's events are watched, and each that matters leads to a new look at all containers; they are looked at each
-//! interval besides. So a lost event costs an interval at most, and an answer is never put together from events.
+//! The source lists all containers after each relevant engine event, and once per interval. Responses are never
+//! assembled from events, so a lost event delays a change by at most one interval.
 
 mod container;
 mod engine;
@@ -26,21 +26,21 @@ use crate::mapping::BACKEND_LABEL;
 use crate::pauses::Pauses;
 use crate::source::{Answers, Source, SourceSettings};
 
-/// An engine whose events end at once, such as one behind a proxy that forbids them, is not asked more often than this.
+/// The minimum time between sessions. It prevents a busy loop if the event stream closes immediately, as it does behind
+/// a proxy that forbids events.
 const BETWEEN_SESSIONS: Duration = Duration::from_secs(1);
-/// So long no event that matters may come before the containers are looked at.
+/// How long the event stream must be idle before the containers are listed.
 const QUIET: Duration = Duration::from_millis(30);
 
-/// So long is waited for that at most.
+/// The longest wait for the event stream to become idle.
 const NOISE: Duration = Duration::from_millis(300);
 
-/// So many containers are inspected at once.
 const INSPECTIONS_AT_ONCE: usize = 8;
 
-/// Events since so long ago are asked for, so that none is lost between two streams of them.
+/// How far in the past a new event stream starts, so that no event is lost between two streams.
 const OVERLAP: Duration = Duration::from_secs(2);
 
-/// Events after which another container may be a server, or one no more (Docker Engine API, `GET /events`).
+/// The events that can add, change or remove a server (Docker Engine API, `GET /events`).
 const EVENTS: [&str; 9] = [
     "start",
     "die",
@@ -53,10 +53,10 @@ const EVENTS: [&str; 9] = [
     "disconnect",
 ];
 
-/// The running containers of one engine that have the label `hafleet.backend`.
+/// A source that reports one engine's running containers with the label `hafleet.backend`.
 ///
-/// Those that are paused are named as left out; those that are stopped are not there. One whose health check has not yet
-/// succeeded, or fails, is [set aside](crate::Condition::SetAside). Each network of a container gives an address.
+/// Paused containers are reported as skipped, and stopped containers are omitted. A container whose health check is
+/// starting or failing is [out of service](crate::Readiness::OutOfService). A container has one address per network.
 #[derive(Debug)]
 pub struct DockerSource {
     engine: DockerEngine,
@@ -64,64 +64,64 @@ pub struct DockerSource {
 }
 
 impl DockerSource {
-    /// The source of `engine`'s containers.
     pub fn new(engine: DockerEngine, settings: SourceSettings) -> Self {
         Self { engine, settings }
     }
 
-    /// Answers until something fails. No error is told when the events ended and all else was well: the next session says
-    /// whether the engine is still there.
-    async fn session(&self, answers: &Answers, pauses: &mut Pauses) -> Option<SourceError> {
+    /// Connects and sends responses until an error occurs. Returns `None` if only the event stream closed, because the
+    /// next session will show whether the engine is still reachable.
+    async fn session(&self, sender: &Answers, schedule: &mut Pauses) -> Option<SourceError> {
         let docker = match self.engine.connect(self.limit()).await {
             Ok(docker) => docker,
             Err(error) => return Some(error),
         };
-        let again = Instant::now() + BETWEEN_SESSIONS;
+        let reconnect_at = Instant::now() + BETWEEN_SESSIONS;
         let mut events = events(&docker).boxed();
         loop {
             match self.containers(&docker).await {
-                Ok(answer) => answers.put(Ok(answer)),
+                Ok(response) => sender.put(Ok(response)),
                 Err(error) => return Some(error),
             }
-            let due = Instant::now() + pauses.after_answer();
-            match timeout_at(due, next_change(&mut events)).await {
+            let next_poll = Instant::now() + schedule.after_answer();
+            match timeout_at(next_poll, next_change(&mut events)).await {
                 Ok(Ok(())) | Err(_) => {}
                 Ok(Err(Some(error @ Error::DockerResponseServerError { .. }))) => {
                     warn!(%error, "cannot watch events of {}; falling back to polling", self.engine);
                     events = stream::pending().boxed();
-                    sleep_until(due).await;
+                    sleep_until(next_poll).await;
                 }
                 Ok(Err(_)) => {
-                    sleep_until(again).await;
+                    sleep_until(reconnect_at).await;
                     return None;
                 }
             }
         }
     }
 
-    /// One that takes longer than the interval is an error then, so that there is something to say.
+    /// Returns the request timeout. It is capped at the interval, so that a slow engine still causes an update in each
+    /// interval.
     fn limit(&self) -> Duration {
         self.settings.timeout.min(self.settings.interval)
     }
 
     async fn containers(&self, docker: &Docker) -> Result<Answer, SourceError> {
-        let answer = timeout(self.limit(), look(docker)).await;
-        let answer = answer.unwrap_or(Err(Error::RequestTimeoutError));
-        answer.map_err(|error| self.engine.failure(&error))
+        let result = timeout(self.limit(), look(docker)).await;
+        let result = result.unwrap_or(Err(Error::RequestTimeoutError));
+        result.map_err(|error| self.engine.failure(&error))
     }
 }
 
 #[async_trait]
 impl Source for DockerSource {
-    async fn follow(&self, answers: &Answers) {
-        let mut pauses = Pauses::new(self.settings.interval);
+    async fn follow(&self, sender: &Answers) {
+        let mut schedule = Pauses::new(self.settings.interval);
         loop {
-            let error = self.session(answers, &mut pauses).await;
-            let pause = pauses.after_error();
+            let error = self.session(sender, &mut schedule).await;
+            let delay = schedule.after_error();
             if let Some(error) = error {
-                answers.put(Err(error));
+                sender.put(Err(error));
             }
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 }
@@ -140,17 +140,17 @@ fn events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + 
     docker.events(Some(options))
 }
 
-/// Resolves when events came and it has gone quiet again.
+/// Waits for an event, and then for the stream to become idle.
 ///
 /// # Errors
-/// When there are no more events, and why, if there is a reason.
+/// Fails when the stream ends, with the stream's error if there is one.
 async fn next_change<S>(events: &mut S) -> Result<(), Option<Error>>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
     next(events).await?;
-    let latest = Instant::now() + NOISE;
-    while Instant::now() < latest {
+    let deadline = Instant::now() + NOISE;
+    while Instant::now() < deadline {
         match timeout(QUIET, next(events)).await {
             Ok(event) => event?,
             Err(_) => break,
@@ -170,7 +170,7 @@ where
     }
 }
 
-/// All containers with the label, each inspected. One that is removed meanwhile is not there.
+/// Lists and inspects all containers with the backend label. Containers that are removed in between are omitted.
 async fn look(docker: &Docker) -> Result<Answer, Error> {
     let filters = HashMap::from([("label", vec![BACKEND_LABEL])]);
     let options = ListContainersOptionsBuilder::new()
@@ -189,15 +189,15 @@ async fn look(docker: &Docker) -> Result<Answer, Error> {
         })
         .buffer_unordered(INSPECTIONS_AT_ONCE);
     let mut inspected: Vec<_> = inspected.try_collect().await?;
-    let mut answer = Answer::default();
+    let mut response = Answer::default();
     for container in inspected.drain(..).flatten() {
         match container::read(container) {
             None => {}
-            Some(Ok(found)) => answer.found.push(found),
-            Some(Err(left_out)) => answer.left_out.push(left_out),
+            Some(Ok(server)) => response.found.push(server),
+            Some(Err(skipped)) => response.left_out.push(skipped),
         }
     }
-    answer.found.sort();
-    answer.left_out.sort();
-    Ok(answer)
+    response.found.sort();
+    response.left_out.sort();
+    Ok(response)
 }

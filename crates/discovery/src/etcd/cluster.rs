@@ -1,4 +1,4 @@
-//! One connection to one member of a cluster, for all sources that ask it.
+//! The connection to an etcd cluster, which all of its sources share. It fails over from one member to the next.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -14,7 +14,7 @@ use super::settings::EtcdSettings;
 use super::version2::Access;
 use crate::answer::SourceError;
 
-/// The members of a cluster, and the connection to one of them while any source uses it.
+/// The endpoints of a cluster, and the connection to one member for as long as any source uses it.
 #[derive(Debug)]
 pub(super) struct Cluster {
     endpoints: Vec<String>,
@@ -24,20 +24,19 @@ pub(super) struct Cluster {
 
 #[derive(Debug)]
 struct Link {
-    /// The member that is connected to, or is to be tried next.
+    /// The index of the connected member, or of the next member to try, modulo the cluster size.
     index: usize,
     member: Weak<Member>,
 }
 
-/// A connection to a member. It ends with its last holder.
+/// A connection to one member. It closes when the last reference is dropped.
 pub(super) struct Member {
-    /// Where it is.
     pub(super) url: String,
-    /// Its client, which is cheap to clone.
+    /// The v3 gRPC client, which is cheap to clone.
     pub(super) client: Client,
-    /// The way to its keys of version 2.
+    /// The client for the v2 HTTP API.
     pub(super) version2: Access,
-    /// How long it may take to answer.
+    /// The time limit of one request.
     pub(super) patience: Duration,
 }
 
@@ -54,71 +53,71 @@ impl Cluster {
         }
     }
 
-    /// How many members there are to try.
+    /// Returns the number of configured members.
     pub(super) fn size(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// The connection that there is, or else a new one. One question may take `question`; each member has its share of
-    /// that, so that all can be asked within it.
-    pub(super) async fn member(&self, question: Duration) -> Result<Arc<Member>, SourceError> {
-        let mut link = self.link.lock().await;
-        if let Some(member) = link.member.upgrade() {
+    /// Returns the existing connection, or connects to the next member. `query_timeout` is divided among the members,
+    /// so that all of them can be tried within it.
+    pub(super) async fn member(&self, query_timeout: Duration) -> Result<Arc<Member>, SourceError> {
+        let mut connection = self.link.lock().await;
+        if let Some(member) = connection.member.upgrade() {
             return Ok(member);
         }
-        let Some(endpoint) = self.endpoints.get(link.index % self.endpoints.len().max(1)) else {
-            let why = "no members are configured: set `discovery.etcd.endpoints`";
-            return Err(SourceError::unconfigured("etcd", why.to_owned()));
+        let Some(endpoint) = self.endpoints.get(connection.index % self.endpoints.len().max(1)) else {
+            let reason = "no members are configured: set `discovery.etcd.endpoints`";
+            return Err(SourceError::unconfigured("etcd", reason.to_owned()));
         };
-        let share = question / u32::try_from(self.size()).unwrap_or(u32::MAX);
-        let patience = share.max(question.min(Duration::from_secs(1)));
-        let connected = self.connect(endpoint, patience).await;
+        let timeout_per_member = query_timeout / u32::try_from(self.size()).unwrap_or(u32::MAX);
+        let request_timeout = timeout_per_member.max(query_timeout.min(Duration::from_secs(1)));
+        let connected = self.connect(endpoint, request_timeout).await;
         match connected {
             Ok(member) => {
                 let member = Arc::new(member);
-                link.member = Arc::downgrade(&member);
+                connection.member = Arc::downgrade(&member);
                 Ok(member)
             }
             Err(error) => {
-                link.index += 1;
+                connection.index += 1;
                 Err(error)
             }
         }
     }
 
-    /// `member` is of no use: the next connection is to another one.
+    /// Marks `member` as failed, so that the next connection goes to another member.
     pub(super) async fn leave(&self, member: &Arc<Member>) {
-        let mut link = self.link.lock().await;
-        if link.member.as_ptr() == Arc::as_ptr(member) {
-            link.member = Weak::new();
-            link.index += 1;
+        let mut connection = self.link.lock().await;
+        if connection.member.as_ptr() == Arc::as_ptr(member) {
+            connection.member = Weak::new();
+            connection.index += 1;
         }
     }
 
-    async fn connect(&self, endpoint: &str, patience: Duration) -> Result<Member, SourceError> {
-        let loaded = self.settings.load()?;
+    async fn connect(&self, endpoint: &str, request_timeout: Duration) -> Result<Member, SourceError> {
+        let credentials = self.settings.load()?;
         let url = match endpoint.contains("://") {
             true => endpoint.to_owned(),
-            false if loaded.has_tls() => format!("https://{endpoint}"),
+            false if credentials.has_tls() => format!("https://{endpoint}"),
             false => format!("http://{endpoint}"),
         };
-        let options = loaded.options(&url, patience)?;
-        let version2 = Access::new(&loaded, &url)?;
-        let client = timeout(patience, Client::connect([&url], Some(options)))
+        let options = credentials.options(&url, request_timeout)?;
+        let v2_client = Access::new(&credentials, &url)?;
+        let client = timeout(request_timeout, Client::connect([&url], Some(options)))
             .await
-            .map_err(|_| silent(&url, patience))?
+            .map_err(|_| silent(&url, request_timeout))?
             .map_err(|error| source_error(&url, &error))?;
         Ok(Member {
             url,
             client,
-            version2,
-            patience,
+            version2: v2_client,
+            patience: request_timeout,
         })
     }
 }
 
 impl Member {
-    /// The result of `call` within the member's time.
+    /// Awaits `call` with the member's request timeout.
     pub(super) async fn within<T>(
         &self,
         call: impl Future<Output = Result<T, SourceError>>,
@@ -128,26 +127,26 @@ impl Member {
             .unwrap_or_else(|_| Err(silent(&self.url, self.patience)))
     }
 
-    /// `error` as this member's.
+    /// Converts `error` to a [`SourceError`] that names this member.
     pub(super) fn error(&self, error: &etcd_client::Error) -> SourceError {
         source_error(&self.url, error)
     }
 }
 
-/// Codes of gRPC (its guide "Status Codes") that etcd uses (etcd, `api/v3rpc/rpctypes/error.go`).
+/// The gRPC status codes that etcd uses (etcd, `api/v3rpc/rpctypes/error.go`).
 mod code {
-    /// A wrong password, or none where one is wanted.
+    /// The password is wrong or missing.
     pub(super) const INVALID_ARGUMENT: i32 = 3;
     pub(super) const PERMISSION_DENIED: i32 = 7;
     pub(super) const RESOURCE_EXHAUSTED: i32 = 8;
-    /// Authentication is not on, but a user is given.
+    /// A user is configured, but authentication is disabled.
     pub(super) const FAILED_PRECONDITION: i32 = 9;
-    /// A revision that was compacted; and, of the client's own, a message that is too large.
+    /// The revision was compacted. The client also uses this code for an oversized message.
     pub(super) const OUT_OF_RANGE: i32 = 11;
     pub(super) const UNAUTHENTICATED: i32 = 16;
 }
 
-/// `error` of the member at `url`.
+/// Classifies an error from the member at `url`.
 pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
     let what = format!("etcd at {url}");
     let status = match error {
@@ -155,13 +154,14 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         Error::InvalidUri(_) | Error::InvalidArgs(_) => {
             return SourceError::unconfigured(&what, error.to_string());
         }
-        // Connecting is left to the first call, whose errors are statuses: this is about certificates that are none.
+        // The client connects lazily and reports connection failures as gRPC statuses, so a transport error here means
+        // invalid certificates.
         Error::TransportError(cause) => {
             return SourceError::unconfigured(&what, with_causes(cause));
         }
         other => {
-            let why = other.to_string();
-            return SourceError::Unreachable { what, why };
+            let reason = other.to_string();
+            return SourceError::Unreachable { what, why: reason };
         }
     };
     let message = status.message().to_owned();
@@ -179,15 +179,15 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
     }
 }
 
-/// Whether the revision that was read at is gone, or the page was too large for one message.
+/// Returns whether the requested revision was compacted or the page exceeded the message size limit.
 pub(super) fn is_out_of_range(error: &Error) -> bool {
     matches!(error, Error::GRpcStatus(status) if i32::from(status.code()) == code::OUT_OF_RANGE)
 }
 
-/// The member at `url` said nothing.
-pub(super) fn silent(url: &str, after: std::time::Duration) -> SourceError {
+/// Returns the error for a request to `url` that timed out.
+pub(super) fn silent(url: &str, elapsed: std::time::Duration) -> SourceError {
     SourceError::unreachable(
         format!("etcd at {url}"),
-        format!("no response within {} ms", after.as_millis()),
+        format!("no response within {} ms", elapsed.as_millis()),
     )
 }

@@ -1,4 +1,4 @@
-//! One source: reads, then watches, and says what the keys come to.
+//! The etcd source, which reads the keys under a prefix and then watches them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,42 +15,43 @@ use super::{read, version2};
 use crate::answer::{Answer, SourceError};
 use crate::source::{Answers, Source, SourceSettings};
 
-/// Changes that follow one another so closely are said together. The first is said at once.
+/// The minimum time between two parses of the keys. The first change is sent immediately, and changes that follow
+/// within this time are batched.
 const GATHERED: Duration = Duration::from_millis(50);
 
-/// The meaning of keys below a prefix.
+/// A function that converts the keys under a prefix to a response.
 pub(super) type Meaning = Box<dyn Fn(&str, &Keys) -> Answer + Send + Sync>;
 
-/// A source that follows the keys below one prefix.
+/// A source that watches the keys under one prefix.
 pub(super) struct Follower {
     cluster: Arc<Cluster>,
     prefix: String,
     settings: SourceSettings,
     meaning: Meaning,
-    /// Whether there were keys of version 3. Those of version 2 that a cluster has kept from before are never taken then.
+    /// Whether v3 keys have ever been seen. If so, leftover v2 keys are ignored.
     has_version3: AtomicBool,
-    /// Whether there were keys of version 2, so that they cannot be gone because nobody answers for them.
+    /// Whether v2 keys have ever been seen. If so, a disabled v2 API is an error instead of an empty response.
     has_version2: AtomicBool,
 }
 
-/// An event for a watching source.
+/// An event that wakes the watch loop.
 enum Event {
-    /// The watch said something.
+    /// The watch stream returned a message, closed or failed.
     Watched(Result<Option<WatchResponse>, etcd_client::Error>),
-    /// The time for changes to gather is over.
+    /// The batched changes are due to be sent.
     Gathered,
-    /// Nothing was said for an interval, and this is how many keys there are, and the revision.
+    /// The periodic check of an idle watch returned the key count and the revision.
     Counted(Result<(usize, i64), SourceError>),
 }
 
-/// The last answer.
+/// The sender, with the state that is needed to deduplicate and rate-limit responses.
 struct Speech<'a> {
     answers: &'a Answers,
     last: Option<Answer>,
     at: Instant,
-    /// When the keys' meaning was last looked for, whether or not it was said.
+    /// When the keys were last parsed, whether or not a response was sent.
     looked: Instant,
-    /// How long that took.
+    /// How long that parse took.
     effort: Duration,
 }
 
@@ -59,23 +60,24 @@ impl Follower {
         cluster: Arc<Cluster>,
         prefix: String,
         settings: SourceSettings,
-        meaning: Meaning,
+        parser: Meaning,
     ) -> Self {
         Self {
             cluster,
             prefix,
             settings,
-            meaning,
+            meaning: parser,
             has_version3: AtomicBool::new(false),
             has_version2: AtomicBool::new(false),
         }
     }
 
-    async fn with_member(&self, answers: &Answers, retry: &mut Retry) -> Result<(), SourceError> {
+    /// Connects to a member and watches the prefix until the member fails.
+    async fn with_member(&self, sender: &Answers, retry: &mut Retry) -> Result<(), SourceError> {
         let member = self.cluster.member(self.settings.timeout).await?;
-        let mut speech = Speech::new(answers);
+        let mut publisher = Speech::new(sender);
         loop {
-            match self.read_and_watch(&member, &mut speech, retry).await {
+            match self.read_and_watch(&member, &mut publisher, retry).await {
                 Ok(()) => {
                     tracing::debug!(
                         prefix = self.prefix,
@@ -90,12 +92,12 @@ impl Follower {
         }
     }
 
-    /// Ends without an error when the keys have to be read anew: their history is compacted, or they are others than the
-    /// watch told of.
+    /// Reads all keys and watches them. Returns `Ok` if they must be reread, because their history was compacted or the
+    /// watch missed a change.
     async fn read_and_watch(
         &self,
         member: &Member,
-        speech: &mut Speech<'_>,
+        publisher: &mut Speech<'_>,
         retry: &mut Retry,
     ) -> Result<(), SourceError> {
         let prefix = self.prefix.as_str();
@@ -103,19 +105,19 @@ impl Follower {
         if keys.len() > 0 {
             self.has_version3.store(true, Ordering::Relaxed);
         }
-        if let Some(older) = self.version2(member).await? {
+        if let Some(v2_keys) = self.version2(member).await? {
             return self
-                .watch_version2(member, speech, retry, keys.revision(), older)
+                .watch_version2(member, publisher, retry, keys.revision(), v2_keys)
                 .await;
         }
-        self.say(speech, &keys, true);
+        self.say(publisher, &keys, true);
         let mut watch = member.within(self.watch(member, keys.revision())).await?;
         let mut is_changed = false;
-        let mut count = Box::pin(self.count(member, speech.at));
+        let mut count = Box::pin(self.count(member, publisher.at));
         loop {
             let event = tokio::select! {
                 message = watch.message() => Event::Watched(message),
-                () = sleep_until(speech.next_look()), if is_changed => Event::Gathered,
+                () = sleep_until(publisher.next_look()), if is_changed => Event::Gathered,
                 counted = &mut count => Event::Counted(counted),
             };
             match event {
@@ -134,25 +136,25 @@ impl Follower {
                 }
                 Event::Gathered => {
                     is_changed = false;
-                    if !self.say(speech, &keys, false) {
+                    if !self.say(publisher, &keys, false) {
                         continue;
                     }
                 }
                 Event::Counted(counted) => {
-                    let (found, revision) = counted?;
-                    if found != keys.len() || revision < keys.revision() {
+                    let (key_count, revision) = counted?;
+                    if key_count != keys.len() || revision < keys.revision() {
                         return Ok(());
                     }
                     retry.well();
                     is_changed = false;
-                    self.say(speech, &keys, true);
+                    self.say(publisher, &keys, true);
                 }
             }
-            count = Box::pin(self.count(member, speech.at));
+            count = Box::pin(self.count(member, publisher.at));
         }
     }
 
-    /// The keys of version 2, where they count.
+    /// Reads the v2 keys. Returns `None` if v3 keys have been seen or the member has no v2 API.
     async fn version2(&self, member: &Member) -> Result<Option<Keys>, SourceError> {
         if self.has_version3.load(Ordering::Relaxed) {
             return Ok(None);
@@ -172,23 +174,23 @@ impl Follower {
         Ok(keys)
     }
 
-    /// Follows the keys of version 2 until there is one of version 3. Each change has all of them read.
+    /// Watches the v2 keys until a v3 key appears. All keys are reread after each change.
     async fn watch_version2(
         &self,
         member: &Member,
-        speech: &mut Speech<'_>,
+        publisher: &mut Speech<'_>,
         retry: &mut Retry,
         revision: i64,
         mut keys: Keys,
     ) -> Result<(), SourceError> {
         let prefix = self.prefix.as_str();
-        self.say(speech, &keys, true);
-        let mut newer = member.within(self.watch(member, revision)).await?;
+        self.say(publisher, &keys, true);
+        let mut v3_watch = member.within(self.watch(member, revision)).await?;
         loop {
             retry.well();
-            let due = speech.at + version2::patience(self.settings.interval);
+            let refresh_at = publisher.at + version2::patience(self.settings.interval);
             tokio::select! {
-                message = newer.message() => {
+                message = v3_watch.message() => {
                     let response = message.map_err(|error| member.error(&error))?;
                     let response = response.ok_or_else(|| ended(member))?;
                     if response.canceled() {
@@ -199,15 +201,15 @@ impl Follower {
                     }
                 }
                 changed = member.version2.changed(prefix, keys.revision()) => changed?,
-                () = sleep_until(due) => {}
+                () = sleep_until(refresh_at) => {}
             }
-            sleep_until(speech.next_look()).await;
-            let Some(found) = self.version2(member).await? else {
+            sleep_until(publisher.next_look()).await;
+            let Some(new_keys) = self.version2(member).await? else {
                 return Ok(());
             };
-            read::expect_few(member, prefix, found.len())?;
-            keys = found;
-            self.say(speech, &keys, Instant::now() >= due);
+            read::expect_few(member, prefix, new_keys.len())?;
+            keys = new_keys;
+            self.say(publisher, &keys, Instant::now() >= refresh_at);
         }
     }
 
@@ -223,53 +225,53 @@ impl Follower {
             .map_err(|error| member.error(&error))
     }
 
-    /// Waits until nearly an interval has passed since `at`, and counts the keys then. That a watch is silent proves
-    /// nothing; that a majority of the members counts as many keys proves that there was nothing to tell.
-    async fn count(&self, member: &Member, at: Instant) -> Result<(usize, i64), SourceError> {
+    /// Counts the keys nearly one interval after `sent_at`. An idle watch may be broken, so a quorum read of the key
+    /// count checks that nothing was missed.
+    async fn count(&self, member: &Member, sent_at: Instant) -> Result<(usize, i64), SourceError> {
         let interval = self.settings.interval.mul_f64(rand::random_range(0.9..1.0));
-        sleep_until(at + interval).await;
+        sleep_until(sent_at + interval).await;
         member.within(read::count(member, &self.prefix)).await
     }
 
-    /// Says what `keys` come to: always if `is_due`, and otherwise if that is not what was said last. Whether it did.
-    fn say(&self, speech: &mut Speech<'_>, keys: &Keys, is_due: bool) -> bool {
-        let began = Instant::now();
-        let answer = (self.meaning)(&self.prefix, keys);
-        speech.looked = Instant::now();
-        speech.effort = speech.looked - began;
-        if !is_due && speech.last.as_ref() == Some(&answer) {
+    /// Parses `keys` and sends the response if it has changed or `is_due` is true. Returns whether it was sent.
+    fn say(&self, publisher: &mut Speech<'_>, keys: &Keys, is_due: bool) -> bool {
+        let start = Instant::now();
+        let response = (self.meaning)(&self.prefix, keys);
+        publisher.looked = Instant::now();
+        publisher.effort = publisher.looked - start;
+        if !is_due && publisher.last.as_ref() == Some(&response) {
             return false;
         }
-        speech.answers.put(Ok(answer.clone()));
-        speech.last = Some(answer);
-        speech.at = Instant::now();
+        publisher.answers.put(Ok(response.clone()));
+        publisher.last = Some(response);
+        publisher.at = Instant::now();
         true
     }
 }
 
 #[async_trait]
 impl Source for Follower {
-    /// Follows for ever, with one member after the other.
-    async fn follow(&self, answers: &Answers) {
+    /// Watches the prefix indefinitely, failing over from one member to the next.
+    async fn follow(&self, sender: &Answers) {
         let mut retry = Retry::new(self.cluster.size(), self.settings.interval);
         loop {
-            let Err(error) = self.with_member(answers, &mut retry).await else {
+            let Err(error) = self.with_member(sender, &mut retry).await else {
                 continue;
             };
             tracing::debug!(prefix = self.prefix, %error, "etcd member failed");
-            if let Some(pause) = retry.failed(rand::random()) {
-                answers.put(Err(error));
-                sleep(pause).await;
+            if let Some(delay) = retry.failed(rand::random()) {
+                sender.put(Err(error));
+                sleep(delay).await;
             }
         }
     }
 }
 
 impl<'a> Speech<'a> {
-    fn new(answers: &'a Answers) -> Self {
+    fn new(sender: &'a Answers) -> Self {
         let now = Instant::now();
         Self {
-            answers,
+            answers: sender,
             last: None,
             at: now,
             looked: now,
@@ -277,19 +279,19 @@ impl<'a> Speech<'a> {
         }
     }
 
-    /// When to look for the meaning of changes, at the soonest. It takes a tenth of the time at most.
+    /// Returns the earliest time of the next parse. Parsing may use at most a tenth of the elapsed time.
     fn next_look(&self) -> Instant {
         self.looked + GATHERED.max(self.effort * 9)
     }
 }
 
-/// Takes over what a watch tells; whether that is anything.
+/// Applies the events of a watch response to `keys`, and returns whether any were under `prefix`.
 fn apply(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool {
     let mut is_changed = false;
     let pairs = response.events().iter().filter_map(etcd_client::Event::kv);
     for pair in pairs.filter(|pair| pair.key().starts_with(prefix.as_bytes())) {
-        // A key that exists has a version of 1 or more (etcd, `mvccpb.KeyValue`). The client's own word for the kind of
-        // an event panics where it does not know it.
+        // An existing key has a version of at least 1 (etcd, `mvccpb.KeyValue`). The client's accessor for the event
+        // type is avoided, because it panics on unknown types.
         let value = (pair.version() > 0).then(|| pair.value());
         keys.apply(pair.key(), value, pair.mod_revision());
         is_changed = true;
@@ -297,7 +299,7 @@ fn apply(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool {
     is_changed
 }
 
-/// The member does not go on with the watch: for the keys' history is compacted, or else an error.
+/// Handles a watch that the member canceled. Compaction only requires a reread; any other reason is an error.
 fn canceled(member: &Member, response: &WatchResponse) -> Result<(), SourceError> {
     if response.compact_revision() > 0 {
         return Ok(());
@@ -315,42 +317,42 @@ fn ended(member: &Member) -> SourceError {
     }
 }
 
-/// The pause after the first round in which no member answered.
+/// The backoff after the first round in which every member failed.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
 
-/// Failures in a row. One round is a try with each member; within it there is no pause and no word.
+/// The retry state. A round tries each member once, without delay and without reporting errors.
 #[derive(Debug, Clone)]
 struct Retry {
     members: u32,
-    /// Members that have failed in this round.
+    /// The number of members that have failed in this round.
     failed: u32,
     backoff: Backoff,
 }
 
 impl Retry {
-    fn new(members: usize, longest_pause: Duration) -> Self {
+    fn new(members: usize, max_backoff: Duration) -> Self {
         Self {
             members: u32::try_from(members).unwrap_or(u32::MAX).max(1),
             failed: 0,
-            backoff: Backoff::new(SHORTEST_PAUSE, longest_pause),
+            backoff: Backoff::new(SHORTEST_PAUSE, max_backoff),
         }
     }
 
-    /// A connection has proved itself.
+    /// Resets the state after a connection has proved to work.
     fn well(&mut self) {
         self.failed = 0;
         self.backoff.reset();
     }
 
-    /// One more failed. After a whole round of them there is a pause, and the last error is to be told. `chance` is
+    /// Records a failure. At the end of a round, returns the backoff, and the caller reports the error. `jitter` is
     /// between 0 and 1.
-    fn failed(&mut self, chance: f64) -> Option<Duration> {
+    fn failed(&mut self, jitter: f64) -> Option<Duration> {
         self.failed += 1;
         if self.failed < self.members {
             return None;
         }
         self.failed = 0;
-        Some(spread(self.backoff.failed(), chance))
+        Some(spread(self.backoff.failed(), jitter))
     }
 }
 
@@ -359,14 +361,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_is_tried_before_a_pause_that_grows_to_the_longest() {
+    fn every_member_is_tried_before_each_growing_backoff() {
         let mut retry = Retry::new(3, Duration::from_secs(1));
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..4 {
             assert_eq!((retry.failed(1.0), retry.failed(1.0)), (None, None));
-            pauses.extend(retry.failed(1.0).map(|pause| pause.as_millis()));
+            delays.extend(retry.failed(1.0).map(|delay| delay.as_millis()));
         }
-        assert_eq!(pauses, [250, 500, 1000, 1000]);
+        assert_eq!(delays, [250, 500, 1000, 1000]);
         retry.well();
         assert_eq!((retry.failed(0.0), retry.failed(0.0)), (None, None));
         assert_eq!(retry.failed(0.0), Some(Duration::from_millis(125)));

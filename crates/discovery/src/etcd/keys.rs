@@ -1,32 +1,29 @@
-//! The keys below a prefix, as they were at one revision.
+//! An in-memory copy of the keys under a prefix.
 
 use std::collections::BTreeMap;
 
-/// Keys and values, whole and in order. Neither need be text.
+/// A complete, sorted snapshot of keys and values. Both are arbitrary bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Keys {
     values: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The newest revision that they hold everything of.
+    /// The latest etcd revision that the snapshot reflects.
     revision: i64,
 }
 
 impl Keys {
-    /// Those of `revision`.
     pub(super) fn new(values: BTreeMap<Vec<u8>, Vec<u8>>, revision: i64) -> Self {
         Self { values, revision }
     }
 
-    /// The revision.
     pub(super) fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// How many there are.
     pub(super) fn len(&self) -> usize {
         self.values.len()
     }
 
-    /// Notes a change of `key` at `revision`: it has a new value, or none any more.
+    /// Applies a change at `revision`. A `value` of `None` deletes the key.
     pub(super) fn apply(&mut self, key: &[u8], value: Option<&[u8]>, revision: i64) {
         match value {
             Some(value) => self.values.insert(key.to_vec(), value.to_vec()),
@@ -35,7 +32,7 @@ impl Keys {
         self.revision = self.revision.max(revision);
     }
 
-    /// Each key without `prefix`, and its value. Keys that do not begin with it are left out.
+    /// Iterates over the keys that start with `prefix` and their values, with the prefix removed.
     pub(crate) fn below<'a>(
         &'a self,
         prefix: &'a str,
@@ -47,7 +44,7 @@ impl Keys {
     }
 }
 
-/// Keys as a test writes them.
+/// Builds a snapshot at revision 1 for tests.
 #[cfg(test)]
 impl<K: Into<Vec<u8>>, V: Into<Vec<u8>>> FromIterator<(K, V)> for Keys {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {

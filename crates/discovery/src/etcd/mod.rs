@@ -1,14 +1,14 @@
-//! Servers and services out of etcd (version 3), watched rather than polled.
+//! Discovers servers and services by watching etcd.
 //!
-//! A source reads every key below its prefix at one revision, says what that comes to, and watches from the next
-//! revision on ([`follow`]). What keys mean is pure: [`servers`] here, and [`crate::services`]. Sources of the same
-//! cluster share one connection to one of its members, and move on together when that fails ([`cluster`]).
+//! A source reads all keys under its prefix at one revision, sends a response, and watches from the next revision
+//! ([`prefix_source`]). [`servers`] and [`crate::services`] parse the keys. Sources of the same cluster share one
+//! connection and fail over together ([`cluster`]).
 //!
-//! A watch that ended is never taken up again at its old revision: everything is read anew. Members keep no history
-//! beyond their last compaction, and one that was restored from a backup counts its revisions from an earlier one; what
-//! is read anew is right in both cases, and costs one read.
+//! A closed watch is never resumed at its old revision, because the history may have been compacted, and a cluster that
+//! was restored from a backup reuses revision numbers. Rereading all keys is correct in both cases and costs only one
+//! read.
 //!
-//! Where version 3 has no key below a prefix, those of version 2 are taken, if the members answer them ([`version2`]).
+//! If a prefix has no v3 keys, its v2 keys are used, provided that the members serve the v2 API ([`version2`]).
 
 mod cluster;
 mod follow;
@@ -32,7 +32,7 @@ use follow::Follower;
 pub use keys::Keys;
 pub use settings::EtcdSettings;
 
-/// The etcd clusters that an agent asks, and how it makes itself known to them.
+/// A factory for etcd sources that holds the agent's credentials and the shared cluster connections.
 #[derive(Debug)]
 pub struct Etcd {
     settings: EtcdSettings,
@@ -40,8 +40,8 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Nothing is read or asked until a source runs. The files that `settings` name are read at each connection, so that
-    /// a new password or certificate needs no restart.
+    /// Creates a factory without reading files or connecting. The files in `settings` are read for each new connection,
+    /// so a new password or certificate needs no restart.
     pub fn new(settings: EtcdSettings) -> Self {
         Self {
             settings,
@@ -49,12 +49,12 @@ impl Etcd {
         }
     }
 
-    /// The source of the servers below a prefix: `<prefix>/<server>`, whose values are `address:port` or JSON.
+    /// Creates a source for the keys `<prefix>/<server>`, whose values are `address:port` or JSON.
     pub fn servers(&self, query: &EtcdQuery, settings: SourceSettings) -> Box<dyn Source> {
         self.source(query, settings, servers::answer)
     }
 
-    /// The source of the services below a prefix, in the layout of [`crate::services`].
+    /// Creates a source for the services under a prefix. [`crate::services`] describes the key layout.
     pub fn services(
         &self,
         query: &EtcdQuery,
@@ -70,14 +70,14 @@ impl Etcd {
         &self,
         query: &EtcdQuery,
         settings: SourceSettings,
-        meaning: impl Fn(&str, &Keys) -> crate::Answer + Send + Sync + 'static,
+        parser: impl Fn(&str, &Keys) -> crate::Answer + Send + Sync + 'static,
     ) -> Box<dyn Source> {
         let prefix = format!("{}/", query.prefix.trim_end_matches('/'));
         let cluster = self.cluster(&query.endpoints);
-        Box::new(Follower::new(cluster, prefix, settings, Box::new(meaning)))
+        Box::new(Follower::new(cluster, prefix, settings, Box::new(parser)))
     }
 
-    /// The cluster of these members, the same one for as long as any source has it.
+    /// Returns the cluster with these endpoints, reusing it if another source holds it.
     fn cluster(&self, endpoints: &BTreeSet<String>) -> Arc<Cluster> {
         let mut clusters = self.clusters.lock();
         clusters.retain(|_, cluster| cluster.strong_count() > 0);

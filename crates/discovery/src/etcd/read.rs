@@ -1,4 +1,4 @@
-//! All keys below a prefix at one revision, in pages.
+//! Paginated reads of all keys under a prefix at one revision.
 
 use std::collections::BTreeMap;
 
@@ -8,35 +8,34 @@ use super::cluster::{Member, is_out_of_range};
 use super::keys::Keys;
 use crate::answer::SourceError;
 
-/// Keys in the first page that is tried; where that is too much for one message, an eighth of it.
+/// The number of keys per page. It is divided by eight whenever a page is too large for one message.
 const PAGE: i64 = 4096;
 
-/// The largest message that is taken. A value has at most 1.5 MB (etcd's `--max-request-bytes`), so that pages of one
-/// always fit.
+/// The size limit of a gRPC message. A value has at most 1.5 MB (etcd's `--max-request-bytes`), so a page with one key
+/// always fits.
 pub(super) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
-/// The most keys below one prefix. Far above any fleet's; it keeps a prefix that was cut short by mistake from filling
-/// the memory.
+/// The maximum number of keys under a prefix. It is far above any real fleet's needs, and keeps a prefix that is
+/// accidentally too short from exhausting memory.
 pub(super) const MAX_KEYS: usize = 200_000;
 
-/// Reads all keys below `prefix` as they are at one revision, which is not older than the question. What is larger than
-/// one message takes several, all at the revision of the first.
+/// Reads all keys under `prefix` with a linearizable read. All pages are read at the revision of the first.
 pub(super) async fn all(member: &Member, prefix: &str) -> Result<Keys, SourceError> {
-    let mut page = PAGE;
+    let mut page_size = PAGE;
     loop {
-        match pages(member, prefix, page).await? {
+        match pages(member, prefix, page_size).await? {
             Some(keys) => return Ok(keys),
-            // Too large, or compacted under way: both go away with smaller pages of a new revision.
-            None if page > 1 => page /= 8,
+            // The page was too large or the revision was compacted. Smaller pages at a new revision fix both.
+            None if page_size > 1 => page_size /= 8,
             None => {
-                let why = "a key is too large, or the history is compacted faster than the keys can be read";
-                return Err(malformed(member, why.to_owned()));
+                let reason = "a key is too large, or the history is compacted faster than the keys can be read";
+                return Err(malformed(member, reason.to_owned()));
             }
         }
     }
 }
 
-/// How many keys there are below `prefix`, and the cluster's revision. A majority of the members vouches for both.
+/// Returns the number of keys under `prefix` and the cluster's revision, as confirmed by etcd's quorum.
 pub(super) async fn count(member: &Member, prefix: &str) -> Result<(usize, i64), SourceError> {
     let options = range(prefix).with_count_only();
     let response = client(member).get(prefix, Some(options)).await;
@@ -45,48 +44,48 @@ pub(super) async fn count(member: &Member, prefix: &str) -> Result<(usize, i64),
     Ok((count, revision(member, &response)?))
 }
 
-/// None when it has to be tried with smaller pages.
-async fn pages(member: &Member, prefix: &str, page: i64) -> Result<Option<Keys>, SourceError> {
+/// Reads all pages, or returns `None` if the read must be retried with smaller pages.
+async fn pages(member: &Member, prefix: &str, page_size: i64) -> Result<Option<Keys>, SourceError> {
     let mut values = BTreeMap::new();
-    let (mut from, mut at) = (prefix.as_bytes().to_vec(), 0);
+    let (mut start_key, mut read_revision) = (prefix.as_bytes().to_vec(), 0);
     loop {
-        let options = range(prefix).with_limit(page).with_revision(at);
-        let mut response = match client(member).get(from.clone(), Some(options)).await {
+        let options = range(prefix).with_limit(page_size).with_revision(read_revision);
+        let mut response = match client(member).get(start_key.clone(), Some(options)).await {
             Ok(response) => response,
             Err(error) if is_out_of_range(&error) => return Ok(None),
             Err(error) => return Err(member.error(&error)),
         };
-        if at == 0 {
-            at = revision(member, &response)?;
+        if read_revision == 0 {
+            read_revision = revision(member, &response)?;
         }
-        let more = response.more();
+        let has_more = response.more();
         for pair in response.take_kvs() {
             let (key, value) = pair.into_key_value();
             values.insert(key, value);
         }
         expect_few(member, prefix, values.len())?;
-        let Some(last) = values.keys().next_back().filter(|_| more) else {
-            return Ok(Some(Keys::new(values, at)));
+        let Some(last) = values.keys().next_back().filter(|_| has_more) else {
+            return Ok(Some(Keys::new(values, read_revision)));
         };
-        // The least key after the last one.
+        // Appending a zero byte gives the smallest key after the last one.
         let mut next = last.clone();
         next.push(0);
-        if next <= from {
-            let why = "a page ended before its start key".to_owned();
-            return Err(malformed(member, why));
+        if next <= start_key {
+            let reason = "a page ended before its start key".to_owned();
+            return Err(malformed(member, reason));
         }
-        from = next;
+        start_key = next;
     }
 }
 
-/// Refuses more keys than [`MAX_KEYS`].
+/// Fails if `count` exceeds [`MAX_KEYS`].
 pub(super) fn expect_few(member: &Member, prefix: &str, count: usize) -> Result<(), SourceError> {
     if count <= MAX_KEYS {
         return Ok(());
     }
-    let why =
+    let reason =
         format!("{prefix} has more than {MAX_KEYS} keys: use a more specific prefix");
-    Err(malformed(member, why))
+    Err(malformed(member, reason))
 }
 
 fn client(member: &Member) -> KvClient {
@@ -94,12 +93,12 @@ fn client(member: &Member) -> KvClient {
     client.max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Up to the end of the prefix, from whichever key is asked for.
+/// Returns options that read from the requested key to the end of `prefix`.
 fn range(prefix: &str) -> GetOptions {
     GetOptions::new().with_range(end_of(prefix))
 }
 
-/// The least key that is greater than all that begin with `prefix`, which ends in a slash.
+/// Returns the smallest key after all keys that start with `prefix`, which must end in a slash.
 pub(super) fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -117,6 +116,6 @@ fn revision(member: &Member, response: &GetResponse) -> Result<i64, SourceError>
     Err(malformed(member, "missing revision".to_owned()))
 }
 
-fn malformed(member: &Member, why: String) -> SourceError {
-    SourceError::malformed(format!("etcd at {}", member.url), why)
+fn malformed(member: &Member, reason: String) -> SourceError {
+    SourceError::malformed(format!("etcd at {}", member.url), reason)
 }

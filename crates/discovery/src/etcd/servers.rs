@@ -1,4 +1,4 @@
-//! Servers in keys: `<prefix>/<server>`, with `address:port`, an address, or JSON. Pure.
+//! Parses the etcd keys `<prefix>/<server>`, whose values are an address, `address:port` or JSON.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,10 +8,10 @@ use serde::Deserialize;
 use super::keys::Keys;
 use crate::answer::{Address, AddressKind, Answer, Condition, Found, LeftOut};
 
-/// The longest zone that is taken, in bytes.
+/// The maximum length of a zone name.
 const MAX_ZONE_BYTES: usize = 128;
 
-/// A server's value in JSON. What else stands there is somebody else's.
+/// The JSON form of a server. Unknown fields are ignored, because other tools may add their own.
 #[derive(Debug, Default, Deserialize)]
 struct Written {
     address: String,
@@ -20,19 +20,19 @@ struct Written {
     zone: Option<String>,
 }
 
-/// The servers of `keys` below `prefix`, which ends in a slash. Those that cannot be used are named.
+/// Parses the servers under `prefix`, which ends in a slash. Invalid keys are reported as skipped.
 pub(super) fn answer(prefix: &str, keys: &Keys) -> Answer {
-    let mut answer = Answer::default();
+    let mut response = Answer::default();
     for (name, value) in keys.below(prefix) {
         match server(name, value) {
-            Ok(found) => answer.found.push(found),
-            Err(why) => answer.left_out.push(LeftOut {
+            Ok(discovered) => response.found.push(discovered),
+            Err(reason) => response.left_out.push(LeftOut {
                 what: format!("{prefix}{}", String::from_utf8_lossy(name)),
-                why,
+                why: reason,
             }),
         }
     }
-    answer
+    response
 }
 
 fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
@@ -48,31 +48,31 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
         weight,
         zone,
     } = if value.starts_with('{') {
-        let fault = |error| format!("invalid JSON: {error}");
-        serde_json::from_str(value).map_err(fault)?
+        let invalid_json = |error| format!("invalid JSON: {error}");
+        serde_json::from_str(value).map_err(invalid_json)?
     } else {
         Written {
             address: value.to_owned(),
             ..Written::default()
         }
     };
-    let (ip, own_port) = place(&address).map_err(|why| {
-        format!("{why}, or JSON such as {{\"address\": \"192.0.2.7\", \"port\": 8080}}")
+    let (ip, address_port) = place(&address).map_err(|reason| {
+        format!("{reason}, or JSON such as {{\"address\": \"192.0.2.7\", \"port\": 8080}}")
     })?;
-    let port = port.or(own_port);
+    let port = port.or(address_port);
     if port == Some(0) {
         return Err("invalid port 0: use 1 to 65535".to_owned());
     }
     if let Some(weight) = weight.filter(|weight| *weight > Server::MAX_WEIGHT) {
-        let most = Server::MAX_WEIGHT;
+        let max = Server::MAX_WEIGHT;
         return Err(format!(
-            "weight {weight} is too large: use 0 to {most}"
+            "weight {weight} is too large: use 0 to {max}"
         ));
     }
-    let is_zone = |zone: &String| {
+    let is_valid_zone = |zone: &String| {
         (1..=MAX_ZONE_BYTES).contains(&zone.len()) && zone.chars().all(|c| c.is_ascii_graphic())
     };
-    if let Some(zone) = zone.as_ref().filter(|zone| !is_zone(zone)) {
+    if let Some(zone) = zone.as_ref().filter(|zone| !is_valid_zone(zone)) {
         let zone = short(zone);
         return Err(format!(
             "invalid zone {zone:?}: use printable ASCII without spaces"
@@ -90,15 +90,15 @@ fn server(name: &[u8], value: &[u8]) -> Result<Found, String> {
     })
 }
 
-/// An IP address with or without a port.
+/// Parses an IP address with an optional port.
 pub(crate) fn place(text: &str) -> Result<(IpAddr, Option<u16>), String> {
-    let with_port = |place: SocketAddr| (place.ip(), Some(place.port()));
-    let bare = text
+    let with_port = |socket_addr: SocketAddr| (socket_addr.ip(), Some(socket_addr.port()));
+    let unbracketed = text
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
         .unwrap_or(text);
-    let alone = bare.parse().map(|ip| (ip, None));
-    alone.or_else(|_| text.parse().map(with_port)).map_err(|_| {
+    let without_port = unbracketed.parse().map(|ip| (ip, None));
+    without_port.or_else(|_| text.parse().map(with_port)).map_err(|_| {
         format!(
             "{:?} is not an IP address with an optional port: use 192.0.2.7:8080 or [2001:db8::7]:8080",
             short(text)
@@ -106,7 +106,7 @@ pub(crate) fn place(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     })
 }
 
-/// The beginning of a text, for messages.
+/// Truncates `text` for use in a message.
 pub(crate) fn short(text: &str) -> String {
     text.chars().take(80).collect()
 }

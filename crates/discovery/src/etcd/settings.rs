@@ -1,4 +1,4 @@
-//! Credentials for etcd, and the authorities that vouch for it.
+//! Credentials and TLS settings for etcd.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,23 +12,23 @@ use serde::Deserialize;
 
 use crate::answer::SourceError;
 
-/// The settings for etcd in the agent's own configuration. They hold names of files, no secret itself.
+/// The `[etcd]` section of the agent configuration. It refers to secrets only by file name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EtcdSettings {
-    /// The user of etcd, if its authentication is on.
+    /// The etcd user, if authentication is enabled.
     pub username: Option<String>,
-    /// A file with that user's password; the line's end is no part of it.
+    /// The file with the user's password. Trailing line breaks are ignored.
     pub password_file: Option<PathBuf>,
-    /// A PEM with the authorities that vouch for the members. Members at `https://` cannot be asked without it.
+    /// The PEM file with the CAs that verify the members. It is required for `https://` endpoints.
     pub ca: Option<PathBuf>,
-    /// A PEM with the certificate that the agent shows, and its chain.
+    /// The PEM file with the agent's client certificate and chain.
     pub certificate: Option<PathBuf>,
-    /// A PEM with that certificate's key, in any common form.
+    /// The PEM file with the client's private key, in any common format.
     pub key: Option<PathBuf>,
 }
 
-/// The content of the files of [`EtcdSettings`].
+/// The contents of the files that [`EtcdSettings`] refers to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Loaded {
     user: Option<(String, Confidential)>,
@@ -37,15 +37,15 @@ pub(super) struct Loaded {
 }
 
 impl EtcdSettings {
-    /// Whether the settings go together and their files can be read, for an agent that wants to know when it starts.
+    /// Checks that the settings are consistent and their files are readable, so that the agent can fail at startup.
     ///
     /// # Errors
-    /// [`SourceError::Unconfigured`] that names the setting.
+    /// Returns [`SourceError::Unconfigured`] with the name of the invalid setting.
     pub fn check(&self) -> Result<(), SourceError> {
         self.load().map(|_| ())
     }
 
-    /// Reads the files.
+    /// Reads the credential files.
     pub(super) fn load(&self) -> Result<Loaded, SourceError> {
         let user = both(
             ("username", self.username.as_ref()),
@@ -72,18 +72,18 @@ impl EtcdSettings {
 }
 
 impl Loaded {
-    /// Whether members whose URL does not say it speak TLS.
+    /// Returns whether endpoints without a URL scheme use TLS.
     pub(super) fn has_tls(&self) -> bool {
         self.ca.is_some()
     }
 
-    /// The user and the password.
+    /// Returns the user name and password.
     pub(super) fn login(&self) -> Option<(&str, &Confidential)> {
         let user = self.user.as_ref();
         user.map(|(name, password)| (name.as_str(), password))
     }
 
-    /// Authorities and own certificate, for connections that etcd's client does not make.
+    /// Builds the TLS configuration for v2 requests, which do not use the etcd client.
     pub(super) fn tls(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         let ca = self.ca.as_ref().map_or("", |ca| ca.expose());
@@ -106,7 +106,7 @@ impl Loaded {
         config.map_err(|error| format!("`certificate`: {error}"))
     }
 
-    /// How to connect to `url`, within `timeout`.
+    /// Returns the etcd client's options for connecting to `url`.
     pub(super) fn options(
         &self,
         url: &str,
@@ -121,9 +121,9 @@ impl Loaded {
         }
         if url.starts_with("https://") {
             let Some(ca) = &self.ca else {
-                let why =
+                let reason =
                     "TLS requires a CA certificate: set `ca`";
-                return Err(SourceError::unconfigured(url, why.to_owned()));
+                return Err(SourceError::unconfigured(url, reason.to_owned()));
             };
             let mut tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca.expose()));
             if let Some((certificate, key)) = &self.identity {
@@ -135,26 +135,27 @@ impl Loaded {
     }
 }
 
+/// Returns the values of two settings that must be set together, or `None` if neither is set.
 fn both<'a, A, B>(
     (first_name, first): (&str, Option<&'a A>),
     (second_name, second): (&str, Option<&'a B>),
 ) -> Result<Option<(&'a A, &'a B)>, SourceError> {
-    let (given, missing) = match (first, second) {
+    let (present, missing) = match (first, second) {
         (Some(first), Some(second)) => return Ok(Some((first, second))),
         (None, None) => return Ok(None),
         (Some(_), None) => (first_name, second_name),
         (None, Some(_)) => (second_name, first_name),
     };
-    let why = format!("`{given}` is set without `{missing}`: set both");
-    Err(SourceError::unconfigured("etcd", why))
+    let reason = format!("`{present}` is set without `{missing}`: set both");
+    Err(SourceError::unconfigured("etcd", reason))
 }
 
 fn read(setting: &str, file: &Path) -> Result<Confidential, SourceError> {
     std::fs::read_to_string(file)
         .map(Confidential::new)
         .map_err(|error| {
-            let why = format!("`{setting}`: {} is unreadable: {error}", file.display());
-            SourceError::unconfigured("etcd", why)
+            let reason = format!("`{setting}`: {} is unreadable: {error}", file.display());
+            SourceError::unconfigured("etcd", reason)
         })
 }
 

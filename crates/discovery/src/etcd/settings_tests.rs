@@ -5,7 +5,7 @@ fn why(settings: &EtcdSettings) -> String {
 }
 
 #[test]
-fn halves_of_a_pair_are_named() {
+fn incomplete_pair_names_the_missing_setting() {
     let user = EtcdSettings {
         username: Some("agent".into()),
         ..EtcdSettings::default()
@@ -19,7 +19,7 @@ fn halves_of_a_pair_are_named() {
 }
 
 #[test]
-fn files_that_are_not_there_are_named_with_their_setting() {
+fn missing_file_error_names_the_setting() {
     let settings = EtcdSettings {
         ca: Some("/nowhere/ca.pem".into()),
         ..EtcdSettings::default()
@@ -28,7 +28,7 @@ fn files_that_are_not_there_are_named_with_their_setting() {
 }
 
 #[test]
-fn the_end_of_a_line_is_no_part_of_a_password() {
+fn password_excludes_trailing_newline() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
     std::fs::write(&file, "secret word \r\n").unwrap();
@@ -37,13 +37,13 @@ fn the_end_of_a_line_is_no_part_of_a_password() {
         password_file: Some(file),
         ..EtcdSettings::default()
     };
-    let loaded = settings.load().unwrap();
-    assert_eq!(loaded.user.as_ref().unwrap().1.expose(), "secret word ");
-    assert!(!format!("{loaded:?}").contains("secret word"));
+    let credentials = settings.load().unwrap();
+    assert_eq!(credentials.user.as_ref().unwrap().1.expose(), "secret word ");
+    assert!(!format!("{credentials:?}").contains("secret word"));
 }
 
 #[test]
-fn tls_without_an_authority_cannot_be_asked() {
+fn tls_requires_a_ca() {
     let error = Loaded::default().options("https://192.0.2.1:2379", Duration::from_secs(1));
     assert!(error.unwrap_err().to_string().contains("`ca`"));
 }

@@ -1,5 +1,6 @@
-//! Keys of etcd's version 2, which members up to 3.5 answer with `--enable-v2`: what `etcdctl mkdir` and `etcdctl set` wrote.
-//! They are apart from those of version 3, and asked for over HTTP (etcd, "v2 API").
+//! A client for etcd's v2 HTTP API, which members up to 3.5 serve with `--enable-v2` (etcd, "v2 API").
+//!
+//! The v2 keys, written by `etcdctl mkdir` and `etcdctl set`, are stored separately from the v3 keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,13 +24,13 @@ use super::keys::Keys;
 use super::settings::Loaded;
 use crate::answer::SourceError;
 
-/// The largest answer that is taken, all keys in one.
+/// The size limit of a response, which contains all keys.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
-/// Codes of errors (etcd, `etcdserver/api/v2error`).
+/// Error codes of the v2 API (etcd, `etcdserver/api/v2error`).
 const KEY_NOT_FOUND: u32 = 100;
 const EVENT_INDEX_CLEARED: u32 = 401;
 
-/// The characters that a path has to escape (RFC 3986 section 2.3).
+/// The characters to percent-encode in a path (RFC 3986, section 2.3).
 const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
@@ -37,14 +38,14 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
-/// The way to one member.
+/// A v2 API client for one member.
 pub(super) struct Access {
     url: String,
     client: Client<HttpsConnector<HttpConnector>, Empty<Bytes>>,
     login: Option<HeaderValue>,
 }
 
-/// An answer, or an error.
+/// The JSON body of a successful or failed request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Answer {
@@ -54,21 +55,20 @@ struct Answer {
 
 #[derive(Debug, Deserialize)]
 struct Node {
-    /// The root has none.
+    /// Absent for the root directory.
     #[serde(default)]
     key: String,
-    /// A directory has none.
+    /// Absent for directories.
     value: Option<String>,
     #[serde(default)]
     nodes: Vec<Node>,
 }
 
 impl Access {
-    /// The way to the member at `url`, with what the settings' files hold.
-    pub(super) fn new(loaded: &Loaded, url: &str) -> Result<Self, SourceError> {
-        let wrong = |why: String| SourceError::unconfigured(url, why);
+    pub(super) fn new(credentials: &Loaded, url: &str) -> Result<Self, SourceError> {
+        let config_error = |reason: String| SourceError::unconfigured(url, reason);
         let tls = match url.starts_with("https://") {
-            true => loaded.tls().map_err(wrong)?,
+            true => credentials.tls().map_err(config_error)?,
             false => ClientConfig::builder()
                 .with_root_certificates(RootCertStore::empty())
                 .with_no_client_auth(),
@@ -78,22 +78,22 @@ impl Access {
             .https_or_http()
             .enable_http1()
             .build();
-        let login = loaded.login().map(|(name, password)| {
-            let words = STANDARD.encode(format!("{name}:{}", password.expose()));
-            HeaderValue::from_str(&format!("Basic {words}"))
+        let authorization = credentials.login().map(|(name, password)| {
+            let encoded = STANDARD.encode(format!("{name}:{}", password.expose()));
+            HeaderValue::from_str(&format!("Basic {encoded}"))
         });
         Ok(Self {
             url: url.to_owned(),
             client: Client::builder(TokioExecutor::new())
                 .pool_max_idle_per_host(0)
                 .build(connector),
-            login: login
+            login: authorization
                 .transpose()
-                .map_err(|error| wrong(error.to_string()))?,
+                .map_err(|error| config_error(error.to_string()))?,
         })
     }
 
-    /// All keys below `prefix`, as a majority has them; none where the member does not answer such questions.
+    /// Reads all keys under `prefix` with a quorum read. Returns `None` if the member does not serve the v2 API.
     pub(super) async fn read(&self, prefix: &str) -> Result<Option<Keys>, SourceError> {
         let Some(response) = self.ask(prefix, "recursive=true&quorum=true").await? else {
             return Ok(None);
@@ -101,15 +101,15 @@ impl Access {
         let status = response.status();
         let index = response.headers().get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
-        let answer = self.body(response).await?;
+        let body = self.body(response).await?;
         if status.is_server_error() {
             return Err(self.unreachable(format!("HTTP status {status}")));
         }
-        let (Some(answer), Some(index)) = (answer, index) else {
+        let (Some(body), Some(index)) = (body, index) else {
             return Ok(None);
         };
         let mut values = BTreeMap::new();
-        match answer {
+        match body {
             Answer {
                 node: Some(node), ..
             } => node.collect(&mut values),
@@ -122,14 +122,15 @@ impl Access {
         Ok(Some(Keys::new(values, index)))
     }
 
-    /// Waits until something below `prefix` changes after `index`.
+    /// Waits for a change under `prefix` after `index`.
     pub(super) async fn changed(&self, prefix: &str, index: i64) -> Result<(), SourceError> {
         let query = format!("recursive=true&wait=true&waitIndex={}", index + 1);
         let Some(response) = self.ask(prefix, &query).await? else {
             return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
-        // Its head comes at once, and its body with the change. An empty one is the end of the time that the member gives.
+        // The headers arrive immediately, and the body arrives with the change. An empty body means that the member
+        // timed out the watch.
         match self.body(response).await? {
             Some(Answer {
                 error_code: None | Some(EVENT_INDEX_CLEARED),
@@ -140,11 +141,11 @@ impl Access {
         }
     }
 
-    fn unreachable(&self, why: String) -> SourceError {
-        SourceError::unreachable(format!("etcd at {}", self.url), why)
+    fn unreachable(&self, reason: String) -> SourceError {
+        SourceError::unreachable(format!("etcd at {}", self.url), reason)
     }
 
-    /// None where HTTP is not spoken.
+    /// Sends a GET request. Returns `None` if the member accepts the connection but does not respond over HTTP/1.1.
     async fn ask(
         &self,
         prefix: &str,
@@ -153,8 +154,8 @@ impl Access {
         let path = escaped(prefix.trim_end_matches('/'));
         let url = self.url.trim_end_matches('/');
         let mut request = Request::get(format!("{url}/v2/keys{path}?{query}"));
-        if let Some(login) = &self.login {
-            request = request.header(AUTHORIZATION, login);
+        if let Some(authorization) = &self.login {
+            request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(Empty::new());
         let request = request.map_err(|error| self.unreachable(error.to_string()))?;
@@ -165,7 +166,7 @@ impl Access {
         }
     }
 
-    /// None when it is none of etcd's.
+    /// Reads the body. Returns `None` if it is not a v2 API response.
     async fn body(&self, response: Response<Incoming>) -> Result<Option<Answer>, SourceError> {
         let body = Limited::new(response.into_body(), MAX_BYTES)
             .collect()
@@ -187,12 +188,12 @@ impl Node {
     }
 }
 
-/// A key as the path of a URL.
+/// Percent-encodes a key for use as a URL path.
 fn escaped(key: &str) -> String {
     utf8_percent_encode(key, PATH).to_string()
 }
 
-/// How long a watch may be silent before everything is read anew.
+/// Returns how long a watch may be idle before all keys are reread.
 pub(super) fn patience(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.9..1.0))
 }
@@ -202,16 +203,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_are_no_keys() {
+    fn directories_are_not_keys() {
         let text = r#"{"action":"get","node":{"key":"/s","dir":true,"nodes":[
             {"key":"/s/a","dir":true,"nodes":[{"key":"/s/a/port","value":"80","modifiedIndex":5}]},
             {"key":"/s/empty","dir":true},{"key":"/s/b","value":""}]}}"#;
-        let answer: Answer = serde_json::from_str(text).unwrap();
+        let response: Answer = serde_json::from_str(text).unwrap();
         let mut values = BTreeMap::new();
-        answer.node.unwrap().collect(&mut values);
+        response.node.unwrap().collect(&mut values);
         let keys = Keys::new(values, 7);
-        let found: Vec<_> = keys.below("/s/").collect();
-        assert_eq!(found, [(&b"a/port"[..], &b"80"[..]), (b"b", b"")]);
+        let pairs: Vec<_> = keys.below("/s/").collect();
+        assert_eq!(pairs, [(&b"a/port"[..], &b"80"[..]), (b"b", b"")]);
         assert_eq!(escaped("/a b/ü?"), "/a%20b/%C3%BC%3F");
     }
 }

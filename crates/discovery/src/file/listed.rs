@@ -1,4 +1,4 @@
-//! The list in a file. Pure. It is believed as a whole or not at all.
+//! Parses a JSON server list. One invalid entry invalidates the whole file.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -10,18 +10,17 @@ use serde::Deserialize;
 
 use crate::answer::{Address, AddressKind, Condition, Found};
 
-/// Why a file's content is no list of servers.
+/// An error in the contents of a server list.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ListError {
-    /// Not the JSON that is expected; the cause says line and column.
+    /// The JSON is invalid or has the wrong structure. The cause includes the line and column.
     #[error(
         "{0}; expected an array of objects with `address` and optional `name`, `port`, `weight` and `zone`"
     )]
     Json(#[from] serde_json::Error),
-    /// Two servers that cannot be told apart.
+    /// Two servers have the same ID.
     #[error("duplicate server {0:?}: give each server a unique `name`")]
     Twice(String),
-    /// Too many.
     #[error("{0} servers exceed the limit of {MAX_ENDPOINTS}")]
     TooMany(usize),
 }
@@ -52,39 +51,39 @@ impl TryFrom<u64> for Weight {
     }
 }
 
-/// The servers that `content` lists, in its order.
+/// Parses the servers in `content`, preserving their order.
 ///
 /// # Errors
-/// When it is not wholly as it should be.
+/// Fails if any part of `content` is invalid.
 pub(super) fn parse(content: &[u8]) -> Result<Vec<Found>, ListError> {
-    let listed: Vec<Listed> = serde_json::from_slice(content)?;
-    if listed.len() > MAX_ENDPOINTS {
-        return Err(ListError::TooMany(listed.len()));
+    let entries: Vec<Listed> = serde_json::from_slice(content)?;
+    if entries.len() > MAX_ENDPOINTS {
+        return Err(ListError::TooMany(entries.len()));
     }
-    let found: Vec<_> = listed.into_iter().map(found).collect();
+    let servers: Vec<_> = entries.into_iter().map(found).collect();
     let mut ids = BTreeSet::new();
-    match found.iter().find(|found| !ids.insert(found.id.as_str())) {
-        Some(twice) => Err(ListError::Twice(twice.id.clone())),
-        None => Ok(found),
+    match servers.iter().find(|server| !ids.insert(server.id.as_str())) {
+        Some(duplicate) => Err(ListError::Twice(duplicate.id.clone())),
+        None => Ok(servers),
     }
 }
 
-fn found(listed: Listed) -> Found {
-    let port = listed.port.map(NonZeroU16::get);
-    let place = || match port {
-        Some(port) => SocketAddr::new(listed.address, port).to_string(),
-        None => listed.address.to_string(),
+fn found(entry: Listed) -> Found {
+    let port = entry.port.map(NonZeroU16::get);
+    let default_id = || match port {
+        Some(port) => SocketAddr::new(entry.address, port).to_string(),
+        None => entry.address.to_string(),
     };
-    let name = listed.name.filter(|name| !name.is_empty());
+    let name = entry.name.filter(|name| !name.is_empty());
     Found {
-        id: name.unwrap_or_else(place),
+        id: name.unwrap_or_else(default_id),
         addresses: vec![Address {
             kind: AddressKind::Private,
-            ip: listed.address,
+            ip: entry.address,
         }],
         port,
-        weight: listed.weight.map(|Weight(weight)| weight),
-        zone: listed.zone,
+        weight: entry.weight.map(|Weight(weight)| weight),
+        zone: entry.zone,
         condition: Condition::InService,
         labels: Default::default(),
     }

@@ -5,39 +5,39 @@ fn error(content: &str) -> String {
 }
 
 #[test]
-fn a_server_needs_no_more_than_an_address() {
-    let found = parse(br#"[{"address":"192.0.2.7"},{"address":"2001:db8::7","port":80}]"#).unwrap();
-    let ids: Vec<_> = found.iter().map(|found| found.id.as_str()).collect();
+fn only_the_address_is_required() {
+    let servers = parse(br#"[{"address":"192.0.2.7"},{"address":"2001:db8::7","port":80}]"#).unwrap();
+    let ids: Vec<_> = servers.iter().map(|server| server.id.as_str()).collect();
     assert_eq!(ids, ["192.0.2.7", "[2001:db8::7]:80"]);
-    assert_eq!((found[0].port, found[1].port), (None, Some(80)));
+    assert_eq!((servers[0].port, servers[1].port), (None, Some(80)));
 }
 
 #[test]
-fn all_that_is_given_is_taken() {
+fn optional_fields_are_parsed() {
     let content = br#"[{"address":"192.0.2.7","name":"a","port":80,"weight":0,"zone":"z"}]"#;
-    let found = parse(content).unwrap().remove(0);
-    assert_eq!(found.id, "a");
-    assert_eq!((found.port, found.weight), (Some(80), Some(0)));
-    assert_eq!(found.zone.as_deref(), Some("z"));
+    let server = parse(content).unwrap().remove(0);
+    assert_eq!(server.id, "a");
+    assert_eq!((server.port, server.weight), (Some(80), Some(0)));
+    assert_eq!(server.zone.as_deref(), Some("z"));
 }
 
 #[test]
-fn an_empty_list_is_an_answer_and_an_empty_file_is_none() {
+fn empty_list_is_valid_but_empty_file_is_not() {
     assert_eq!(parse(b"[]").unwrap(), []);
     assert!(error("").contains("line 1"));
 }
 
 #[test]
-fn every_beginning_of_a_list_is_an_error() {
-    let whole = r#"[{"address":"192.0.2.7","port":8080},{"address":"192.0.2.8","name":"b"}]"#;
-    for end in 0..whole.len() {
-        assert!(error(&whole[..end]).contains("line"), "{}", &whole[..end]);
+fn every_truncation_is_an_error() {
+    let content = r#"[{"address":"192.0.2.7","port":8080},{"address":"192.0.2.8","name":"b"}]"#;
+    for end in 0..content.len() {
+        assert!(error(&content[..end]).contains("line"), "{}", &content[..end]);
     }
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_line() {
-    for (content, words) in [
+fn errors_describe_the_problem() {
+    for (content, fragment) in [
         ("[\n{\"address\":\"a.test\"}]", "line 2"),
         (r#"[{"address":"192.0.2.7","prot":80}]"#, "`prot`"),
         (r#"[{"address":"192.0.2.7","port":0}]"#, "nonzero"),
@@ -50,6 +50,6 @@ fn what_is_wrong_is_told_with_its_line() {
         ),
     ] {
         let error = error(content);
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(fragment), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Servers that a JSON file lists. It is read again when it changes, and at each interval.
+//! Discovers servers from a JSON file, which is reread after each change and once per interval.
 
 mod listed;
 pub(crate) mod watch;
@@ -17,11 +17,10 @@ use crate::answer::{Answer, SourceError};
 use crate::pauses::Pauses;
 use crate::source::{Answers, Source, SourceSettings};
 
-/// The largest file that is read, in bytes: more than as many servers as all backends may have need.
+/// The maximum file size in bytes. It is enough for the maximum number of discovered servers.
 pub const MAX_SIZE: u64 = 16 * 1024 * 1024;
 
-/// A file that lists servers: a JSON list of mappings with `address`, and `name`, `port`, `weight` and `zone` if they have
-/// one.
+/// A source that reads a JSON array of objects with `address` and optional `name`, `port`, `weight` and `zone`.
 #[derive(Debug)]
 pub struct FileSource {
     path: PathBuf,
@@ -29,7 +28,7 @@ pub struct FileSource {
 }
 
 impl FileSource {
-    /// The source of the file `path`, which has to be a whole path.
+    /// Creates a source for the file at `path`, which must be absolute.
     pub fn new(path: impl Into<PathBuf>, settings: SourceSettings) -> Self {
         Self {
             path: path.into(),
@@ -40,44 +39,44 @@ impl FileSource {
 
 #[async_trait]
 impl Source for FileSource {
-    /// Reads for ever. What was read because something changed in the directory is only said when it is something new.
-    async fn follow(&self, answers: &Answers) {
-        let mut pauses = Pauses::new(self.settings.interval);
+    /// Reads the file indefinitely. A read that a directory event triggered is reported only if its result differs.
+    async fn follow(&self, sender: &Answers) {
+        let mut schedule = Pauses::new(self.settings.interval);
         let mut watch = DirectoryWatch::of(&self.path);
-        let mut last = None;
-        let mut due = Instant::now();
-        let limit = self.settings.timeout.min(self.settings.interval);
+        let mut last_result = None;
+        let mut next_poll = Instant::now();
+        let time_limit = self.settings.timeout.min(self.settings.interval);
         loop {
             watch.renew();
-            let read = read_within(&self.path, limit).await;
-            if Instant::now() >= due || last.as_ref() != Some(&read) {
-                due = Instant::now()
-                    + match read {
-                        Ok(_) => pauses.after_answer(),
-                        Err(_) => pauses.after_error(),
+            let result = read_within(&self.path, time_limit).await;
+            if Instant::now() >= next_poll || last_result.as_ref() != Some(&result) {
+                next_poll = Instant::now()
+                    + match result {
+                        Ok(_) => schedule.after_answer(),
+                        Err(_) => schedule.after_error(),
                     };
-                last = Some(read.clone());
-                answers.put(read);
+                last_result = Some(result.clone());
+                sender.put(result);
             }
             tokio::select! {
-                () = sleep_until(due) => {}
+                () = sleep_until(next_poll) => {}
                 () = watch.changed() => {}
             }
         }
     }
 }
 
-async fn read_within(path: &Path, limit: Duration) -> Result<Answer, SourceError> {
-    let read = timeout(limit, read(path)).await;
-    read.unwrap_or_else(|_| {
+async fn read_within(path: &Path, time_limit: Duration) -> Result<Answer, SourceError> {
+    let result = timeout(time_limit, read(path)).await;
+    result.unwrap_or_else(|_| {
         Err(SourceError::Unreachable {
             what: name(path),
-            why: format!("reading timed out after {limit:?}"),
+            why: format!("reading timed out after {time_limit:?}"),
         })
     })
 }
 
-/// The file's servers. That there is no file is an error and not an empty answer.
+/// Reads the servers in the file. A missing file is an error, not an empty response.
 async fn read(path: &Path) -> Result<Answer, SourceError> {
     if !path.is_absolute() {
         return Err(SourceError::Unconfigured {
@@ -86,25 +85,25 @@ async fn read(path: &Path) -> Result<Answer, SourceError> {
         });
     }
     let content = content(path).await.map_err(|error| {
-        let (what, why) = (name(path), error.to_string());
+        let (what, reason) = (name(path), error.to_string());
         if error.kind() == io::ErrorKind::PermissionDenied {
-            SourceError::Refused { what, why }
+            SourceError::Refused { what, why: reason }
         } else {
-            SourceError::Unreachable { what, why }
+            SourceError::Unreachable { what, why: reason }
         }
     })?;
-    let found = listed::parse(&content).map_err(|error| SourceError::Malformed {
+    let servers = listed::parse(&content).map_err(|error| SourceError::Malformed {
         what: name(path),
         why: error.to_string(),
     })?;
     Ok(Answer {
-        found,
+        found: servers,
         ..Answer::default()
     })
 }
 
 async fn content(path: &Path) -> io::Result<Vec<u8>> {
-    // Asked before it is opened: to open a pipe waits for someone to write.
+    // Check the file type first, because opening a FIFO blocks until it has a writer.
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
@@ -112,8 +111,8 @@ async fn content(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path).await?.take(MAX_SIZE + 1);
     file.read_to_end(&mut content).await?;
     if content.len() as u64 > MAX_SIZE {
-        let why = format!("larger than the limit of {MAX_SIZE} bytes");
-        return Err(io::Error::other(why));
+        let reason = format!("larger than the limit of {MAX_SIZE} bytes");
+        return Err(io::Error::other(reason));
     }
     Ok(content)
 }

@@ -1,5 +1,5 @@
-//! Seeing that something changed where a file is: its directory is watched, so that a file that takes the place of another
-//! is seen too (a rename, or the link that a directory of links goes through).
+//! Detects changes to a file by watching its directory. This also detects a file that is replaced by a rename, or by
+//! swapping a symlink that its path goes through.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,19 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
-/// So long nothing may happen before what was changed is taken for whole.
+/// How long the directory must be idle before a change is considered complete.
 const QUIET: Duration = Duration::from_millis(30);
 
-/// So long is waited for that at most.
+/// The longest wait for the directory to become idle.
 const NOISE: Duration = Duration::from_millis(300);
 
-/// Which directory it was: device and inode.
+/// The device and inode numbers of a directory.
 type Identity = (u64, u64);
 
-/// A watched directory. Without a watch, because there is no such directory or the kernel has none left, it never changes;
-/// the file is still read at each interval.
+/// A watch on the directory that contains a file.
+///
+/// If the directory is missing or the kernel's watch limit is reached, no changes are reported, so callers must also
+/// poll.
 #[derive(Debug)]
 pub struct DirectoryWatch {
     directory: PathBuf,
@@ -35,11 +37,12 @@ pub struct DirectoryWatch {
 #[derive(Debug, Default)]
 struct Signals {
     changed: Notify,
+    /// Whether the watch must be recreated, because the directory was removed or the watcher failed.
     lost: AtomicBool,
 }
 
 impl DirectoryWatch {
-    /// For the directory that `file` is in. Nothing is watched before [`renew`](Self::renew).
+    /// Creates a watch for the parent directory of `file`. It is inactive until [`renew`](Self::renew) is called.
     pub fn of(file: &Path) -> Self {
         Self {
             directory: file.parent().unwrap_or(file).to_owned(),
@@ -49,19 +52,20 @@ impl DirectoryWatch {
         }
     }
 
-    /// Watches the directory that has the name now, if that is not watched yet. To be called before the file is read.
+    /// Recreates the watch if it was lost or the path now refers to another directory. Call this before reading the
+    /// file.
     pub fn renew(&mut self) {
-        let now = identity(&self.directory);
-        let lost = self.signals.lost.swap(false, Ordering::SeqCst);
-        let watched = self.watched.as_ref().map(|(identity, _)| *identity);
-        if !lost && watched == now {
+        let current_id = identity(&self.directory);
+        let is_lost = self.signals.lost.swap(false, Ordering::SeqCst);
+        let watched_id = self.watched.as_ref().map(|(id, _)| *id);
+        if !is_lost && watched_id == current_id {
             return;
         }
         self.watched = None;
-        let Some(identity) = now else { return };
+        let Some(id) = current_id else { return };
         match watch(&self.directory, &self.signals) {
             Ok(watcher) => {
-                self.watched = Some((identity, watcher));
+                self.watched = Some((id, watcher));
                 self.failed = false;
             }
             Err(error) if !self.failed => {
@@ -73,19 +77,20 @@ impl DirectoryWatch {
         }
     }
 
-    /// Resolves some time after something changed in the directory, when it has gone quiet. May resolve for nothing.
-    /// Nothing is lost when it is dropped before: a change that was not waited for is still there.
+    /// Completes once the directory has changed and become idle again. Spurious wakeups are possible.
+    ///
+    /// A change that happens while no task is waiting is reported by the next call.
     pub async fn changed(&self) {
         self.signals.changed.notified().await;
-        let latest = Instant::now() + NOISE;
-        let quiet = async {
+        let deadline = Instant::now() + NOISE;
+        let idle = async {
             while timeout(QUIET, self.signals.changed.notified())
                 .await
                 .is_ok()
             {}
         };
-        // A directory that never goes quiet is looked at all the same.
-        let _ = timeout_at(latest, quiet).await;
+        // Report the change even if the directory never becomes idle.
+        let _ = timeout_at(deadline, idle).await;
     }
 }
 
@@ -111,7 +116,7 @@ fn watch(directory: &Path, signals: &Arc<Signals>) -> notify::Result<Recommended
     Ok(watcher)
 }
 
-/// Our own reading is an event too, and changes nothing.
+/// Returns whether an event modifies the directory. Reads, including the source's own, also cause events.
 fn is_change(kind: EventKind) -> bool {
     match kind {
         EventKind::Access(AccessKind::Close(AccessMode::Write)) => true,

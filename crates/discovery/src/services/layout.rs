@@ -1,4 +1,4 @@
-//! Keys, sorted by service.
+//! Groups etcd keys by service.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use crate::answer::LeftOut;
 use crate::etcd::Keys;
 use crate::etcd::servers::short;
 
-/// The two kinds of services, in the order in which they get their names.
+/// The kind of a service. The order of the variants decides which service wins a name conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Section {
-    /// HTTP, by routes.
+    /// An HTTP service, which is selected by host and path.
     Http,
-    /// TCP, by ports.
+    /// A TCP service, which is selected by port.
     Tcp,
 }
 
 impl Section {
-    /// The part of the key.
+    /// Returns the key segment that follows the prefix.
     pub(super) fn folder(self) -> &'static str {
         match self {
             Self::Http => "services",
@@ -24,10 +24,10 @@ impl Section {
         }
     }
 
-    fn of(folder: &str) -> Option<Self> {
+    fn of(segment: &str) -> Option<Self> {
         [Self::Http, Self::Tcp]
             .into_iter()
-            .find(|section| section.folder() == folder)
+            .find(|section| section.folder() == segment)
     }
 
     fn fields(self) -> &'static [&'static str] {
@@ -38,7 +38,7 @@ impl Section {
     }
 }
 
-/// The keys of one service.
+/// The unparsed keys of one service.
 #[derive(Debug)]
 pub(super) struct Raw<'a> {
     pub(super) section: Section,
@@ -48,7 +48,7 @@ pub(super) struct Raw<'a> {
 }
 
 impl<'a> Raw<'a> {
-    /// A value, without the space around it. An empty one is none.
+    /// Returns the trimmed value of `key`, or `None` if it is missing or empty.
     pub(super) fn field(&self, key: &str) -> Option<&'a str> {
         self.fields
             .get(key)
@@ -57,7 +57,7 @@ impl<'a> Raw<'a> {
     }
 }
 
-/// All services, HTTP before TCP and then by name, and the keys that are no part of one.
+/// All services, ordered by section and name, and the invalid keys.
 #[derive(Debug)]
 pub(super) struct Layout<'a> {
     pub(super) services: Vec<Raw<'a>>,
@@ -65,15 +65,15 @@ pub(super) struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    /// Sorts `keys` below `prefix`. What is in other folders than those of services is not looked at.
+    /// Groups the `keys` under `prefix`. Keys outside the two service sections are ignored.
     pub(super) fn read(prefix: &'a str, keys: &'a Keys) -> Self {
         let mut services: BTreeMap<(Section, &str), Raw<'_>> = BTreeMap::new();
-        let mut left_out = Vec::new();
+        let mut skipped = Vec::new();
         for (key, value) in keys.below(prefix) {
             let (Ok(key), value) = (std::str::from_utf8(key), std::str::from_utf8(value)) else {
-                let what = format!("{prefix}{}", String::from_utf8_lossy(key));
-                let why = "key is not valid UTF-8".to_owned();
-                left_out.push(LeftOut { what, why });
+                let full_key = format!("{prefix}{}", String::from_utf8_lossy(key));
+                let reason = "key is not valid UTF-8".to_owned();
+                skipped.push(LeftOut { what: full_key, why: reason });
                 continue;
             };
             let mut parts = key.splitn(3, '/');
@@ -88,14 +88,14 @@ impl<'a> Layout<'a> {
                 fields: BTreeMap::new(),
                 upstreams: BTreeMap::new(),
             });
-            if let Err(why) = enter(raw, field, value) {
-                let what = format!("{prefix}{key}");
-                left_out.push(LeftOut { what, why });
+            if let Err(reason) = enter(raw, field, value) {
+                let full_key = format!("{prefix}{key}");
+                skipped.push(LeftOut { what: full_key, why: reason });
             }
         }
         Self {
             services: services.into_values().collect(),
-            left_out,
+            left_out: skipped,
         }
     }
 }
@@ -105,18 +105,18 @@ fn enter<'a>(
     field: &'a str,
     value: Result<&'a str, std::str::Utf8Error>,
 ) -> Result<(), String> {
-    let known = raw.section.fields();
+    let valid_fields = raw.section.fields();
     let value = value.map_err(|_| "value is not valid UTF-8".to_owned());
     match field.strip_prefix("upstreams/") {
-        // Entered even if it cannot be used: a service with upstreams is not one that has none.
+        // Keep an invalid upstream, because a service without upstreams would be resolved in DNS instead.
         Some(upstream) => raw
             .upstreams
             .insert(upstream, value.unwrap_or("<invalid UTF-8>")),
-        None if known.contains(&field) => raw.fields.insert(field, value?),
+        None if valid_fields.contains(&field) => raw.fields.insert(field, value?),
         None => {
-            let known = known.join(", ");
+            let valid_fields = valid_fields.join(", ");
             return Err(format!(
-                "unknown service key {:?}: expected {known} or upstreams/<name>",
+                "unknown service key {:?}: expected {valid_fields} or upstreams/<name>",
                 short(field)
             ));
         }

@@ -1,14 +1,14 @@
-//! Whole services as keys, in the layout that users of confd have. Pure.
+//! Parses services from etcd keys, in the layout that confd users have.
 //!
-//! Below a prefix such as `/haproxy-prod/`:
+//! Under a prefix such as `/haproxy-prod/`, the keys are:
 //!
-//! - `services/<name>/domain`, `url_beg`, `port`, `cert`, `balance`: an HTTP service. `port` and one of `domain` and
-//!   `url_beg` have to be there; where both are, a request has to match both.
+//! - `services/<name>/domain`, `url_beg`, `port`, `cert`, `balance`: an HTTP service. `port` and at least one of
+//!   `domain` and `url_beg` are required. If both are set, a request must match both.
 //! - `tcp-services/<name>/external_port`, `internal_port`, `balance`: a TCP service.
-//! - `upstreams/<any name>` of either: an address or address:port of one of its servers. Without any, its servers are what
-//!   its name stands for in DNS.
+//! - `upstreams/<any name>` of either kind: a server, as an address or `address:port`. If a service has no upstreams,
+//!   its name is resolved in DNS.
 //!
-//! A service that cannot be used is left out and named, with all that is wrong with it, and the others work.
+//! An invalid service is skipped and reported with all of its errors. It does not affect other services.
 
 mod layout;
 mod reading;
@@ -26,37 +26,37 @@ pub use reading::Certificates;
 use layout::Layout;
 use reading::Reading;
 
-/// The services of `keys` below `prefix`, which ends in a slash.
+/// Parses the services under `prefix`, which ends in a slash.
 pub fn answer(prefix: &str, keys: &Keys, certificates: &dyn Certificates) -> Answer {
-    let Layout { services, left_out } = Layout::read(prefix, keys);
-    let mut answer = Answer {
-        left_out,
+    let Layout { services, left_out: skipped } = Layout::read(prefix, keys);
+    let mut response = Answer {
+        left_out: skipped,
         ..Answer::default()
     };
-    let mut taken = Taken::default();
+    let mut claims = Taken::default();
     for raw in &services {
-        let what = format!("{prefix}{}/{}", raw.section.folder(), raw.name);
-        let read = Reading::of(raw, certificates).and_then(|found| {
-            taken.take(&found.service)?;
-            Ok(found)
+        let service_key = format!("{prefix}{}/{}", raw.section.folder(), raw.name);
+        let result = Reading::of(raw, certificates).and_then(|parsed| {
+            claims.take(&parsed.service)?;
+            Ok(parsed)
         });
-        match read {
-            Ok(found) => {
-                answer.services.push(found.service);
-                answer.certificates.extend(found.certificate);
-                let notes = found.notes.into_iter();
-                answer.left_out.extend(notes.map(|(key, why)| LeftOut {
-                    what: format!("{what}/{key}"),
-                    why,
+        match result {
+            Ok(parsed) => {
+                response.services.push(parsed.service);
+                response.certificates.extend(parsed.certificate);
+                let warnings = parsed.notes.into_iter();
+                response.left_out.extend(warnings.map(|(key, reason)| LeftOut {
+                    what: format!("{service_key}/{key}"),
+                    why: reason,
                 }));
             }
-            Err(why) => answer.left_out.push(LeftOut { what, why }),
+            Err(reason) => response.left_out.push(LeftOut { what: service_key, why: reason }),
         }
     }
-    answer
+    response
 }
 
-/// Ports and names that are taken, by service.
+/// The names, ports and routes that earlier services have claimed.
 #[derive(Debug, Default)]
 struct Taken {
     names: BTreeMap<String, &'static str>,
@@ -65,7 +65,7 @@ struct Taken {
 }
 
 impl Taken {
-    /// Takes what `service` needs, or says who has it.
+    /// Claims the name and the port or route of `service`, or reports the conflicting service.
     fn take(&mut self, service: &Service) -> Result<(), String> {
         let name = &service.name;
         if let Some(kind) = self.names.get(name) {
@@ -77,7 +77,7 @@ impl Taken {
                 path_prefix,
                 ..
             } => {
-                // With and without a slash at its end a prefix is the same.
+                // A trailing slash does not change which paths a prefix matches.
                 let path = path_prefix.as_deref().unwrap_or_default();
                 let path = path.trim_end_matches('/').to_owned();
                 if let Some(other) = self.places.get(&(domain.clone(), path.clone())) {

@@ -1,4 +1,4 @@
-//! One service out of its keys.
+//! Parses and validates the keys of one service.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,17 +9,17 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 use super::layout::{Raw, Section};
 use super::values;
 
-/// A service that can be used.
+/// A valid service.
 #[derive(Debug)]
 pub(super) struct FoundService {
     pub(super) service: Service,
-    /// The certificate that came with it.
+    /// The certificate that is embedded in its `cert` key.
     pub(super) certificate: Option<(CertificateName, Confidential)>,
-    /// Keys of it that could not be used, and why.
+    /// The key and reason of each problem that does not invalidate the service.
     pub(super) notes: Vec<(String, String)>,
 }
 
-/// The reading of one service's keys: it goes on after a fault, so that all of them are named.
+/// A parser for one service. It continues after an error, so that all errors are reported.
 pub(super) struct Reading<'a> {
     raw: &'a Raw<'a>,
     faults: Vec<String>,
@@ -28,38 +28,38 @@ pub(super) struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
-    /// The service, or all that keeps it from being one.
+    /// Returns the service, or all of its errors joined into one message.
     pub(super) fn of(
         raw: &'a Raw<'a>,
         certificates: &dyn Certificates,
     ) -> Result<FoundService, String> {
-        let mut reading = Self {
+        let mut parser = Self {
             raw,
             faults: Vec::new(),
             notes: Vec::new(),
             certificate: None,
         };
         let name = values::name(raw.name);
-        reading.faults.extend(name.err());
+        parser.faults.extend(name.err());
         let service = match raw.section {
-            Section::Http => reading.http(certificates),
-            Section::Tcp => reading.tcp(),
+            Section::Http => parser.http(certificates),
+            Section::Tcp => parser.tcp(),
         };
-        if !reading.faults.is_empty() {
-            return Err(reading.faults.join("; "));
+        if !parser.faults.is_empty() {
+            return Err(parser.faults.join("; "));
         }
         Ok(FoundService {
             service,
-            certificate: reading.certificate,
-            notes: reading.notes,
+            certificate: parser.certificate,
+            notes: parser.notes,
         })
     }
 
     fn http(&mut self, certificates: &dyn Certificates) -> Service {
-        let is_anywhere = self.raw.field("domain").is_some() || self.raw.field("url_beg").is_some();
-        if !is_anywhere {
-            let why = "neither `domain` nor `url_beg` is set: set at least one";
-            self.faults.push(why.to_owned());
+        let has_route = self.raw.field("domain").is_some() || self.raw.field("url_beg").is_some();
+        if !has_route {
+            let reason = "neither `domain` nor `url_beg` is set: set at least one";
+            self.faults.push(reason.to_owned());
         }
         let kind = ServiceKind::Http {
             domain: self.value("domain", values::domain),
@@ -92,14 +92,14 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// A key that may be missing.
-    fn value<T>(&mut self, key: &str, read: fn(&str) -> Result<T, String>) -> Option<T> {
-        let read = read(self.raw.field(key)?);
-        read.map_err(|why| self.faults.push(format!("`{key}`: {why}")))
+    /// Parses an optional key, and records an error if its value is invalid.
+    fn value<T>(&mut self, key: &str, parse: fn(&str) -> Result<T, String>) -> Option<T> {
+        let result = parse(self.raw.field(key)?);
+        result.map_err(|reason| self.faults.push(format!("`{key}`: {reason}")))
             .ok()
     }
 
-    /// A port, which has to be there.
+    /// Parses a required port.
     fn port(&mut self, key: &str) -> u16 {
         if self.raw.field(key).is_none() {
             self.faults.push(format!("`{key}` is missing: set it to a port"));
@@ -110,33 +110,33 @@ impl<'a> Reading<'a> {
     fn certificate(&mut self, certificates: &dyn Certificates) -> Option<String> {
         let cert = self.raw.field("cert")?;
         match wanted(self.raw.name, cert, certificates) {
-            Ok(Wanted { name, pem, note }) => {
+            Ok(Wanted { name, pem, note: warning }) => {
                 let text = name.to_string();
                 self.certificate = pem.map(|pem| (name, pem));
-                self.notes.extend(note.map(|why| ("cert".to_owned(), why)));
+                self.notes.extend(warning.map(|reason| ("cert".to_owned(), reason)));
                 Some(text)
             }
-            Err(why) => {
-                self.faults.push(format!("`cert`: {why}"));
+            Err(reason) => {
+                self.faults.push(format!("`cert`: {reason}"));
                 None
             }
         }
     }
 
-    /// The addresses, in order and each once. Some that are none are noted; if all are, it is a fault, since the service
-    /// is not to be looked for in DNS instead.
+    /// Returns the sorted, deduplicated upstreams. Invalid upstreams cause warnings. It is an error if all are invalid,
+    /// because the service must not fall back to DNS.
     fn upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
         let mut upstreams = Vec::new();
         for (key, value) in &self.raw.upstreams {
             match values::upstream(value, port) {
                 Ok(upstream) => upstreams.push(upstream),
-                Err(why) => self.notes.push((format!("upstreams/{key}"), why)),
+                Err(reason) => self.notes.push((format!("upstreams/{key}"), reason)),
             }
         }
         if upstreams.is_empty() && !self.raw.upstreams.is_empty() {
-            let first = self.notes.last().map_or("", |(_, why)| why);
-            let why = format!("all `upstreams` are invalid: {first}");
-            self.faults.push(why);
+            let last_reason = self.notes.last().map_or("", |(_, reason)| reason);
+            let reason = format!("all `upstreams` are invalid: {last_reason}");
+            self.faults.push(reason);
         }
         upstreams.sort_unstable();
         upstreams.dedup();
@@ -144,37 +144,39 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// The certificates of a fleet, which are not read in this crate.
+/// Access to the fleet's certificates. The agent implements it, because this crate does not parse certificates.
 pub trait Certificates: fmt::Debug + Send + Sync + 'static {
-    /// Reads a certificate with its chain and key, in any order and form, and gives it as it is to be kept.
+    /// Validates a PEM bundle with a certificate, chain and key in any order and format, and returns its normalized
+    /// form.
     ///
     /// # Errors
-    /// Why it cannot serve: no key, a wrong one, expired. The words hold nothing of the key.
+    /// Fails if the key is missing or does not match, or the certificate has expired. The message never contains key
+    /// material.
     fn read(&self, pem: &Confidential) -> Result<Confidential, String>;
 
-    /// Whether the fleet has a certificate of this name.
+    /// Returns whether the fleet has a certificate with this name.
     fn has(&self, name: &CertificateName) -> bool;
 }
 
-/// A service's certificate.
+/// The certificate that a service's `cert` key resolves to.
 #[derive(Debug)]
 struct Wanted {
     name: CertificateName,
-    /// The certificate itself, if it came with the service.
+    /// The PEM bundle, if the key contains a valid one.
     pem: Option<Confidential>,
-    /// The fault of the one in etcd, if the one from before serves on.
+    /// The reason why the bundle in etcd is invalid, if the previous certificate stays in use.
     note: Option<String>,
 }
 
-/// The certificate that the service `service` has as its `cert`: a PEM, or the name of one of the fleet's.
+/// Resolves the `cert` value of `service`, which is a PEM bundle or the name of a fleet certificate.
 ///
-/// A PEM that cannot serve does not replace one that does: what the fleet has from before is used on.
+/// An invalid bundle never replaces a certificate that the fleet already has.
 fn wanted(service: &str, cert: &str, certificates: &dyn Certificates) -> Result<Wanted, String> {
     let name = |text: &str| CertificateName::new(text).map_err(|error| error.to_string());
     if !cert.contains("-----BEGIN ") {
         return known(name(cert)?, certificates);
     }
-    // Some names of services are none for certificates.
+    // Service names may contain a colon, but certificate names may not.
     let name = name(&format!("etcd-{}.pem", service.replace(':', "@")))?;
     match certificates.read(&Confidential::new(cert)) {
         Ok(pem) => Ok(Wanted {
@@ -182,12 +184,12 @@ fn wanted(service: &str, cert: &str, certificates: &dyn Certificates) -> Result<
             pem: Some(pem),
             note: None,
         }),
-        Err(why) if certificates.has(&name) => Ok(Wanted {
+        Err(reason) if certificates.has(&name) => Ok(Wanted {
             name,
             pem: None,
-            note: Some(format!("{why}; keeping the previous certificate")),
+            note: Some(format!("{reason}; keeping the previous certificate")),
         }),
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     }
 }
 

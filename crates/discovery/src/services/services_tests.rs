@@ -6,7 +6,7 @@ use super::*;
 
 const PREFIX: &str = "/haproxy-prod/";
 
-/// Takes PEMs that say `good`, and has the certificate `www.pem` and that of the service `held`.
+/// A store that accepts PEMs containing `good`, and has `www.pem` and the certificate of the service `held`.
 #[derive(Debug)]
 struct Fleet;
 
@@ -30,23 +30,23 @@ fn read(pairs: &[(&str, &str)]) -> Answer {
     answer(PREFIX, &keys.collect(), &Fleet)
 }
 
-fn names(answer: &Answer) -> Vec<&str> {
-    let services = answer.services.iter();
+fn names(response: &Answer) -> Vec<&str> {
+    let services = response.services.iter();
     services.map(|service| service.name.as_str()).collect()
 }
 
-fn why<'a>(answer: &'a Answer, what: &str) -> &'a str {
-    let what = format!("{PREFIX}{what}");
-    let mut left_out = answer.left_out.iter();
-    left_out.find(|item| item.what == what).map_or_else(
-        || panic!("{what} was not skipped: {answer:?}"),
+fn why<'a>(response: &'a Answer, key: &str) -> &'a str {
+    let key = format!("{PREFIX}{key}");
+    let mut skipped = response.left_out.iter();
+    skipped.find(|item| item.what == key).map_or_else(
+        || panic!("{key} was not skipped: {response:?}"),
         |item| item.why.as_str(),
     )
 }
 
 #[test]
-fn services_come_with_all_that_they_say() {
-    let answer = read(&[
+fn parses_all_fields_of_http_and_tcp_services() {
+    let response = read(&[
         ("services/shop/domain", "Shop.Test.\n"),
         ("services/shop/url_beg", "/cart"),
         ("services/shop/port", " 8080 "),
@@ -58,7 +58,7 @@ fn services_come_with_all_that_they_say() {
         ("tcp-services/db/upstreams/a", "192.0.2.7"),
         ("config/maxconn", "5"),
     ]);
-    assert_eq!(answer.left_out, []);
+    assert_eq!(response.left_out, []);
     let shop = Service {
         name: "shop".into(),
         port: 8080,
@@ -79,12 +79,12 @@ fn services_come_with_all_that_they_say() {
             external_port: 15432,
         },
     };
-    assert_eq!(answer.services, [shop, db]);
+    assert_eq!(response.services, [shop, db]);
 }
 
 #[test]
-fn a_service_that_cannot_be_used_is_named_with_all_its_faults_and_the_others_work() {
-    let answer = read(&[
+fn invalid_services_are_skipped_with_all_their_errors() {
+    let response = read(&[
         ("services/empty/url_beg", ""),
         ("services/good/url_beg", "/good"),
         ("services/good/port", "80"),
@@ -96,47 +96,47 @@ fn a_service_that_cannot_be_used_is_named_with_all_its_faults_and_the_others_wor
         ("services/no name/port", "80"),
         ("tcp-services/half/external_port", "99999"),
     ]);
-    assert_eq!(names(&answer), ["good"]);
-    for words in ["`port` is missing", "neither `domain` nor `url_beg`"] {
-        assert!(why(&answer, "services/empty").contains(words));
+    assert_eq!(names(&response), ["good"]);
+    for fragment in ["`port` is missing", "neither `domain` nor `url_beg`"] {
+        assert!(why(&response, "services/empty").contains(fragment));
     }
-    for words in ["`domain`: ", "`url_beg`: ", "`port`: ", "`balance`: "] {
-        assert!(why(&answer, "services/wrong").contains(words));
+    for fragment in ["`domain`: ", "`url_beg`: ", "`port`: ", "`balance`: "] {
+        assert!(why(&response, "services/wrong").contains(fragment));
     }
-    assert!(why(&answer, "services/no name").contains("not a valid HAProxy name"));
-    for words in ["`internal_port` is missing", "`external_port`: "] {
-        assert!(why(&answer, "tcp-services/half").contains(words));
+    assert!(why(&response, "services/no name").contains("not a valid HAProxy name"));
+    for fragment in ["`internal_port` is missing", "`external_port`: "] {
+        assert!(why(&response, "tcp-services/half").contains(fragment));
     }
 }
 
 #[test]
-fn keys_that_mean_nothing_are_named_and_the_service_works() {
-    let answer = read(&[
+fn invalid_keys_are_skipped_but_the_service_is_kept() {
+    let response = read(&[
         ("services/shop/domain", "shop.test"),
         ("services/shop/port", "80"),
         ("services/shop/certs", "x"),
         ("services/shop/upstreams/a", "192.0.2.7"),
         ("services/shop/upstreams/b", "shop-2.internal"),
     ]);
-    assert_eq!(names(&answer), ["shop"]);
-    assert_eq!(answer.services[0].upstreams, [([192, 0, 2, 7], 80).into()]);
-    assert!(why(&answer, "services/shop/certs").contains("unknown service key"));
-    assert!(why(&answer, "services/shop/upstreams/b").contains("not an IP address"));
+    assert_eq!(names(&response), ["shop"]);
+    assert_eq!(response.services[0].upstreams, [([192, 0, 2, 7], 80).into()]);
+    assert!(why(&response, "services/shop/certs").contains("unknown service key"));
+    assert!(why(&response, "services/shop/upstreams/b").contains("not an IP address"));
 }
 
 #[test]
-fn a_service_whose_upstreams_are_all_wrong_is_not_looked_for_in_dns() {
-    let answer = read(&[
+fn service_with_only_invalid_upstreams_does_not_fall_back_to_dns() {
+    let response = read(&[
         ("services/shop/domain", "shop.test"),
         ("services/shop/port", "80"),
         ("services/shop/upstreams/a", "nowhere"),
     ]);
-    assert!(answer.services.is_empty());
-    assert!(why(&answer, "services/shop").contains("all `upstreams` are invalid"));
+    assert!(response.services.is_empty());
+    assert!(why(&response, "services/shop").contains("all `upstreams` are invalid"));
 }
 
 #[test]
-fn certificates_come_along_checked() {
+fn certificates_are_validated() {
     let pem = |text: &str| format!("-----BEGIN CERTIFICATE-----\n{text}\n");
     let (good, bad) = (pem("good"), pem("bad"));
     let service = |name: &str, cert: &str| {
@@ -151,19 +151,19 @@ fn certificates_come_along_checked() {
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])
         .flat_map(|(name, cert)| service(name, cert));
-    let answer = answer(PREFIX, &keys.collect(), &Fleet);
-    assert_eq!(names(&answer), ["a:b", "held"]);
-    let held: Vec<_> = answer.certificates.iter().collect();
+    let response = answer(PREFIX, &keys.collect(), &Fleet);
+    assert_eq!(names(&response), ["a:b", "held"]);
+    let certificates: Vec<_> = response.certificates.iter().collect();
     let name = CertificateName::new("etcd-a@b.pem").unwrap();
-    assert_eq!(held, [(&name, &Confidential::new("in order"))]);
-    assert!(why(&answer, "services/broken").contains("`cert`: missing private key"));
-    assert!(why(&answer, "services/held/cert").contains("keeping the previous certificate"));
-    assert!(why(&answer, "services/other").contains("no certificate unknown.pem"));
+    assert_eq!(certificates, [(&name, &Confidential::new("in order"))]);
+    assert!(why(&response, "services/broken").contains("`cert`: missing private key"));
+    assert!(why(&response, "services/held/cert").contains("keeping the previous certificate"));
+    assert!(why(&response, "services/other").contains("no certificate unknown.pem"));
 }
 
 #[test]
-fn what_two_services_want_the_first_by_name_gets() {
-    let answer = read(&[
+fn first_service_by_name_wins_a_conflict() {
+    let response = read(&[
         ("services/a/url_beg", "/x/"),
         ("services/a/port", "80"),
         ("services/b/url_beg", "/x"),
@@ -175,24 +175,24 @@ fn what_two_services_want_the_first_by_name_gets() {
         ("tcp-services/d/external_port", "1001"),
         ("tcp-services/d/internal_port", "81"),
     ]);
-    assert_eq!(names(&answer), ["a", "c"]);
-    assert!(why(&answer, "services/b").contains("\"a\""));
-    assert!(why(&answer, "tcp-services/a").contains("an HTTP service has the same name"));
-    assert!(why(&answer, "tcp-services/d").contains("\"c\""));
+    assert_eq!(names(&response), ["a", "c"]);
+    assert!(why(&response, "services/b").contains("\"a\""));
+    assert!(why(&response, "tcp-services/a").contains("an HTTP service has the same name"));
+    assert!(why(&response, "tcp-services/d").contains("\"c\""));
 }
 
 #[test]
-fn only_algorithms_that_haproxy_takes_are_let_through() {
-    for good in [
+fn accepts_only_valid_balance_algorithms() {
+    for valid in [
         "roundrobin",
         "uri depth 3",
         "hdr(X-User)",
         "url_param id",
         "random",
     ] {
-        assert_eq!(values::http_balance(good).as_deref(), Ok(good));
+        assert_eq!(values::http_balance(valid).as_deref(), Ok(valid));
     }
-    for bad in [
+    for invalid in [
         "uri depth x",
         "uri depth 0",
         "hdr()",
@@ -202,7 +202,7 @@ fn only_algorithms_that_haproxy_takes_are_let_through() {
         "hash x",
         "",
     ] {
-        assert!(values::http_balance(bad).is_err(), "{bad}");
+        assert!(values::http_balance(invalid).is_err(), "{invalid}");
     }
     assert!(values::tcp_balance("leastconn").is_ok());
     assert!(values::tcp_balance("uri").is_err());
@@ -223,7 +223,7 @@ fn part() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn nothing_that_is_written_there_panics(
+    fn arbitrary_keys_do_not_panic(
         pairs in prop::collection::vec((prop::collection::vec(part(), 0..5), any::<Vec<u8>>()), 0..12)
     ) {
         let keys = pairs
@@ -233,7 +233,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_let_through_is_a_route(domain in any::<String>(), path in any::<String>(), port in any::<String>()) {
+    fn accepted_service_has_a_valid_route(domain in any::<String>(), path in any::<String>(), port in any::<String>()) {
         let answer = read(&[
             ("services/a/domain", &domain),
             ("services/a/url_beg", &path),

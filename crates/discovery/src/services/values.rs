@@ -1,19 +1,19 @@
-//! The values of a service's keys. Each function takes a text without space around it, and says why it is none.
+//! Parsers for the values of a service's keys. Each takes trimmed text, and returns a message if the text is invalid.
 
 use std::net::SocketAddr;
 
 use crate::etcd::servers::{place, short};
 
-/// The longest name of a domain (RFC 1035, section 2.3.4), in bytes.
+/// The maximum length of a domain name (RFC 1035, section 2.3.4).
 const MAX_DOMAIN_BYTES: usize = 253;
 
-/// The longest beginning of a path, in bytes.
+/// The maximum length of a path prefix.
 const MAX_PATH_BYTES: usize = 255;
 
-/// The longest name of a service, in bytes: those of its certificate and its frontend are a little longer.
+/// The maximum length of a service name. It leaves room for the longer names of its certificate and frontend.
 const MAX_NAME_BYTES: usize = 110;
 
-/// Algorithms that need no argument and no request (Configuration Manual, section 4.2, `balance`).
+/// The algorithms that need neither an argument nor an HTTP request (Configuration Manual, section 4.2, `balance`).
 const PLAIN_ALGORITHMS: [&str; 6] = [
     "roundrobin",
     "static-rr",
@@ -23,7 +23,7 @@ const PLAIN_ALGORITHMS: [&str; 6] = [
     "random",
 ];
 
-/// A service's name has to be one of HAProxy's (Configuration Manual, section 4, "Proxies").
+/// Checks that a service name is valid in HAProxy (Configuration Manual, section 4, "Proxies").
 pub(super) fn name(text: &str) -> Result<(), String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(allowed) {
@@ -36,20 +36,20 @@ pub(super) fn name(text: &str) -> Result<(), String> {
     ))
 }
 
-/// A TCP port.
+/// Parses a nonzero TCP port.
 pub(super) fn port(text: &str) -> Result<u16, String> {
     let port = text.parse().ok().filter(|port| *port > 0);
     port.ok_or_else(|| format!("invalid port {:?}: use 1 to 65535", short(text)))
 }
 
-/// A host as requests name it, in lower case; `*.example.com` is all names below that one.
+/// Parses a hostname and converts it to lower case. `*.example.com` matches all subdomains.
 pub(super) fn domain(text: &str) -> Result<String, String> {
     let text = text.to_ascii_lowercase();
     let text = text.strip_suffix('.').unwrap_or(&text);
     let name = text.strip_prefix("*.").unwrap_or(text);
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let is_name = !name.is_empty() && name.split('.').all(|label| !label.is_empty());
-    if is_name && text.len() <= MAX_DOMAIN_BYTES && name.chars().all(allowed) {
+    let has_valid_labels = !name.is_empty() && name.split('.').all(|label| !label.is_empty());
+    if has_valid_labels && text.len() <= MAX_DOMAIN_BYTES && name.chars().all(allowed) {
         return Ok(text.to_owned());
     }
     Err(format!(
@@ -58,7 +58,7 @@ pub(super) fn domain(text: &str) -> Result<String, String> {
     ))
 }
 
-/// The beginning of a path.
+/// Parses a path prefix.
 pub(super) fn path(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_graphic() && c != '?' && c != '#';
     if text.starts_with('/') && text.len() <= MAX_PATH_BYTES && text.chars().all(allowed) {
@@ -70,34 +70,34 @@ pub(super) fn path(text: &str) -> Result<String, String> {
     ))
 }
 
-/// An algorithm for HTTP with arguments that HAProxy takes. One that it refuses would keep the whole configuration from
-/// being used, so only forms that are known to be good are let through.
+/// Parses a load-balancing algorithm for HTTP. Only known valid forms are accepted, because one invalid value would
+/// make HAProxy reject the whole configuration.
 pub(super) fn http_balance(text: &str) -> Result<String, String> {
-    let words: Vec<_> = text.split_ascii_whitespace().collect();
-    let is_number = |word: &str| {
-        (1..=4).contains(&word.len()) && word.parse().is_ok_and(|number: u16| number > 0)
+    let tokens: Vec<_> = text.split_ascii_whitespace().collect();
+    let is_number = |token: &str| {
+        (1..=4).contains(&token.len()) && token.parse().is_ok_and(|number: u16| number > 0)
     };
-    let is_token = |word: &str| {
-        (1..=64).contains(&word.len())
-            && word
+    let is_token = |token: &str| {
+        (1..=64).contains(&token.len())
+            && token
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    let header = |word: &str| {
-        let name = word
+    let is_header = |token: &str| {
+        let name = token
             .strip_prefix("hdr(")
             .and_then(|rest| rest.strip_suffix(')'));
         name.is_some_and(is_token)
     };
-    let is_good = match words.as_slice() {
+    let is_valid = match tokens.as_slice() {
         ["uri"] => true,
         ["uri", "depth" | "len", number] => is_number(number),
         ["url_param", parameter] => is_token(parameter),
-        [word] => PLAIN_ALGORITHMS.contains(word) || header(word),
+        [token] => PLAIN_ALGORITHMS.contains(token) || is_header(token),
         _ => false,
     };
-    if is_good {
-        return Ok(words.join(" "));
+    if is_valid {
+        return Ok(tokens.join(" "));
     }
     Err(format!(
         "invalid algorithm {:?}: use one of {}, uri, uri depth <n>, url_param <name>, hdr(<name>)",
@@ -106,7 +106,7 @@ pub(super) fn http_balance(text: &str) -> Result<String, String> {
     ))
 }
 
-/// An algorithm for TCP.
+/// Parses a load-balancing algorithm for TCP.
 pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
     if PLAIN_ALGORITHMS.contains(&text) {
         return Ok(text.to_owned());
@@ -118,10 +118,10 @@ pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
     ))
 }
 
-/// A server of a service: an address and a port, which is the service's own if it says none.
-pub(super) fn upstream(text: &str, port: u16) -> Result<SocketAddr, String> {
+/// Parses an upstream address. `default_port` applies if the value has no port.
+pub(super) fn upstream(text: &str, default_port: u16) -> Result<SocketAddr, String> {
     match place(text.trim())? {
         (_, Some(0)) => Err("invalid port 0: use 1 to 65535".to_owned()),
-        (ip, own) => Ok(SocketAddr::new(ip, own.unwrap_or(port))),
+        (ip, explicit_port) => Ok(SocketAddr::new(ip, explicit_port.unwrap_or(default_port))),
     }
 }
