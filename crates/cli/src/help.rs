@@ -249,16 +249,16 @@ pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Erro
 /// Adds examples to the help of `command` and its subcommands, and hides the global options in `inherited`. Each of
 /// those is paired with the name of the command that defines it.
 fn shaped(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)]) -> Command {
-    let is_redefined = |id: &clap::Id| command.get_arguments().any(|own| own.get_id() == id);
+    let is_redefined = |id: &clap::Id| command.get_arguments().any(|argument| argument.get_id() == id);
     let hidden: Vec<_> = inherited
         .iter()
         .filter(|(_, option)| !is_redefined(option.get_id()))
         .map(|(_, option)| of_command(option.clone(), path))
         .collect();
-    let own = command.get_arguments().filter(|own| own.is_global_set());
+    let defined = command.get_arguments().filter(|argument| argument.is_global_set());
     let name = format!("hafleet {}", path.join(" "));
     let name = name.trim_end().to_owned();
-    let globals = own.map(|own| (name.clone(), own.clone()));
+    let globals = defined.map(|option| (name.clone(), option.clone()));
     let globals: Vec<_> = inherited.iter().cloned().chain(globals).collect();
     let header = *command.get_styles().get_header();
     let mut sections = Vec::new();

@@ -35,7 +35,7 @@ fn whole(response: &v1::ListAuditResponse) -> String {
         )
     };
     for missing in &response.missing {
-        text.push_str(&format!("\n\nno response from {missing}"));
+        text.push_str(&format!("\n\nresults are incomplete: {missing}"));
     }
     text
 }

@@ -256,9 +256,9 @@ fn for_people(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
         parts.push(problems.join("\n"));
     }
     if !list.conflicts.is_empty() {
-        let conflicts = list.conflicts.iter().map(|conflicts| {
-            let comment = print::within_line(&conflicts.comment);
-            format!("  {} by {} ({comment})", conflicts.revision, conflicts.author)
+        let conflicts = list.conflicts.iter().map(|conflict| {
+            let comment = print::within_line(&conflict.comment);
+            format!("  {} by {} ({comment})", conflict.revision, conflict.author)
         });
         let conflicts: Vec<_> = conflicts.collect();
         parts.push(format!(

@@ -189,21 +189,21 @@ fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard: &str) -> Str
         "\n{table}\n\n\
          traffic      {urls}\n\
          dashboard    {dashboard}\n\
-         ELB's API    http://{address}:7442/\n\
+         ELB API      http://{address}:7442/\n\
          handover     {handover}\n\
          files        {root}\n\n\
-         try it, in another terminal:\n  \
+         Try these commands in another terminal:\n  \
            {path}export HAFLEET_ENDPOINT={endpoints}\n  \
            export HAFLEET_IDENTITY={admin}\n  \
            curl http://{address}:8080/api\n  \
            curl http://{address}:7443/metrics\n  \
            hafleet status --watch\n  \
            hafleet dashboard\n  \
-           hafleet spec get > spec.yaml      # change it, then\n  \
+           hafleet spec get > spec.yaml      # then edit spec.yaml\n  \
            hafleet plan spec.yaml\n  \
            hafleet apply spec.yaml --wait 10s -m 'my first change'\n  \
            hafleet spec history\n  \
-           kill -9 {pid}                     # {leader} leads: watch another take over\n",
+           kill -9 {pid}                     # kill the leader, {leader}, to watch a failover\n",
         path = path_export(),
         table = node_table(&status.nodes),
         urls = urls.join(" "),

@@ -39,9 +39,9 @@ pub(super) struct TextsWithFiles {
 
 impl TextsWithFiles {
     /// Takes the configurations unchanged, leaving their files on the nodes.
-    pub(super) fn without(own: BTreeMap<String, OwnText>) -> Self {
+    pub(super) fn without(configs: BTreeMap<String, OwnText>) -> Self {
         Self {
-            texts: own
+            texts: configs
                 .into_iter()
                 .map(|(node, config)| (node, config.text))
                 .collect(),
@@ -261,7 +261,7 @@ mod tests {
         ];
         let nodes = nodes.map(|(node, config)| (node.to_owned(), config));
         let input = take_in(&nodes.into());
-        assert!(input.files.is_empty() && input.texts.values().all(|has| has == text));
+        assert!(input.files.is_empty() && input.texts.values().all(|actual| actual == text));
         assert!(input.remarks.concat().contains("older hafleet"));
     }
 

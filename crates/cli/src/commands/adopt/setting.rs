@@ -98,7 +98,7 @@ pub(super) fn rights(inspection: &Look) -> String {
         false => "",
     };
     format!(
-        "# Written by `hafleet adopt`: the agent looks after an HAProxy whose files, socket and service are root's.\n[Service]\n\
+        "# Written by `hafleet adopt`: the agent manages an HAProxy whose files, socket and service belong to root.\n[Service]\n\
          User=root\nGroup=root\n\
          CapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_CHOWN CAP_FOWNER CAP_KILL CAP_SETUID CAP_SETGID\n\
          SystemCallFilter=@chown @setuid\n{protect_home}ReadWritePaths={} {HOME}\n\

@@ -24,8 +24,8 @@ pub(super) fn suited(text: &str, has_idle_close: bool) -> (String, Vec<(usize, V
             section.iter().any(|line| {
                 let words = split(line);
                 let words: Vec<_> = words.iter().map(String::as_str).collect();
-                matches!(words.as_slice(), [one, two, ..] if *one == first && (second.is_empty() || *two == second))
-                    || matches!(words.as_slice(), ["no", one, two, ..] if *one == first && *two == second)
+                matches!(words.as_slice(), [keyword, value, ..] if *keyword == first && (second.is_empty() || *value == second))
+                    || matches!(words.as_slice(), ["no", keyword, value, ..] if *keyword == first && *value == second)
             })
         };
         let mut missing = Vec::new();

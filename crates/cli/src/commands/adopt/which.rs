@@ -15,7 +15,7 @@ pub(super) fn choose(
     let matches_args = |serving: &Serving| {
         let is_unit = |unit: &String| {
             let unit = unit.strip_suffix(".service").unwrap_or(unit);
-            matches!(&serving.starter, Starter::Unit(own) if own.strip_suffix(".service") == Some(unit))
+            matches!(&serving.starter, Starter::Unit(name) if name.strip_suffix(".service") == Some(unit))
         };
         args.unit.as_ref().is_none_or(is_unit)
             && args
