@@ -71,7 +71,7 @@ pub(crate) async fn start<W: Fixture>() -> Option<W> {
         Ok(fixture) => Some(fixture),
         Err(reason) => {
             // Not by `println`, which tests that pass keep for themselves.
-            let _ = writeln!(std::io::stderr(), "skipped, no {} here: {reason}", W::NAME);
+            let _ = writeln!(std::io::stderr(), "skipped, {} is unavailable: {reason}", W::NAME);
             None
         }
     }
@@ -88,7 +88,7 @@ pub(crate) fn numbered(name: &str) -> u8 {
 pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition().await {
-        assert!(Instant::now() < deadline, "{what} did not come about");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -4,14 +4,14 @@
 #![cfg(test)]
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests have directories of their own"
+    reason = "tests use their own temporary directories"
 )]
 
 #[allow(
     dead_code,
     unreachable_pub,
     unused_imports,
-    reason = "made for all tests; these need a part of it"
+    reason = "these tests use only part of the shared module"
 )]
 #[path = "../../../../tests/src/aws/mod.rs"]
 mod aws;

@@ -45,7 +45,7 @@ impl SourceWatcher {
         let changed = timeout(DEADLINE, self.said.changed()).await;
         let last = self.history.last();
         changed
-            .unwrap_or_else(|_| panic!("it says nothing more after {last:?}"))
+            .unwrap_or_else(|_| panic!("no update after {last:?}"))
             .unwrap();
         let said = self.said.borrow_and_update().clone().unwrap();
         assert!(last.is_none_or(|last| last.count < said.count));
@@ -65,7 +65,7 @@ impl SourceWatcher {
         });
         match found.await {
             Ok(said) => said,
-            Err(_) => panic!("it last said {:?}", self.history.last()),
+            Err(_) => panic!("timed out; the last update was {:?}", self.history.last()),
         }
     }
 
@@ -95,9 +95,9 @@ impl SourceWatcher {
 
     async fn ended(self) {
         let ended = timeout(SETTINGS.interval * 2, self.task).await;
-        ended.expect("it does not end").unwrap();
+        ended.expect("the source should stop promptly").unwrap();
         // The fixture's own tasks may come and go.
-        until("the end of all its tasks", async || {
+        until("the source's tasks to exit", async || {
             tasks() <= self.tasks_before
         })
         .await;

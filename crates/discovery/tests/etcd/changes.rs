@@ -127,7 +127,7 @@ async fn five_thousand_servers_and_all_gone_at_once() {
     fixture.delete_below(PREFIX).await;
     let began = std::time::Instant::now();
     let said = watcher.servers_are(&[]).await;
-    eprintln!("none after {:?}", began.elapsed());
+    eprintln!("all servers removed after {:?}", began.elapsed());
     // One transaction is one change: nobody sees a part of it.
     assert!(said.count - before <= 2 + (began.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
@@ -164,6 +164,6 @@ async fn changes_are_said_soon() {
         watcher.servers_are(&[&format!("a={value}")]).await;
         slowest = slowest.max(began.elapsed());
     }
-    eprintln!("slowest of 50 changes, with the write: {slowest:?}");
+    eprintln!("slowest of 50 changes, including the write: {slowest:?}");
     watcher.stop().await;
 }

@@ -47,7 +47,7 @@ async fn one_that_stands_still_is_an_error_until_it_goes_on() {
     watcher.servers_are(&["a=192.0.2.1:80"]).await;
     fixture.freeze();
     let error = watcher.error().await;
-    assert!(error.to_string().contains("no answer within"), "{error}");
+    assert!(error.to_string().contains("no response within"), "{error}");
     fixture.thaw();
     watcher.servers_are(&["a=192.0.2.1:80"]).await;
     fixture.remove("a").await;

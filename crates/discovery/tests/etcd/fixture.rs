@@ -357,7 +357,7 @@ impl EtcdFixture {
         };
         timeout(DEADLINE, connected)
             .await
-            .expect("etcd does not answer")
+            .expect("etcd should respond")
     }
 
     async fn try_connect(&self, member: &Member) -> Option<Client> {

@@ -3,7 +3,7 @@
 #![cfg(test)]
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests have directories of their own"
+    reason = "tests use their own temporary directories"
 )]
 
 mod changes;

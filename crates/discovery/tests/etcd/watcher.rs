@@ -50,7 +50,7 @@ impl SourceWatcher {
         if let Ok(said) = timeout(DEADLINE, self.said.wait_for(is_said)).await {
             return said.unwrap().clone().unwrap();
         }
-        panic!("it says {:?}", self.said.borrow());
+        panic!("timed out; the last update was {:?}", self.said.borrow());
     }
 
     /// Waits for exactly these servers, as `name=address:port`.
@@ -75,7 +75,7 @@ impl SourceWatcher {
         let said = self
             .said
             .wait_for(|said| said.as_ref().is_some_and(|said| said.count > count));
-        let said = timeout(DEADLINE, said).await.expect("it says nothing more");
+        let said = timeout(DEADLINE, said).await.expect("the source should send another update");
         said.unwrap().clone().unwrap()
     }
 
@@ -92,7 +92,7 @@ impl SourceWatcher {
         self.stop.cancel();
         timeout(DEADLINE, self.task)
             .await
-            .expect("it does not stop")
+            .expect("the source should stop")
             .unwrap();
     }
 }

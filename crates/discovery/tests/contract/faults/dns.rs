@@ -56,7 +56,7 @@ async fn names_without_records_are_an_answer_and_failures_are_not() {
     fixture.be(ServerMode::Referring);
     watcher.until_error().await;
     let error = watcher.until_error().await;
-    assert!(error.to_string().contains("refers"), "{error}");
+    assert!(error.to_string().contains("referral"), "{error}");
     fixture.be(ServerMode::Well);
     watcher.until(|said| said.result.is_ok()).await;
     watcher.stop().await;

@@ -71,8 +71,8 @@ impl Asked {
         let said = self
             .said
             .wait_for(|said| said.as_ref().is_some_and(|said| wanted(&said.result)));
-        let said = timeout(DEADLINE, said).await.expect("it is said in time");
-        said.expect("the source goes on").clone().unwrap().result
+        let said = timeout(DEADLINE, said).await.expect("the expected update should arrive");
+        said.expect("the source should keep running").clone().unwrap().result
     }
 
     async fn until_found(&mut self, ids: &[&str]) -> Answer {
@@ -88,7 +88,7 @@ impl Asked {
     async fn end(self) {
         self.stop.cancel();
         let ended = timeout(Duration::from_secs(2), self.task).await;
-        ended.expect("it ends soon").expect("without a panic");
+        ended.expect("the source should stop promptly").expect("the source should not panic");
     }
 }
 
@@ -106,7 +106,7 @@ async fn instances_become_servers_and_changes_follow() {
     assert_eq!(
         (found.port, found.weight),
         (None, None),
-        "tags are not read here"
+        "the source should not interpret tags"
     );
     assert_eq!(found.zone.as_deref(), Some("eu-west-1a"));
     assert_eq!(found.condition, Condition::InService);
@@ -240,8 +240,8 @@ async fn throttled_it_waits_an_interval_and_one_client_counts_for_all() {
             .wait_for(|said| said.as_ref().is_some_and(|said| said.count >= 3));
         timeout(DEADLINE, said)
             .await
-            .expect("it is asked again")
-            .expect("it goes on");
+            .expect("the source should retry")
+            .expect("the source should keep running");
     }
     let elapsed = begun.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
@@ -264,7 +264,7 @@ async fn it_ends_in_the_middle_of_a_question_and_when_nobody_listens() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(DEADLINE, arrived).await.expect("it asks");
+        timeout(DEADLINE, arrived).await.expect("the source should send a request");
     };
     let asked = ask(&client, group("web"), SOON);
     waiting(1).await;
@@ -278,6 +278,6 @@ async fn it_ends_in_the_middle_of_a_question_and_when_nobody_listens() {
     drop(said);
     timeout(Duration::from_secs(2), task)
         .await
-        .expect("it ends soon")
-        .expect("without a panic");
+        .expect("the source should stop promptly")
+        .expect("the source should not panic");
 }

@@ -106,7 +106,7 @@ async fn what_is_no_file_to_read_is_an_error() {
         (large, "larger"),
         (pipe, "regular"),
         (fixture.directory(), "regular"),
-        ("servers.json".into(), "whole path"),
+        ("servers.json".into(), "absolute path"),
     ] {
         let source = FileSource::new(path, SETTINGS);
         let mut watcher = SourceWatcher::running(Box::new(source));
