@@ -1,4 +1,4 @@
-//! What a test can do to the thing that a source asks.
+//! The interface through which the contract tests control a source's provider.
 
 use std::io::Write;
 use std::time::Duration;
@@ -7,88 +7,89 @@ use async_trait::async_trait;
 use hafleet_discovery::{Answer, Found, Source, SourceSettings};
 use tokio::time::{Instant, sleep};
 
-/// Longer than anything takes here on a machine that does much else.
+/// How long a test waits for an expected event. It allows for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What sources are told here: short, so that tests are.
+/// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
     interval: Duration::from_secs(2),
     timeout: Duration::from_secs(5),
 };
 
-/// The thing that a source asks, with servers in it that have numbers. It is its test's own, and gone with it.
+/// A provider of numbered servers, such as a name server or a Docker engine. Each test owns its fixture, which shuts
+/// down when dropped.
 #[async_trait(?Send)]
 pub(crate) trait Fixture: Sized {
-    /// The kind of source.
+    /// The provider's name, for messages.
     const NAME: &'static str;
 
-    /// The source as a spec has it, whose servers have a port.
+    /// The source's YAML in a spec. It must result in servers that have a port.
     const SOURCE: &'static str;
 
-    /// How many servers are many here.
+    /// The number of servers in tests of large responses.
     const MANY: u8 = 12;
 
-    /// Starts it, with no server in it. An error is why it cannot be on this machine.
+    /// Starts a provider without servers, or returns the reason why this machine cannot run it.
     async fn start() -> Result<Self, String>;
 
-    /// The source that asks it.
+    /// Creates a source that queries this provider.
     fn source(&self, settings: SourceSettings) -> Box<dyn Source>;
 
-    /// Puts a server there.
+    /// Adds the server with this number.
     async fn add(&mut self, number: u8);
 
-    /// Makes something else of a server that is there; its number stays.
+    /// Changes an attribute of an existing server, but not its number.
     async fn change(&mut self, number: u8);
 
-    /// Takes a server away.
+    /// Removes the server with this number.
     async fn remove(&mut self, number: u8);
 
-    /// From now on it cannot be asked. What is in it stays.
+    /// Makes the provider unavailable, without losing its servers.
     async fn break_down(&mut self);
 
-    /// It can be asked again.
+    /// Makes the provider available again.
     async fn mend(&mut self);
 
-    /// Whoever watches it, or keeps a connection to it, loses that. What is in it stays.
+    /// Breaks all watches and connections, without losing servers.
     async fn interrupt(&mut self);
 
-    /// Which number a server has that was found.
-    fn number(found: &Found) -> u8 {
-        numbered(&found.id)
+    /// Returns the number of a discovered server.
+    fn number(server: &Found) -> u8 {
+        numbered(&server.id)
     }
 
-    /// The numbers of all servers of an answer, in order.
-    fn numbers(answer: &Answer) -> Vec<u8> {
-        let mut numbers: Vec<_> = answer.found.iter().map(Self::number).collect();
+    /// Returns the sorted numbers of all servers in `response`.
+    fn numbers(response: &Answer) -> Vec<u8> {
+        let mut numbers: Vec<_> = response.found.iter().map(Self::number).collect();
         numbers.sort_unstable();
         numbers
     }
 }
 
-/// Starts a fixture, or says aloud why there is none and its test is passed over.
+/// Starts a fixture. If this machine cannot run it, prints the reason and returns `None`, so that the test is skipped.
 pub(crate) async fn start<W: Fixture>() -> Option<W> {
     match W::start().await {
         Ok(fixture) => Some(fixture),
         Err(reason) => {
-            // Not by `println`, which tests that pass keep for themselves.
+            // Write to stderr directly, because the test harness captures `println!` in passing tests.
             let _ = writeln!(std::io::stderr(), "skipped, {} is unavailable: {reason}", W::NAME);
             None
         }
     }
 }
 
-/// The number in a name such as `server-7` and what follows it.
+/// Parses the number in a name that starts like `server-7`.
 pub(crate) fn numbered(name: &str) -> u8 {
     let digits = name.strip_prefix("server-").unwrap_or_default();
     let end = digits.find(|c: char| !c.is_ascii_digit());
     digits[..end.unwrap_or(digits.len())].parse().unwrap()
 }
 
-/// Waits until `condition` holds.
-pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+/// Polls `condition` until it is true, and panics on timeout.
+pub(crate) async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,5 +1,5 @@
-//! The contract of all sources, held to each of them with the real thing behind it. A suite of its own for every source is
-//! in `suite`; what only one kind can go through is in `faults`.
+//! Tests each kind of source against a real provider or an emulator. `suite` checks the contract that all sources
+//! share, and `faults` covers source-specific failures.
 
 #![cfg(test)]
 #![allow(

@@ -1,4 +1,4 @@
-//! What every source does.
+//! The contract that every source must meet.
 
 use std::thread;
 
@@ -7,8 +7,8 @@ use crate::watcher::{SourceWatcher, has};
 use crate::fixture::{SETTINGS, Fixture, start};
 use crate::fixtures::{DnsFixture, DockerFixture, Ec2Fixture, EtcdFixture, FileFixture};
 
-/// Makes a test for each kind of source: each function of this module has a fixture and a thread of its own in it, which has the
-/// function's name. They run at once, since they wait for intervals most of the time.
+/// Generates one test per kind of source. The test runs each listed case with its own fixture, in a thread named after
+/// the case. The cases run concurrently, because they mostly wait for poll intervals.
 macro_rules! contract {
     ($cases:tt for $($kind:ident: $fixture:ty),+ $(,)?) => {
         $(contract!(@kind $kind: $fixture, $cases);)+
@@ -78,18 +78,18 @@ async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
     fixture.add(2).await;
     let before = watcher.until_numbers::<W>(&[1, 2]).await;
     fixture.change(1).await;
-    let of = |found: &[_], number| {
-        found
+    let find_server = |servers: &[_], number| {
+        servers
             .iter()
-            .find(|found| W::number(found) == number)
+            .find(|server| W::number(server) == number)
             .cloned()
     };
-    let changed = watcher.until(|said| {
-        let found = said.result.as_ref().map(|answer| answer.found.as_slice());
-        has::<W>(said, &[1, 2]) && of(found.unwrap(), 1) != of(&before, 1)
+    let changed = watcher.until(|update| {
+        let servers = update.result.as_ref().map(|response| response.found.as_slice());
+        has::<W>(update, &[1, 2]) && find_server(servers.unwrap(), 1) != find_server(&before, 1)
     });
     let after = changed.await.result.unwrap().found;
-    assert_eq!(of(&after, 2), of(&before, 2));
+    assert_eq!(find_server(&after, 2), find_server(&before, 2));
     watcher.stop().await;
 }
 
@@ -112,8 +112,8 @@ async fn reports_an_outage_and_recovers<W: Fixture>(mut fixture: W) {
     fixture.break_down().await;
     watcher.until_error().await;
     for _ in 0..3 {
-        let said = watcher.next().await;
-        assert!(said.result.is_err(), "{said:?}");
+        let update = watcher.next().await;
+        assert!(update.result.is_err(), "{update:?}");
     }
     fixture.mend().await;
     watcher.until_numbers::<W>(&[1]).await;
@@ -160,8 +160,8 @@ async fn never_sends_a_partial_response<W: Fixture>(mut fixture: W) {
         watcher.until_numbers::<W>(&all).await;
         fixture.interrupt().await;
     }
-    for said in &watcher.history {
-        assert!(said.result.is_err() || has::<W>(said, &all), "{said:?}");
+    for update in &watcher.history {
+        assert!(update.result.is_err() || has::<W>(update, &all), "{update:?}");
     }
     watcher.stop().await;
 }
@@ -172,11 +172,11 @@ async fn sends_an_update_every_interval<W: Fixture>(mut fixture: W) {
     for _ in 0..6 {
         watcher.next().await;
     }
-    // What an answer takes, on a machine that does much else.
+    // Allow for the duration of a query on a busy machine.
     let slack = SETTINGS.interval;
     for pair in watcher.history.windows(2) {
-        let pause = pair[1].at - pair[0].at;
-        assert!(pause <= SETTINGS.interval.mul_f64(1.1) + slack, "{pause:?}");
+        let gap = pair[1].at - pair[0].at;
+        assert!(gap <= SETTINGS.interval.mul_f64(1.1) + slack, "{gap:?}");
     }
     watcher.stop().await;
 }
@@ -201,7 +201,7 @@ async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
 async fn rejects_servers_at_agent_ports<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
     let mut watcher = SourceWatcher::of(&fixture);
-    let found = watcher.until_numbers::<W>(&[1]).await;
+    let servers = watcher.until_numbers::<W>(&[1]).await;
     watcher.stop().await;
-    expect_no_agent(W::SOURCE, found).await;
+    expect_no_agent(W::SOURCE, servers).await;
 }

@@ -1,4 +1,4 @@
-//! A source that runs, and all that it says.
+//! Runs a source and records its updates.
 
 use hafleet_discovery::source::Reading;
 use hafleet_discovery::{Answers, Found, Source, SourceError};
@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fixture::{DEADLINE, SETTINGS, Fixture, until};
 
-/// A running source of a fixture, and what it has said so far.
+/// A running source and the updates received from it so far.
 pub(crate) struct SourceWatcher {
     said: watch::Receiver<Option<Reading>>,
     stop: CancellationToken,
@@ -20,19 +20,18 @@ pub(crate) struct SourceWatcher {
 }
 
 impl SourceWatcher {
-    /// Starts the source of `fixture`.
+    /// Starts the source of `fixture` with the default test settings.
     pub(crate) fn of<W: Fixture>(fixture: &W) -> Self {
         Self::running(fixture.source(SETTINGS))
     }
 
-    /// Starts this source.
     pub(crate) fn running(source: Box<dyn Source>) -> Self {
         let tasks_before = tasks();
         let stop = CancellationToken::new();
-        let (answers, said) = Answers::new(stop.clone());
-        let task = tokio::spawn(source.run(answers));
+        let (sender, updates) = Answers::new(stop.clone());
+        let task = tokio::spawn(source.run(sender));
         Self {
-            said,
+            said: updates,
             stop,
             task,
             tasks_before,
@@ -40,63 +39,63 @@ impl SourceWatcher {
         }
     }
 
-    /// The next thing that it says.
+    /// Waits for the next update.
     pub(crate) async fn next(&mut self) -> Reading {
         let changed = timeout(DEADLINE, self.said.changed()).await;
         let last = self.history.last();
         changed
             .unwrap_or_else(|_| panic!("no update after {last:?}"))
             .unwrap();
-        let said = self.said.borrow_and_update().clone().unwrap();
-        assert!(last.is_none_or(|last| last.count < said.count));
-        self.history.push(said.clone());
-        said
+        let update = self.said.borrow_and_update().clone().unwrap();
+        assert!(last.is_none_or(|last| last.count < update.count));
+        self.history.push(update.clone());
+        update
     }
 
-    /// Reads on until it says something of this kind.
-    pub(crate) async fn until(&mut self, wanted: impl Fn(&Reading) -> bool) -> Reading {
-        let found = timeout(DEADLINE, async {
+    /// Waits for an update that satisfies `predicate`.
+    pub(crate) async fn until(&mut self, predicate: impl Fn(&Reading) -> bool) -> Reading {
+        let wait = timeout(DEADLINE, async {
             loop {
-                let said = self.next().await;
-                if wanted(&said) {
-                    return said;
+                let update = self.next().await;
+                if predicate(&update) {
+                    return update;
                 }
             }
         });
-        match found.await {
-            Ok(said) => said,
+        match wait.await {
+            Ok(update) => update,
             Err(_) => panic!("timed out; the last update was {:?}", self.history.last()),
         }
     }
 
-    /// Reads on until its answer is exactly these servers.
+    /// Waits for a response with exactly these servers.
     pub(crate) async fn until_numbers<W: Fixture>(&mut self, numbers: &[u8]) -> Vec<Found> {
-        let said = self.until(|said| has::<W>(said, numbers)).await;
-        said.result.unwrap().found
+        let update = self.until(|update| has::<W>(update, numbers)).await;
+        update.result.unwrap().found
     }
 
-    /// Reads on until it is an error.
     pub(crate) async fn until_error(&mut self) -> SourceError {
-        let said = self.until(|said| said.result.is_err()).await;
-        said.result.unwrap_err()
+        let update = self.until(|update| update.result.is_err()).await;
+        update.result.unwrap_err()
     }
 
-    /// Stops it, and sees that it ends and leaves no task behind, and so no connection: all of them belong to tasks.
+    /// Cancels the source and asserts that it leaves no task behind. Every connection belongs to a task, so this also
+    /// detects leaked connections.
     pub(crate) async fn stop(self) {
         self.stop.cancel();
         self.ended().await;
     }
 
-    /// The same by listening no more.
+    /// Like [`stop`](Self::stop), but drops the receiver instead of cancelling the source.
     pub(crate) async fn abandon(mut self) {
         self.said = watch::channel(None).1;
         self.ended().await;
     }
 
     async fn ended(self) {
-        let ended = timeout(SETTINGS.interval * 2, self.task).await;
-        ended.expect("the source should stop promptly").unwrap();
-        // The fixture's own tasks may come and go.
+        let joined = timeout(SETTINGS.interval * 2, self.task).await;
+        joined.expect("the source should stop promptly").unwrap();
+        // The fixture's own tasks may start and exit in the meantime.
         until("the source's tasks to exit", async || {
             tasks() <= self.tasks_before
         })
@@ -104,10 +103,10 @@ impl SourceWatcher {
     }
 }
 
-/// Whether this is an answer of exactly these servers.
-pub(crate) fn has<W: Fixture>(said: &Reading, numbers: &[u8]) -> bool {
-    let answer = said.result.as_ref();
-    answer.is_ok_and(|answer| W::numbers(answer) == numbers)
+/// Returns whether `update` is a response with exactly these servers.
+pub(crate) fn has<W: Fixture>(update: &Reading, numbers: &[u8]) -> bool {
+    let response = update.result.as_ref();
+    response.is_ok_and(|response| W::numbers(response) == numbers)
 }
 
 fn tasks() -> usize {

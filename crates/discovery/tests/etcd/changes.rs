@@ -1,4 +1,4 @@
-//! What is written is said.
+//! Tests that the source reports changes to etcd keys.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::{EtcdFixture, PREFIX};
 
 #[tokio::test]
-async fn first_answer_change_and_removal() {
+async fn reports_additions_changes_and_removals() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -17,10 +17,10 @@ async fn first_answer_change_and_removal() {
             r#"{"address": "192.0.2.2", "port": 81, "weight": 5, "zone": "z"}"#,
         )
         .await;
-    let said = watcher
+    let update = watcher
         .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:81"])
         .await;
-    let b = said.result.unwrap().found.pop().unwrap();
+    let b = update.result.unwrap().found.pop().unwrap();
     assert_eq!((b.weight, b.zone.as_deref()), (Some(5), Some("z")));
     fixture.change("a", "192.0.2.3:80").await;
     watcher
@@ -34,7 +34,7 @@ async fn first_answer_change_and_removal() {
 }
 
 #[tokio::test]
-async fn an_empty_prefix_is_an_answer_and_no_error() {
+async fn empty_prefix_is_an_empty_response() {
     let fixture = EtcdFixture::start().await;
     fixture
         .put("/hafleet/test/backends/website/x", "192.0.2.9:80")
@@ -46,23 +46,23 @@ async fn an_empty_prefix_is_an_answer_and_no_error() {
 }
 
 #[tokio::test]
-async fn what_did_not_change_is_said_again_once_in_an_interval() {
+async fn unchanged_response_is_repeated_once_per_interval() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
     let mut last = watcher.servers_are(&["a=192.0.2.1:80"]).await;
     for _ in 0..4 {
-        let said = watcher.next_after(last.count).await;
-        assert_eq!((said.count, &said.result), (last.count + 1, &last.result));
-        let pause = said.at - last.at;
-        assert!(pause >= SETTINGS.interval.mul_f64(0.85), "{pause:?}");
-        last = said;
+        let update = watcher.next_after(last.count).await;
+        assert_eq!((update.count, &update.result), (last.count + 1, &last.result));
+        let gap = update.at - last.at;
+        assert!(gap >= SETTINGS.interval.mul_f64(0.85), "{gap:?}");
+        last = update;
     }
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn a_value_that_is_written_again_is_no_change() {
+async fn rewriting_the_same_value_sends_no_update() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -71,21 +71,21 @@ async fn a_value_that_is_written_again_is_no_change() {
         fixture.change("a", "192.0.2.1:80").await;
     }
     fixture.add("b", "192.0.2.2:80").await;
-    let said = watcher
+    let update = watcher
         .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
-    let intervals = (said.at - first.at).div_duration_f64(SETTINGS.interval.mul_f64(0.9));
-    let most = 1.0 + intervals;
+    let intervals = (update.at - first.at).div_duration_f64(SETTINGS.interval.mul_f64(0.9));
+    let max_updates = 1.0 + intervals;
     assert!(
-        (said.count - first.count) as f64 <= most,
-        "{} of {most}",
-        said.count
+        (update.count - first.count) as f64 <= max_updates,
+        "{} of {max_updates}",
+        update.count
     );
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn values_that_are_none_are_named_and_the_others_work() {
+async fn invalid_values_are_skipped() {
     let fixture = EtcdFixture::start().await;
     fixture.add("good", "192.0.2.1:80").await;
     fixture.add("bytes", "").await;
@@ -94,10 +94,10 @@ async fn values_that_are_none_are_named_and_the_others_work() {
         .await;
     fixture.add("name", "db.internal:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let said = watcher.servers_are(&["good=192.0.2.1:80"]).await;
-    let left_out = said.result.unwrap().left_out;
-    let named: Vec<_> = left_out.iter().map(|item| item.what.as_str()).collect();
-    assert_eq!(named, [format!("{PREFIX}bytes"), format!("{PREFIX}name")]);
+    let update = watcher.servers_are(&["good=192.0.2.1:80"]).await;
+    let skipped = update.result.unwrap().left_out;
+    let skipped_keys: Vec<_> = skipped.iter().map(|item| item.what.as_str()).collect();
+    assert_eq!(skipped_keys, [format!("{PREFIX}bytes"), format!("{PREFIX}name")]);
     fixture.change("bytes", "192.0.2.2:80").await;
     watcher
         .servers_are(&["bytes=192.0.2.2:80", "good=192.0.2.1:80"])
@@ -106,63 +106,63 @@ async fn values_that_are_none_are_named_and_the_others_work() {
 }
 
 #[tokio::test]
-async fn five_thousand_servers_and_all_gone_at_once() {
+async fn handles_five_thousand_servers_and_bulk_deletion() {
     let fixture = EtcdFixture::start().await;
-    let many = 0..5_000;
-    let pairs = many.map(|n| {
+    let indices = 0..5_000;
+    let pairs = indices.map(|n| {
         (
             format!("{PREFIX}s{n}"),
             format!("10.0.{}.{}:80", n / 250, n % 250 + 1),
         )
     });
     fixture.put_all(pairs).await;
-    let began = std::time::Instant::now();
+    let start = std::time::Instant::now();
     let mut watcher = SourceWatcher::servers(&fixture);
-    let said = watcher
-        .until(|said| said.as_ref().is_ok_and(|said| !said.found.is_empty()))
+    let update = watcher
+        .until(|update| update.as_ref().is_ok_and(|update| !update.found.is_empty()))
         .await;
-    eprintln!("5,000 servers after {:?}", began.elapsed());
-    assert_eq!(said.result.unwrap().found.len(), 5_000);
+    eprintln!("5,000 servers after {:?}", start.elapsed());
+    assert_eq!(update.result.unwrap().found.len(), 5_000);
     let before = watcher.last().count;
     fixture.delete_below(PREFIX).await;
-    let began = std::time::Instant::now();
-    let said = watcher.servers_are(&[]).await;
-    eprintln!("all servers removed after {:?}", began.elapsed());
-    // One transaction is one change: nobody sees a part of it.
-    assert!(said.count - before <= 2 + (began.elapsed().as_millis() / 400) as u64);
+    let start = std::time::Instant::now();
+    let update = watcher.servers_are(&[]).await;
+    eprintln!("all servers removed after {:?}", start.elapsed());
+    // A transaction is reported as one change, never partially.
+    assert!(update.count - before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_larger_than_one_message_is_read_in_parts() {
+async fn large_prefix_is_read_in_pages() {
     let fixture = EtcdFixture::start().await;
-    let large = |n: usize| {
+    let large_value = |n: usize| {
         format!(
             r#"{{"address": "192.0.2.1", "port": {n}, "note": "{}"}}"#,
             "x".repeat(1_000_000)
         )
     };
     fixture
-        .put_all((1..=40).map(|n| (format!("{PREFIX}s{n:02}"), large(n))))
+        .put_all((1..=40).map(|n| (format!("{PREFIX}s{n:02}"), large_value(n))))
         .await;
     let mut watcher = SourceWatcher::servers(&fixture);
-    let said = watcher.until(|_| true).await;
-    assert_eq!(said.result.unwrap().found.len(), 40);
+    let update = watcher.until(|_| true).await;
+    assert_eq!(update.result.unwrap().found.len(), 40);
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn changes_are_said_soon() {
+async fn changes_are_reported_promptly() {
     let fixture = EtcdFixture::start().await;
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.servers_are(&[]).await;
     let mut slowest = Duration::ZERO;
     for port in 1..=50 {
         let value = format!("192.0.2.1:{port}");
-        let began = std::time::Instant::now();
+        let start = std::time::Instant::now();
         fixture.change("a", &value).await;
         watcher.servers_are(&[&format!("a={value}")]).await;
-        slowest = slowest.max(began.elapsed());
+        slowest = slowest.max(start.elapsed());
     }
     eprintln!("slowest of 50 changes, including the write: {slowest:?}");
     watcher.stop().await;

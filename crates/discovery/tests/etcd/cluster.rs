@@ -1,4 +1,4 @@
-//! A cluster of three, some of which fail.
+//! Tests of member failures in a three-member cluster.
 
 use hafleet_discovery::etcd::Etcd;
 
@@ -6,7 +6,7 @@ use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::{EtcdFixture, PREFIX};
 
 #[tokio::test]
-async fn a_leader_that_dies_is_no_loss() {
+async fn survives_a_leader_crash() {
     let mut fixture = EtcdFixture::cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -17,8 +17,8 @@ async fn a_leader_that_dies_is_no_loss() {
             .change("a", &format!("192.0.2.{}:80", server.len()))
             .await;
         fixture.add(server, "192.0.2.7:80").await;
-        let wanted = format!("{server}=192.0.2.7:80");
-        watcher.has(&wanted).await;
+        let expected = format!("{server}=192.0.2.7:80");
+        watcher.has(&expected).await;
         fixture.mend().await;
         fixture.remove(server).await;
         watcher.servers_are(&["a=192.0.2.1:80"]).await;
@@ -27,7 +27,7 @@ async fn a_leader_that_dies_is_no_loss() {
 }
 
 #[tokio::test]
-async fn a_leader_that_stands_still_is_no_loss() {
+async fn survives_a_frozen_leader() {
     let fixture = EtcdFixture::cluster(3).await;
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.servers_are(&[]).await;
@@ -39,7 +39,7 @@ async fn a_leader_that_stands_still_is_no_loss() {
 }
 
 #[tokio::test]
-async fn a_member_without_a_majority_is_not_believed() {
+async fn loss_of_quorum_is_an_error() {
     let mut fixture = EtcdFixture::cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -53,18 +53,18 @@ async fn a_member_without_a_majority_is_not_believed() {
 }
 
 #[tokio::test]
-async fn sources_of_a_cluster_share_a_connection_and_leave_none() {
+async fn sources_share_one_connection_and_close_it() {
     let fixture = EtcdFixture::cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
     let etcd = Etcd::new(fixture.settings());
-    let mut all: Vec<_> = (0..5)
+    let mut watchers: Vec<_> = (0..5)
         .map(|_| SourceWatcher::of(etcd.servers(&fixture.query(PREFIX), SETTINGS)))
         .collect();
-    for watcher in &mut all {
+    for watcher in &mut watchers {
         watcher.servers_are(&["a=192.0.2.1:80"]).await;
     }
     fixture.connections_are(1).await;
-    for watcher in all {
+    for watcher in watchers {
         watcher.stop().await;
     }
     fixture.connections_are(0).await;

@@ -1,4 +1,4 @@
-//! etcd goes away, comes back, forgets, and says nothing.
+//! Tests of etcd outages, restarts, compaction and hangs.
 
 use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::query::EtcdQuery;
@@ -9,7 +9,7 @@ use crate::proxy::TcpProxy;
 use crate::fixture::{DEADLINE, EtcdFixture, PREFIX};
 
 #[tokio::test]
-async fn down_at_start_is_an_error_until_it_is_there() {
+async fn outage_at_startup_is_an_error_until_etcd_starts() {
     let mut fixture = EtcdFixture::down(1);
     let mut watcher = SourceWatcher::servers(&fixture);
     let error = watcher.error().await;
@@ -22,7 +22,7 @@ async fn down_at_start_is_an_error_until_it_is_there() {
 }
 
 #[tokio::test]
-async fn down_later_is_an_error_and_what_changed_meanwhile_is_found() {
+async fn reports_an_outage_and_resumes_watching() {
     let mut fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -40,7 +40,7 @@ async fn down_later_is_an_error_and_what_changed_meanwhile_is_found() {
 }
 
 #[tokio::test]
-async fn one_that_stands_still_is_an_error_until_it_goes_on() {
+async fn frozen_member_is_an_error_until_it_resumes() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -55,7 +55,7 @@ async fn one_that_stands_still_is_an_error_until_it_goes_on() {
     watcher.stop().await;
 }
 
-/// Follows the servers of `fixture` through `proxy`.
+/// Starts a source that connects to the cluster through `proxy`.
 fn through(proxy: &TcpProxy, fixture: &EtcdFixture, settings: SourceSettings) -> SourceWatcher {
     let query = EtcdQuery {
         endpoints: [format!("http://{}", proxy.address)].into(),
@@ -65,7 +65,7 @@ fn through(proxy: &TcpProxy, fixture: &EtcdFixture, settings: SourceSettings) ->
 }
 
 #[tokio::test]
-async fn a_history_that_was_compacted_meanwhile_is_no_loss() {
+async fn compaction_during_an_outage_loses_no_changes() {
     let fixture = EtcdFixture::start().await;
     fixture.add("changed", "192.0.2.1:80").await;
     fixture.add("gone", "192.0.2.9:80").await;
@@ -88,20 +88,20 @@ async fn a_history_that_was_compacted_meanwhile_is_no_loss() {
 }
 
 #[tokio::test]
-async fn a_watch_that_fell_behind_a_compaction_is_no_loss() {
+async fn watch_that_lags_behind_compaction_loses_no_changes() {
     let fixture = EtcdFixture::start().await;
     fixture.add("gone", "192.0.2.9:80").await;
     let proxy = TcpProxy::before(fixture.address()).await;
-    let patient = SourceSettings {
+    let long_timeout = SourceSettings {
         timeout: DEADLINE,
         ..SETTINGS
     };
-    let mut watcher = through(&proxy, &fixture, patient);
+    let mut watcher = through(&proxy, &fixture, long_timeout);
     watcher.servers_are(&["gone=192.0.2.9:80"]).await;
     proxy.stall();
     fixture.remove("gone").await;
-    // More than the buffers on the way hold, so that etcd itself falls behind with telling.
-    let large = |n: usize| {
+    // Write more than the network buffers hold, so that the watch falls behind inside etcd.
+    let large_value = |n: usize| {
         format!(
             r#"{{"address": "192.0.2.1:{}", "note": "{}"}}"#,
             n + 1,
@@ -110,10 +110,10 @@ async fn a_watch_that_fell_behind_a_compaction_is_no_loss() {
     };
     let key = format!("{PREFIX}large");
     fixture
-        .put_all((0..1_000).map(|n| (key.clone(), large(n))))
+        .put_all((0..1_000).map(|n| (key.clone(), large_value(n))))
         .await;
-    // Those were under way at once, in any order.
-    fixture.put(&key, large(1_000)).await;
+    // The concurrent writes finish in any order, so write the final value separately.
+    fixture.put(&key, large_value(1_000)).await;
     fixture.compact().await;
     proxy.open();
     watcher.servers_are(&["large=192.0.2.1:1001"]).await;
@@ -121,7 +121,7 @@ async fn a_watch_that_fell_behind_a_compaction_is_no_loss() {
 }
 
 #[tokio::test]
-async fn it_stops_while_etcd_says_nothing_and_leaves_no_connection() {
+async fn stops_without_leaking_connections_while_etcd_is_frozen() {
     let fixture = EtcdFixture::start().await;
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.servers_are(&[]).await;
@@ -133,7 +133,7 @@ async fn it_stops_while_etcd_says_nothing_and_leaves_no_connection() {
 }
 
 #[tokio::test]
-async fn no_members_are_a_fault_of_the_spec() {
+async fn empty_endpoint_list_is_a_configuration_error() {
     let fixture = EtcdFixture::down(0);
     let mut watcher = SourceWatcher::servers(&fixture);
     let error = watcher.error().await;

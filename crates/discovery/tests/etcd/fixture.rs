@@ -1,4 +1,4 @@
-//! Real etcd clusters for tests: started, broken and mended by them, gone with them.
+//! Real etcd clusters that a test can start, kill, freeze and restart.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -18,22 +18,22 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType}
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-/// How long anything may take. Machines that run tests are slow at times.
+/// How long a test waits for an expected event. It allows for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(40);
 
-/// The prefix below which [`EtcdFixture::add`] puts servers.
+/// The prefix under which [`EtcdFixture::add`] writes servers.
 pub(crate) const PREFIX: &str = "/hafleet/test/backends/web/";
 
-/// A user's name and password.
+/// The agent's user name and password.
 const USER: (&str, &str) = ("agent", "a word of its own");
 
-/// A cluster of etcd, each member at an address of its own in 127.0.0.0/8.
+/// An etcd cluster whose members each have their own address in 127.0.0.0/8. Dropping it kills the members.
 pub(crate) struct EtcdFixture {
     dir: TempDir,
     members: Vec<Member>,
     authority: Option<PathBuf>,
     has_users: bool,
-    /// Whether members answer for keys of version 2.
+    /// Whether members serve the v2 API.
     has_version2: bool,
 }
 
@@ -71,19 +71,19 @@ impl Member {
 }
 
 impl EtcdFixture {
-    /// One member that runs.
+    /// Starts a single-member cluster.
     pub(crate) async fn start() -> Self {
         Self::cluster(1).await
     }
 
-    /// `size` members that run.
+    /// Starts a cluster of `size` members.
     pub(crate) async fn cluster(size: usize) -> Self {
         let mut fixture = Self::down(size);
         fixture.mend().await;
         fixture
     }
 
-    /// `size` members that do not run yet.
+    /// Configures a cluster of `size` members without starting it.
     pub(crate) fn down(size: usize) -> Self {
         let members = (0..size).map(|index| Member {
             name: format!("m{index}"),
@@ -99,7 +99,7 @@ impl EtcdFixture {
         }
     }
 
-    /// One member that speaks TLS and wants to see certificates.
+    /// Starts a single member that requires mutual TLS.
     pub(crate) async fn with_tls() -> Self {
         let mut fixture = Self::down(1);
         let addresses: Vec<_> = fixture.members.iter().map(|member| member.address).collect();
@@ -109,7 +109,7 @@ impl EtcdFixture {
         fixture
     }
 
-    /// One member that answers for keys of version 2 too.
+    /// Starts a single member that also serves the v2 API.
     pub(crate) async fn with_version2() -> Self {
         let mut fixture = Self::down(1);
         fixture.has_version2 = true;
@@ -117,12 +117,12 @@ impl EtcdFixture {
         fixture
     }
 
-    /// From the next start on members answer for keys of version 3 alone.
+    /// Disables the v2 API at the next restart.
     pub(crate) fn give_up_version2(&mut self) {
         self.has_version2 = false;
     }
 
-    /// What `etcdctl set` does with version 2, and with no value what `etcdctl mkdir` does.
+    /// Writes a v2 key like `etcdctl set`, or creates a directory like `etcdctl mkdir` if `value` is `None`.
     pub(crate) fn set(&self, key: &str, value: Option<&str>) {
         let body = match value {
             Some(value) => format!("value={value}"),
@@ -131,7 +131,7 @@ impl EtcdFixture {
         self.change_version2("PUT", key, &body);
     }
 
-    /// What `etcdctl rm` does with version 2.
+    /// Deletes a v2 key like `etcdctl rm`.
     pub(crate) fn rm(&self, key: &str) {
         self.change_version2("DELETE", key, "");
     }
@@ -145,12 +145,12 @@ impl EtcdFixture {
             body.len()
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 20"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 20"), "{response}");
     }
 
-    /// What a source is asked for.
+    /// Returns the query for `prefix` in this cluster.
     pub(crate) fn query(&self, prefix: &str) -> EtcdQuery {
         EtcdQuery {
             endpoints: self.members.iter().map(|member| self.url(member)).collect(),
@@ -158,7 +158,7 @@ impl EtcdFixture {
         }
     }
 
-    /// What an agent has to know to ask.
+    /// Returns the settings that an agent needs to connect.
     pub(crate) fn settings(&self) -> EtcdSettings {
         let file = |name: &str| Some(self.dir.path().join(name));
         let mut settings = EtcdSettings::default();
@@ -175,29 +175,29 @@ impl EtcdFixture {
         settings
     }
 
-    /// A server more.
+    /// Writes the key of `server` under [`PREFIX`].
     pub(crate) async fn add(&self, server: &str, value: &str) {
         self.put(&format!("{PREFIX}{server}"), value).await;
     }
 
-    /// A server with another value.
+    /// Overwrites the value of `server`.
     pub(crate) async fn change(&self, server: &str, value: &str) {
         self.add(server, value).await;
     }
 
-    /// A server less.
+    /// Deletes the key of `server`.
     pub(crate) async fn remove(&self, server: &str) {
         self.delete(&format!("{PREFIX}{server}")).await;
     }
 
-    /// All members die.
+    /// Kills all members.
     pub(crate) fn break_down(&mut self) {
         for member in &mut self.members {
             member.kill();
         }
     }
 
-    /// All members that do not run are started, with the data that they had, and answer.
+    /// Starts every stopped member with its existing data, and waits until the cluster responds.
     pub(crate) async fn mend(&mut self) {
         for index in 0..self.members.len() {
             if self.members[index].process.is_none() {
@@ -208,29 +208,28 @@ impl EtcdFixture {
         self.client().await;
     }
 
-    /// All members stand still: they hold their connections and say nothing.
+    /// Suspends all members. They keep their connections open but do not respond.
     pub(crate) fn freeze(&self) {
         self.members.iter().for_each(|member| member.signal("STOP"));
     }
 
-    /// They go on.
+    /// Resumes all suspended members.
     pub(crate) fn thaw(&self) {
         self.members.iter().for_each(|member| member.signal("CONT"));
     }
 
-    /// The member that leads dies.
     pub(crate) async fn kill_leader(&mut self) {
         let index = self.leader().await;
         self.members[index].kill();
     }
 
-    /// The member that leads stands still.
+    /// Suspends the leader.
     pub(crate) async fn freeze_leader(&self) {
         let index = self.leader().await;
         self.members[index].signal("STOP");
     }
 
-    /// Forgets the history up to now.
+    /// Compacts the history up to the current revision.
     pub(crate) async fn compact(&self) {
         let mut client = self.client().await;
         let response = client.get(PREFIX, None).await.unwrap();
@@ -238,7 +237,7 @@ impl EtcdFixture {
         client.compact(revision, None).await.unwrap();
     }
 
-    /// From now on nobody gets in without a password, and the agent only to what is below `prefix`.
+    /// Enables authentication, and grants the agent's user read access to `prefix` only.
     pub(crate) async fn demand_passwords(&mut self, prefix: &str) {
         let mut client = self.client().await;
         client.role_add("reader").await.unwrap();
@@ -255,7 +254,7 @@ impl EtcdFixture {
         self.has_users = true;
     }
 
-    /// The agent's password is another one, which nobody told it.
+    /// Changes the agent's password in etcd, but not in its password file.
     pub(crate) async fn change_password(&self) {
         let mut client = self.client().await;
         client
@@ -269,7 +268,7 @@ impl EtcdFixture {
         client.put(key, value, None).await.unwrap();
     }
 
-    /// Puts many keys over one connection, many at a time: etcd waits for its disk once for all that are under way.
+    /// Writes many keys concurrently over one connection, so that etcd can batch its disk syncs.
     pub(crate) async fn put_all(&self, pairs: impl IntoIterator<Item = (String, String)>) {
         let client = self.client().await;
         let put = |(key, value): (String, String)| {
@@ -285,30 +284,30 @@ impl EtcdFixture {
         client.delete(key, None).await.unwrap();
     }
 
-    /// Deletes all that is below a prefix, at one revision.
+    /// Deletes all keys under `prefix` atomically.
     pub(crate) async fn delete_below(&self, prefix: &str) {
         let mut client = self.client().await;
         let options = DeleteOptions::new().with_prefix();
         client.delete(prefix, Some(options)).await.unwrap();
     }
 
-    /// Where the first member listens.
+    /// Returns the client address of the first member.
     pub(crate) fn address(&self) -> SocketAddr {
         SocketAddr::new(self.members[0].address, CLIENT_PORT)
     }
 
-    /// Waits until there are so many connections to the members, from any process of this machine.
-    pub(crate) async fn connections_are(&self, wanted: usize) {
-        let are = async {
-            while self.connections() != wanted {
+    /// Waits until the members have exactly `expected` client connections from all local processes.
+    pub(crate) async fn connections_are(&self, expected: usize) {
+        let wait = async {
+            while self.connections() != expected {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        let are = timeout(DEADLINE, are).await;
-        assert!(are.is_ok(), "{} connections", self.connections());
+        let result = timeout(DEADLINE, wait).await;
+        assert!(result.is_ok(), "{} connections", self.connections());
     }
 
-    /// Established ones, by the kernel's table (`proc_pid_net(5)`).
+    /// Counts the established client connections in the kernel's TCP table (`proc_pid_net(5)`).
     fn connections(&self) -> usize {
         let is_member = |text: &str| {
             self.members.iter().any(|member| match member.address {
@@ -321,8 +320,8 @@ impl EtcdFixture {
         };
         let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
         let established = table.lines().filter(|line| {
-            let words: Vec<_> = line.split_whitespace().collect();
-            words.get(3) == Some(&"01") && words.get(2).is_some_and(|remote| is_member(remote))
+            let columns: Vec<_> = line.split_whitespace().collect();
+            columns.get(3) == Some(&"01") && columns.get(2).is_some_and(|remote| is_member(remote))
         });
         established.count()
     }
@@ -339,7 +338,7 @@ impl EtcdFixture {
             .unwrap()
     }
 
-    /// A client of one member that runs, when it answers.
+    /// Returns a client for the first running member that responds.
     async fn client(&self) -> Client {
         let connected = async {
             loop {
@@ -397,7 +396,7 @@ impl EtcdFixture {
             .iter()
             .map(|member| format!("{}={}", member.name, peer(member)))
             .collect();
-        // It dies with the thread that started it, so that a test which is killed leaves nothing.
+        // The member is killed when its parent thread exits, so that a killed test leaks no processes.
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "KILL", "etcd"])
@@ -415,10 +414,10 @@ impl EtcdFixture {
         if self.has_version2 {
             command.arg("--enable-v2");
         }
-        if let Some(authority) = &self.authority {
+        if let Some(ca_file) = &self.authority {
             command
                 .args(["--client-cert-auth", "--trusted-ca-file"])
-                .arg(authority)
+                .arg(ca_file)
                 .arg("--cert-file")
                 .arg(self.dir.path().join("server.pem"))
                 .arg("--key-file")
@@ -431,7 +430,7 @@ impl EtcdFixture {
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// An address of this machine that no other test has: made of this process's id and a count.
+/// Returns an unused loopback address. It is derived from the PID and a counter, so that tests do not collide.
 fn free_address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();
@@ -445,7 +444,7 @@ fn free_address() -> IpAddr {
     }
 }
 
-/// An authority, and certificates of it for the members at `addresses` and for a client.
+/// Writes a CA certificate, a server certificate for `addresses`, and a client certificate.
 fn write_certificates(dir: &Path, addresses: &[IpAddr]) {
     let write = |name: &str, text: String| std::fs::write(dir.join(name), text).unwrap();
     let mut params = CertificateParams::default();

@@ -1,4 +1,4 @@
-//! Sources of etcd against real etcd clusters.
+//! Tests of the etcd sources against real etcd clusters.
 
 #![cfg(test)]
 #![allow(

@@ -1,4 +1,4 @@
-//! A way to etcd that a test can close.
+//! A TCP proxy with which a test can stall or break connections to etcd.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Connections to it go on to another address.
+/// A listener that forwards connections to an upstream address.
 pub(crate) struct TcpProxy {
     pub(crate) address: SocketAddr,
     state: watch::Sender<State>,
@@ -17,9 +17,9 @@ pub(crate) struct TcpProxy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// Connections stay, and nothing goes through them.
+    /// Connections stay open, but no data is forwarded.
     Stalled,
-    /// There are no connections.
+    /// Existing and new connections are closed.
     Closed,
 }
 
@@ -31,18 +31,18 @@ impl Drop for TcpProxy {
 }
 
 impl TcpProxy {
-    /// An open one before `behind`.
-    pub(crate) async fn before(behind: SocketAddr) -> Self {
-        let listener = TcpListener::bind((behind.ip(), 0)).await.unwrap();
+    /// Starts an open proxy for `upstream`.
+    pub(crate) async fn before(upstream: SocketAddr) -> Self {
+        let listener = TcpListener::bind((upstream.ip(), 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (state, states) = watch::channel(State::Open);
+        let (state, state_receiver) = watch::channel(State::Open);
         let task = tokio::spawn(async move {
-            while let Ok((visitor, _)) = listener.accept().await {
-                let (passing, mut closing) = (states.clone(), states.clone());
+            while let Ok((client, _)) = listener.accept().await {
+                let (forward_state, mut close_state) = (state_receiver.clone(), state_receiver.clone());
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = pass(visitor, behind, passing) => {}
-                        _ = closing.wait_for(|state| *state == State::Closed) => {}
+                        () = pass(client, upstream, forward_state) => {}
+                        _ = close_state.wait_for(|state| *state == State::Closed) => {}
                     }
                 });
             }
@@ -54,45 +54,45 @@ impl TcpProxy {
         }
     }
 
-    /// Ends all connections, and lets none in.
+    /// Closes all connections, including new ones.
     pub(crate) fn close(&self) {
         self.state.send_replace(State::Closed);
     }
 
-    /// Holds back what comes through it from now on.
+    /// Stops forwarding data, but keeps connections open.
     pub(crate) fn stall(&self) {
         self.state.send_replace(State::Stalled);
     }
 
-    /// Lets connections in, and all that was held back.
+    /// Accepts connections again and forwards any stalled data.
     pub(crate) fn open(&self) {
         self.state.send_replace(State::Open);
     }
 }
 
-async fn pass(visitor: TcpStream, behind: SocketAddr, states: watch::Receiver<State>) {
-    if let Ok(stream) = TcpStream::connect(behind).await {
-        let (from_visitor, to_visitor) = visitor.into_split();
-        let (from_stream, to_stream) = stream.into_split();
+async fn pass(client: TcpStream, upstream: SocketAddr, state_receiver: watch::Receiver<State>) {
+    if let Ok(stream) = TcpStream::connect(upstream).await {
+        let (from_client, to_client) = client.into_split();
+        let (from_upstream, to_upstream) = stream.into_split();
         tokio::select! {
-            () = pump(from_visitor, to_stream, states.clone()) => {}
-            () = pump(from_stream, to_visitor, states) => {}
+            () = pump(from_client, to_upstream, state_receiver.clone()) => {}
+            () = pump(from_upstream, to_client, state_receiver) => {}
         }
     }
 }
 
-/// Carries bytes over until an end is reached.
+/// Copies bytes while the proxy is open, until either side closes.
 async fn pump(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    mut states: watch::Receiver<State>,
+    mut state_receiver: watch::Receiver<State>,
 ) {
     let mut bytes = vec![0; 16 * 1024];
     loop {
         let Ok(count @ 1..) = from.read(&mut bytes).await else {
             return;
         };
-        let is_open = states.wait_for(|state| *state == State::Open).await.is_ok();
+        let is_open = state_receiver.wait_for(|state| *state == State::Open).await.is_ok();
         if !is_open || to.write_all(&bytes[..count]).await.is_err() {
             return;
         }

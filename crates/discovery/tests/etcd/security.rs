@@ -1,4 +1,4 @@
-//! Passwords and certificates.
+//! Tests of password and mutual TLS authentication.
 
 use hafleet_discovery::SourceError;
 use hafleet_discovery::etcd::{Etcd, EtcdSettings};
@@ -7,7 +7,7 @@ use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::{EtcdFixture, PREFIX};
 
 #[tokio::test]
-async fn with_a_password_and_never_without() {
+async fn requires_a_password_and_read_permission() {
     let mut fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     fixture.demand_passwords(PREFIX).await;
@@ -18,13 +18,13 @@ async fn with_a_password_and_never_without() {
         .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
 
-    let refused = |settings: EtcdSettings, prefix: &str| {
+    let watch_with = |settings: EtcdSettings, prefix: &str| {
         SourceWatcher::of(Etcd::new(settings).servers(&fixture.query(prefix), SETTINGS))
     };
-    let nobody = EtcdSettings::default();
+    let anonymous = EtcdSettings::default();
     for mut other in [
-        refused(nobody, PREFIX),
-        refused(fixture.settings(), "/hafleet/other/"),
+        watch_with(anonymous, PREFIX),
+        watch_with(fixture.settings(), "/hafleet/other/"),
     ] {
         let error = other.error().await;
         assert!(matches!(error, SourceError::Refused { .. }), "{error}");
@@ -34,7 +34,7 @@ async fn with_a_password_and_never_without() {
 }
 
 #[tokio::test]
-async fn a_new_password_is_taken_from_its_file() {
+async fn new_password_is_read_from_its_file() {
     let mut fixture = EtcdFixture::start().await;
     fixture.demand_passwords(PREFIX).await;
     let settings = fixture.settings();
@@ -44,7 +44,7 @@ async fn a_new_password_is_taken_from_its_file() {
     fixture.break_down();
     fixture.mend().await;
     let error = watcher
-        .until(|said| matches!(said, Err(SourceError::Refused { .. })))
+        .until(|result| matches!(result, Err(SourceError::Refused { .. })))
         .await;
     assert!(!format!("{error:?}").contains("a word of its own"));
     std::fs::write(settings.password_file.unwrap(), "another\n").unwrap();
@@ -53,7 +53,7 @@ async fn a_new_password_is_taken_from_its_file() {
 }
 
 #[tokio::test]
-async fn with_certificates_and_never_without() {
+async fn requires_a_client_certificate_and_a_trusted_ca() {
     let fixture = EtcdFixture::with_tls().await;
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -63,7 +63,7 @@ async fn with_certificates_and_never_without() {
         .servers_are(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
 
-    let with = |settings: EtcdSettings| {
+    let watch_with = |settings: EtcdSettings| {
         SourceWatcher::of(Etcd::new(settings).servers(&fixture.query(PREFIX), SETTINGS))
     };
     let anonymous = EtcdSettings {
@@ -71,17 +71,17 @@ async fn with_certificates_and_never_without() {
         key: None,
         ..fixture.settings()
     };
-    let mut anonymous = with(anonymous);
+    let mut anonymous = watch_with(anonymous);
     let error = anonymous.error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
-    let mut trusting = with(EtcdSettings::default());
-    let error = trusting.error().await;
+    let mut without_ca = watch_with(EtcdSettings::default());
+    let error = without_ca.error().await;
     assert!(matches!(error, SourceError::Unconfigured { .. }), "{error}");
-    let stranger = EtcdFixture::with_tls().await;
-    let mut stranger = with(stranger.settings());
-    let error = stranger.error().await;
+    let other_cluster = EtcdFixture::with_tls().await;
+    let mut wrong_ca = watch_with(other_cluster.settings());
+    let error = wrong_ca.error().await;
     assert!(error.to_string().contains("certificate"), "{error}");
-    for other in [anonymous, trusting, stranger, watcher] {
+    for other in [anonymous, without_ca, wrong_ca, watcher] {
         other.stop().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Services in the layout of confd users.
+//! Tests of services in the confd key layout.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::EtcdFixture;
 
-/// Believes every PEM, and has no certificate.
+/// An empty store that accepts every PEM.
 #[derive(Debug)]
 struct Believing;
 
@@ -24,25 +24,25 @@ impl Certificates for Believing {
 }
 
 #[tokio::test]
-async fn services_come_and_go_key_by_key() {
+async fn services_are_updated_as_their_keys_change() {
     let fixture = EtcdFixture::start().await;
     let etcd = Etcd::new(fixture.settings());
-    // Without the slash at its end, as people write it.
+    // Users often omit the trailing slash.
     let query = fixture.query("/haproxy-test");
     let mut watcher = SourceWatcher::of(etcd.services(&query, SETTINGS, Arc::new(Believing)));
-    let names_are = async |watcher: &mut SourceWatcher, wanted: &[&str]| {
-        let names = watcher.until(|said| {
-            said.as_ref().is_ok_and(|said| {
-                let services = said.services.iter();
+    let wait_for_names = async |watcher: &mut SourceWatcher, expected: &[&str]| {
+        let names = watcher.until(|result| {
+            result.as_ref().is_ok_and(|response| {
+                let services = response.services.iter();
                 services
                     .map(|service| service.name.as_str())
                     .collect::<Vec<_>>()
-                    == wanted
+                    == expected
             })
         });
         names.await.result.unwrap()
     };
-    names_are(&mut watcher, &[]).await;
+    wait_for_names(&mut watcher, &[]).await;
     fixture
         .put("/haproxy-test/services/shop/domain", "shop.test")
         .await;
@@ -52,8 +52,8 @@ async fn services_come_and_go_key_by_key() {
     fixture
         .put("/haproxy-test/tcp-services/db/internal_port", "2")
         .await;
-    let answer = names_are(&mut watcher, &["db"]).await;
-    assert_eq!(answer.left_out[0].what, "/haproxy-test/services/shop");
+    let response = wait_for_names(&mut watcher, &["db"]).await;
+    assert_eq!(response.left_out[0].what, "/haproxy-test/services/shop");
     fixture.put("/haproxy-test/services/shop/port", "80").await;
     fixture
         .put(
@@ -61,14 +61,14 @@ async fn services_come_and_go_key_by_key() {
             "-----BEGIN CERTIFICATE-----",
         )
         .await;
-    let is_whole = watcher.until(|said| {
-        said.as_ref()
-            .is_ok_and(|said| said.services.len() == 2 && !said.certificates.is_empty())
+    let complete = watcher.until(|result| {
+        result.as_ref()
+            .is_ok_and(|response| response.services.len() == 2 && !response.certificates.is_empty())
     });
-    let answer = is_whole.await.result.unwrap();
-    assert_eq!(answer.left_out, []);
+    let response = complete.await.result.unwrap();
+    assert_eq!(response.left_out, []);
     fixture.delete_below("/haproxy-test/services/shop/").await;
-    let answer = names_are(&mut watcher, &["db"]).await;
-    assert!(answer.certificates.is_empty());
+    let response = wait_for_names(&mut watcher, &["db"]).await;
+    assert!(response.certificates.is_empty());
     watcher.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Keys that were written with etcd's version 2.
+//! Tests of keys that were written with the v2 API.
 
 use hafleet_discovery::SourceError;
 
@@ -6,7 +6,7 @@ use crate::watcher::SourceWatcher;
 use crate::fixture::{EtcdFixture, PREFIX};
 
 #[tokio::test]
-async fn keys_of_version_2_are_followed_until_there_are_newer_ones() {
+async fn v2_keys_are_used_until_a_v3_key_exists() {
     let mut fixture = EtcdFixture::with_version2().await;
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.servers_are(&[]).await;
@@ -20,12 +20,12 @@ async fn keys_of_version_2_are_followed_until_there_are_newer_ones() {
     fixture.rm(&key("a"));
     watcher.servers_are(&both[1..]).await;
 
-    // A cluster that answers for them no more is no cluster without servers.
+    // Disabling the v2 API must cause an error, not an empty response.
     fixture.break_down();
     fixture.give_up_version2();
     fixture.mend().await;
-    let refused = |said: &Result<_, SourceError>| matches!(said, Err(SourceError::Refused { .. }));
-    let error = watcher.until(refused).await.result.unwrap_err();
+    let is_refused = |result: &Result<_, SourceError>| matches!(result, Err(SourceError::Refused { .. }));
+    let error = watcher.until(is_refused).await.result.unwrap_err();
     assert!(error.to_string().contains("--enable-v2"), "{error}");
 
     fixture.add("c", "192.0.2.3:80").await;
@@ -34,7 +34,7 @@ async fn keys_of_version_2_are_followed_until_there_are_newer_ones() {
 }
 
 #[tokio::test]
-async fn old_keys_do_not_come_back() {
+async fn v2_keys_stay_ignored_after_v3_keys_are_deleted() {
     let fixture = EtcdFixture::with_version2().await;
     fixture.set(&format!("{PREFIX}old"), Some("192.0.2.1:80"));
     let mut watcher = SourceWatcher::servers(&fixture);
@@ -42,8 +42,8 @@ async fn old_keys_do_not_come_back() {
     fixture.add("new", "192.0.2.2:80").await;
     watcher.servers_are(&["new=192.0.2.2:80"]).await;
     fixture.remove("new").await;
-    let said = watcher.servers_are(&[]).await;
-    let later = watcher.next_after(said.count).await;
+    let update = watcher.servers_are(&[]).await;
+    let later = watcher.next_after(update.count).await;
     assert!(later.result.unwrap().found.is_empty());
     watcher.stop().await;
 }

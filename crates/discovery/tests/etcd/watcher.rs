@@ -1,4 +1,4 @@
-//! A source that runs, and what it says.
+//! Runs an etcd source and waits for its updates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fixture::{DEADLINE, EtcdFixture, PREFIX};
 
-/// Short, so that tests are.
+/// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
     interval: Duration::from_millis(500),
     timeout: Duration::from_secs(2),
 };
 
-/// A source that runs until it is stopped.
+/// A handle to a source task.
 pub(crate) struct SourceWatcher {
     said: watch::Receiver<Option<Reading>>,
     stop: CancellationToken,
@@ -27,7 +27,7 @@ pub(crate) struct SourceWatcher {
 }
 
 impl SourceWatcher {
-    /// Follows the servers of `fixture`.
+    /// Starts a source for the servers of `fixture`.
     pub(crate) fn servers(fixture: &EtcdFixture) -> Self {
         let etcd = Etcd::new(fixture.settings());
         Self::of(etcd.servers(&fixture.query(PREFIX), SETTINGS))
@@ -35,55 +35,55 @@ impl SourceWatcher {
 
     pub(crate) fn of(source: Box<dyn Source>) -> Self {
         let stop = CancellationToken::new();
-        let (answers, said) = Answers::new(stop.clone());
-        let task = tokio::spawn(source.run(answers));
-        Self { said, stop, task }
+        let (sender, updates) = Answers::new(stop.clone());
+        let task = tokio::spawn(source.run(sender));
+        Self { said: updates, stop, task }
     }
 
-    /// The first thing from now on, what was said last too, that `is_it`.
+    /// Waits for a result that satisfies `predicate`, starting with the latest one.
     pub(crate) async fn until(
         &mut self,
-        is_it: impl Fn(&Result<Answer, SourceError>) -> bool,
+        predicate: impl Fn(&Result<Answer, SourceError>) -> bool,
     ) -> Reading {
-        let is_said =
-            |said: &Option<Reading>| said.as_ref().is_some_and(|said| is_it(&said.result));
-        if let Ok(said) = timeout(DEADLINE, self.said.wait_for(is_said)).await {
-            return said.unwrap().clone().unwrap();
+        let is_match =
+            |update: &Option<Reading>| update.as_ref().is_some_and(|update| predicate(&update.result));
+        if let Ok(update) = timeout(DEADLINE, self.said.wait_for(is_match)).await {
+            return update.unwrap().clone().unwrap();
         }
         panic!("timed out; the last update was {:?}", self.said.borrow());
     }
 
-    /// Waits for exactly these servers, as `name=address:port`.
-    pub(crate) async fn servers_are(&mut self, wanted: &[&str]) -> Reading {
-        let wanted: Vec<_> = wanted.iter().map(|&text| text.to_owned()).collect();
+    /// Waits for a response with exactly these servers, formatted as `name=address:port`.
+    pub(crate) async fn servers_are(&mut self, expected: &[&str]) -> Reading {
+        let expected: Vec<_> = expected.iter().map(|&text| text.to_owned()).collect();
         self.until(|result| {
             result
                 .as_ref()
-                .is_ok_and(|answer| servers(answer) == wanted)
+                .is_ok_and(|response| servers(response) == expected)
         })
         .await
     }
 
-    /// Waits for this server among others.
-    pub(crate) async fn has(&mut self, wanted: &str) -> Reading {
-        let has = |answer: &Answer| servers(answer).iter().any(|server| server == wanted);
-        self.until(|result| result.as_ref().is_ok_and(has)).await
+    /// Waits for a response that includes this server.
+    pub(crate) async fn has(&mut self, expected: &str) -> Reading {
+        let includes_server = |response: &Answer| servers(response).iter().any(|server| server == expected);
+        self.until(|result| result.as_ref().is_ok_and(includes_server)).await
     }
 
-    /// The next thing that is said after the `count`th.
+    /// Waits for an update whose count exceeds `count`.
     pub(crate) async fn next_after(&mut self, count: u64) -> Reading {
-        let said = self
+        let update = self
             .said
-            .wait_for(|said| said.as_ref().is_some_and(|said| said.count > count));
-        let said = timeout(DEADLINE, said).await.expect("the source should send another update");
-        said.unwrap().clone().unwrap()
+            .wait_for(|update| update.as_ref().is_some_and(|update| update.count > count));
+        let update = timeout(DEADLINE, update).await.expect("the source should send another update");
+        update.unwrap().clone().unwrap()
     }
 
     pub(crate) async fn error(&mut self) -> SourceError {
         self.until(Result::is_err).await.result.unwrap_err()
     }
 
-    /// What was said last.
+    /// Returns the latest update.
     pub(crate) fn last(&self) -> Reading {
         self.said.borrow().clone().unwrap()
     }
@@ -97,13 +97,13 @@ impl SourceWatcher {
     }
 }
 
-/// The servers of an answer, by name.
-pub(crate) fn servers(answer: &Answer) -> Vec<String> {
-    let servers = answer.found.iter().map(|found| {
-        let port = found.port.unwrap_or_default();
+/// Formats the servers of `response` as `name=address:port`, sorted by name.
+pub(crate) fn servers(response: &Answer) -> Vec<String> {
+    let servers = response.found.iter().map(|server| {
+        let port = server.port.unwrap_or_default();
         (
-            found.id.clone(),
-            format!("{}={}:{port}", found.id, found.addresses[0].ip),
+            server.id.clone(),
+            format!("{}={}:{port}", server.id, server.addresses[0].ip),
         )
     });
     servers.collect::<BTreeMap<_, _>>().into_values().collect()

@@ -1,4 +1,4 @@
-//! Name servers that fail, are slow, lose questions, or say one thing and then another.
+//! Tests with name servers that fail, are slow, drop queries or flap.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::fixtures::{DnsFixture, ServerMode};
 
 const NAME: &str = "app.test.";
 
-/// Nobody waits so long for an answer.
+/// A delay that exceeds the source's timeout.
 const TOO_LONG: Duration = SETTINGS.interval.saturating_mul(2);
 
 async fn fixture() -> DnsFixture {
@@ -30,13 +30,13 @@ fn addresses(count: u8) -> Vec<RData> {
 }
 
 #[tokio::test]
-async fn names_without_records_are_an_answer_and_failures_are_not() {
+async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     let fixture = fixture().await;
     let mut watcher = asking_a(&fixture);
     assert_eq!(watcher.next().await.result, Ok(Answer::default()));
     fixture.write(NAME, 1, vec![RData::from(std::net::Ipv6Addr::LOCALHOST)]);
-    let nothing = watcher.next().await.result;
-    assert_eq!(nothing, Ok(Answer::default()));
+    let result = watcher.next().await.result;
+    assert_eq!(result, Ok(Answer::default()));
     for code in [
         ResponseCode::ServFail,
         ResponseCode::FormErr,
@@ -49,43 +49,43 @@ async fn names_without_records_are_an_answer_and_failures_are_not() {
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
     fixture.be(ServerMode::Saying(ResponseCode::Refused));
-    let refused = |said: &hafleet_discovery::source::Reading| {
-        matches!(said.result, Err(SourceError::Refused { .. }))
+    let is_refused = |update: &hafleet_discovery::source::Reading| {
+        matches!(update.result, Err(SourceError::Refused { .. }))
     };
-    watcher.until(refused).await;
+    watcher.until(is_refused).await;
     fixture.be(ServerMode::Referring);
     watcher.until_error().await;
     let error = watcher.until_error().await;
     assert!(error.to_string().contains("referral"), "{error}");
     fixture.be(ServerMode::Well);
-    watcher.until(|said| said.result.is_ok()).await;
+    watcher.until(|update| update.result.is_ok()).await;
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn flapping_between_nothing_and_all_is_told_as_it_is() {
+async fn flapping_records_never_cause_a_partial_response() {
     let fixture = fixture().await;
     let mut watcher = asking_a(&fixture);
     for _ in 0..3 {
         fixture.write(NAME, 1, addresses(20));
-        watcher.until(|said| found(said) == Some(20)).await;
+        watcher.until(|update| found(update) == Some(20)).await;
         fixture.write(NAME, 1, Vec::new());
-        watcher.until(|said| found(said) == Some(0)).await;
+        watcher.until(|update| found(update) == Some(0)).await;
     }
     let counts: Vec<_> = watcher.history.iter().map(found).collect();
-    let are_whole = counts
+    let are_complete = counts
         .iter()
         .all(|count| [Some(0), Some(20)].contains(count));
-    assert!(are_whole, "{counts:?}");
+    assert!(are_complete, "{counts:?}");
     watcher.stop().await;
 }
 
-fn found(said: &hafleet_discovery::source::Reading) -> Option<usize> {
-    said.result.as_ref().ok().map(|answer| answer.found.len())
+fn found(update: &hafleet_discovery::source::Reading) -> Option<usize> {
+    update.result.as_ref().ok().map(|response| response.found.len())
 }
 
 #[tokio::test]
-async fn a_slow_name_server_is_waited_for_and_a_very_slow_one_is_an_error() {
+async fn slow_name_server_is_an_error_only_after_the_timeout() {
     let fixture = fixture().await;
     fixture.write(NAME, 1, addresses(3));
     fixture.be(ServerMode::Slow(SETTINGS.interval / 5));
@@ -95,12 +95,12 @@ async fn a_slow_name_server_is_waited_for_and_a_very_slow_one_is_an_error() {
     let error = watcher.until_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     fixture.be(ServerMode::Well);
-    watcher.until(|said| found(said) == Some(3)).await;
+    watcher.until(|update| found(update) == Some(3)).await;
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn lost_questions_are_asked_again_and_never_an_empty_answer() {
+async fn dropped_queries_are_retried_and_never_cause_an_empty_response() {
     let mut fixture = fixture().await;
     let all: Vec<_> = (1..=5).collect();
     for number in &all {
@@ -114,14 +114,14 @@ async fn lost_questions_are_asked_again_and_never_an_empty_answer() {
     fixture.be(ServerMode::Dropping(100));
     let error = watcher.until_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
-    for said in &watcher.history {
-        assert!(said.result.is_err() || has::<DnsFixture>(said, &all));
+    for update in &watcher.history {
+        assert!(update.result.is_err() || has::<DnsFixture>(update, &all));
     }
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn one_target_that_fails_is_no_whole_answer() {
+async fn one_failing_srv_target_fails_the_whole_response() {
     let mut fixture = fixture().await;
     for number in 1..=3 {
         fixture.add(number).await;
@@ -137,15 +137,15 @@ async fn one_target_that_fails_is_no_whole_answer() {
 }
 
 #[tokio::test]
-async fn the_next_name_server_is_asked_when_one_fails() {
-    let (one, other) = (fixture().await, fixture().await);
-    one.write(NAME, 1, addresses(4));
-    other.write(NAME, 1, addresses(4));
-    let both = [one.address(), other.address()];
-    let source = DnsFixture::asking_these(&both, NAME, DnsRecord::A, SETTINGS);
+async fn fails_over_to_the_next_name_server() {
+    let (first, second) = (fixture().await, fixture().await);
+    first.write(NAME, 1, addresses(4));
+    second.write(NAME, 1, addresses(4));
+    let resolvers = [first.address(), second.address()];
+    let source = DnsFixture::asking_these(&resolvers, NAME, DnsRecord::A, SETTINGS);
     let mut watcher = SourceWatcher::running(Box::new(source));
-    for (failing, well) in [(&one, &other), (&other, &one)] {
-        well.be(ServerMode::Well);
+    for (failing, healthy) in [(&first, &second), (&second, &first)] {
+        healthy.be(ServerMode::Well);
         for mode in [
             ServerMode::Saying(ResponseCode::ServFail),
             ServerMode::Saying(ResponseCode::Refused),
@@ -153,11 +153,11 @@ async fn the_next_name_server_is_asked_when_one_fails() {
         ] {
             failing.be(mode);
             let before = watcher.next().await.count;
-            watcher.until(|said| said.count > before + 1).await;
+            watcher.until(|update| update.count > before + 1).await;
         }
     }
-    for said in &watcher.history {
-        assert_eq!(found(said), Some(4), "{said:?}");
+    for update in &watcher.history {
+        assert_eq!(found(update), Some(4), "{update:?}");
     }
     watcher.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Containers that are not well, and engines that die.
+//! Tests with unhealthy containers and failing Docker engines.
 
 use hafleet_discovery::docker::{DockerEngine, DockerSource};
 use hafleet_discovery::source::Reading;
@@ -10,27 +10,27 @@ use crate::watcher::{SourceWatcher, has};
 use crate::fixture::{SETTINGS, Fixture, start};
 use crate::fixtures::{DockerFixture, DockerProxy};
 
-/// A source that only hears events, and does not look by the interval.
+/// Starts a source whose poll interval is so long that only events trigger updates.
 fn listening(fixture: &DockerFixture) -> SourceWatcher {
     SourceWatcher::running(fixture.source(RARELY))
 }
 
-fn condition(said: &Reading) -> Option<Condition> {
-    let found = said.result.as_ref().ok()?.found.first()?;
-    Some(found.condition)
+fn condition(update: &Reading) -> Option<Condition> {
+    let server = update.result.as_ref().ok()?.found.first()?;
+    Some(server.condition)
 }
 
-fn left_out(said: &Reading) -> Vec<&str> {
-    let left_out = said
+fn left_out(update: &Reading) -> Vec<&str> {
+    let skipped = update
         .result
         .as_ref()
-        .map(|answer| answer.left_out.as_slice());
-    let left_out = left_out.unwrap_or_default().iter();
-    left_out.map(|left_out| left_out.what.as_str()).collect()
+        .map(|response| response.left_out.as_slice());
+    let skipped = skipped.unwrap_or_default().iter();
+    skipped.map(|item| item.what.as_str()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_container_is_in_service_while_its_health_check_says_so() {
+async fn readiness_follows_the_container_health_check() {
     let Some(fixture) = start::<DockerFixture>().await else {
         return;
     };
@@ -39,17 +39,17 @@ async fn a_container_is_in_service_while_its_health_check_says_so() {
     let mount = format!("--volume={}:/flags", flags.display());
     let mut watcher = listening(&fixture);
     fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
-    let is = |wanted| move |said: &Reading| condition(said) == Some(wanted);
-    watcher.until(is(Condition::SetAside)).await;
+    let has_readiness = |expected| move |update: &Reading| condition(update) == Some(expected);
+    watcher.until(has_readiness(Condition::SetAside)).await;
     std::fs::write(flags.join("well"), "").unwrap();
-    watcher.until(is(Condition::InService)).await;
+    watcher.until(has_readiness(Condition::InService)).await;
     std::fs::remove_file(flags.join("well")).unwrap();
-    watcher.until(is(Condition::SetAside)).await;
+    watcher.until(has_readiness(Condition::SetAside)).await;
     watcher.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_paused_stopped_or_labelled_wrongly_is_no_server() {
+async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
@@ -58,7 +58,7 @@ async fn what_is_paused_stopped_or_labelled_wrongly_is_no_server() {
     let mut watcher = listening(&fixture);
     watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
     fixture.docker(&["pause", "server-1"]);
-    watcher.until(|said| left_out(said) == ["server-1"]).await;
+    watcher.until(|update| left_out(update) == ["server-1"]).await;
     fixture.docker(&["unpause", "server-1"]);
     watcher.until_numbers::<DockerFixture>(&[1, 2]).await;
     fixture.docker(&["stop", "--time=0", "server-1"]);
@@ -68,13 +68,13 @@ async fn what_is_paused_stopped_or_labelled_wrongly_is_no_server() {
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
     fixture.run("wrong", &labels, &[], "test");
     fixture.run("another", &["other=1"], &[], "test");
-    let both = watcher.until(|said| left_out(said) == ["wrong"]).await;
-    assert!(has::<DockerFixture>(&both, &[1, 2]), "{both:?}");
+    let last_update = watcher.until(|update| left_out(update) == ["wrong"]).await;
+    assert!(has::<DockerFixture>(&last_update, &[1, 2]), "{last_update:?}");
     watcher.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_network_is_named_and_the_hosts_own_gives_no_server() {
+async fn reports_each_network_and_skips_host_networking() {
     let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
@@ -85,9 +85,9 @@ async fn each_network_is_named_and_the_hosts_own_gives_no_server() {
     let mut watcher = listening(&fixture);
     let first = watcher.next().await;
     assert_eq!(left_out(&first), ["hosts"]);
-    let found = first.result.unwrap().found.remove(0);
+    let server = first.result.unwrap().found.remove(0);
     let networks = ["bridge", "more"].map(|name| AddressKind::Network(name.into()));
-    let kinds: Vec<_> = found
+    let kinds: Vec<_> = server
         .addresses
         .into_iter()
         .map(|address| address.kind)
@@ -97,7 +97,7 @@ async fn each_network_is_named_and_the_hosts_own_gives_no_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn containers_that_end_with_their_engine_are_gone_and_not_before_it_is_back() {
+async fn lost_containers_are_removed_only_after_the_engine_restarts() {
     let Ok(mut fixture) = DockerFixture::that_loses_containers().await else {
         return;
     };
@@ -110,9 +110,9 @@ async fn containers_that_end_with_their_engine_are_gone_and_not_before_it_is_bac
     let before = watcher.next().await.count;
     fixture.mend().await;
     watcher.until_numbers::<DockerFixture>(&[]).await;
-    let meanwhile = watcher.history.iter().filter(|said| said.count <= before);
+    let before_restart = watcher.history.iter().filter(|update| update.count <= before);
     assert!(
-        meanwhile
+        before_restart
             .filter(|said| said.result.is_ok())
             .all(|said| found(said) == 1)
     );
@@ -122,7 +122,7 @@ async fn containers_that_end_with_their_engine_are_gone_and_not_before_it_is_bac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_engine_that_stands_still_is_an_error_within_the_interval() {
+async fn frozen_engine_is_an_error_within_the_interval() {
     let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
@@ -139,15 +139,15 @@ async fn an_engine_that_stands_still_is_an_error_within_the_interval() {
     watcher.stop().await;
 }
 
-fn found(said: &Reading) -> usize {
-    said.result.as_ref().map_or(0, |answer| answer.found.len())
+fn found(update: &Reading) -> usize {
+    update.result.as_ref().map_or(0, |response| response.found.len())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_engine_that_is_not_there_is_an_error() {
-    let home = TempDir::new().unwrap();
-    for (engine, words) in [
-        (DockerEngine::Socket(home.path().join("none")), "none"),
+async fn missing_or_insecure_endpoint_is_an_error() {
+    let temp_dir = TempDir::new().unwrap();
+    for (engine, fragment) in [
+        (DockerEngine::Socket(temp_dir.path().join("none")), "none"),
         (
             DockerEngine::Loopback("192.0.2.1:2375".parse().unwrap()),
             "loopback",
@@ -156,13 +156,13 @@ async fn an_engine_that_is_not_there_is_an_error() {
         let source = DockerSource::new(engine, SETTINGS);
         let mut watcher = SourceWatcher::running(Box::new(source));
         let error = watcher.until_error().await.to_string();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(fragment), "{error}");
         watcher.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_engine_is_reached_by_tcp_on_loopback_and_by_tls_with_certificates() {
+async fn connects_over_loopback_tcp_and_mutual_tls() {
     let Some(mut fixture) = start::<DockerFixture>().await else {
         return;
     };
@@ -190,11 +190,11 @@ async fn an_engine_is_reached_by_tcp_on_loopback_and_by_tls_with_certificates() 
         watcher.until_numbers::<DockerFixture>(&[1]).await;
         watcher.stop().await;
     }
-    let mut stranger = with_key("client.key");
-    if let DockerEngine::Tls { certificate, .. } = &mut stranger {
+    let mut invalid_certificate = with_key("client.key");
+    if let DockerEngine::Tls { certificate, .. } = &mut invalid_certificate {
         *certificate = file("server.key");
     }
-    for engine in [with_key("none.key"), stranger] {
+    for engine in [with_key("none.key"), invalid_certificate] {
         let source = DockerSource::new(engine, SETTINGS);
         let mut watcher = SourceWatcher::running(Box::new(source));
         watcher.until_error().await;

@@ -1,4 +1,4 @@
-//! The EC2 source against moto.
+//! Tests of the EC2 source against moto.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::aws::{Cloud, Fault, KEY, REGION};
 
-/// How long a test waits for what has to come.
+/// How long a test waits for an expected event.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A source at work.
+/// A handle to a source task.
 struct Asked {
     said: watch::Receiver<Option<Reading>>,
     stop: CancellationToken,
@@ -52,106 +52,106 @@ fn group(name: &str) -> InstanceQuery {
 
 fn ask(client: &Arc<dyn AskEc2>, query: InstanceQuery, interval: Duration) -> Asked {
     let stop = CancellationToken::new();
-    let (answers, said) = Answers::new(stop.clone());
+    let (sender, updates) = Answers::new(stop.clone());
     let settings = SourceSettings {
         interval,
         ..SourceSettings::default()
     };
     let source = Box::new(Ec2Source::new(Arc::clone(client), query, settings));
-    let task = tokio::spawn(source.run(answers));
-    Asked { said, stop, task }
+    let task = tokio::spawn(source.run(sender));
+    Asked { said: updates, stop, task }
 }
 
 impl Asked {
-    /// The first thing said, from the newest on, of which `wanted` holds.
+    /// Waits for a result that satisfies `predicate`, starting with the latest one.
     async fn until(
         &mut self,
-        wanted: impl Fn(&Result<Answer, SourceError>) -> bool,
+        predicate: impl Fn(&Result<Answer, SourceError>) -> bool,
     ) -> Result<Answer, SourceError> {
-        let said = self
+        let update = self
             .said
-            .wait_for(|said| said.as_ref().is_some_and(|said| wanted(&said.result)));
-        let said = timeout(DEADLINE, said).await.expect("the expected update should arrive");
-        said.expect("the source should keep running").clone().unwrap().result
+            .wait_for(|update| update.as_ref().is_some_and(|update| predicate(&update.result)));
+        let update = timeout(DEADLINE, update).await.expect("the expected update should arrive");
+        update.expect("the source should keep running").clone().unwrap().result
     }
 
     async fn until_found(&mut self, ids: &[&str]) -> Answer {
         let mut ids = ids.to_vec();
         ids.sort_unstable();
-        let is_it = |result: &Result<Answer, _>| {
-            let found = result.as_ref().map(|answer| &answer.found);
-            found.is_ok_and(|found| found.iter().map(|found| &found.id).eq(&ids))
+        let has_ids = |result: &Result<Answer, _>| {
+            let servers = result.as_ref().map(|response| &response.found);
+            servers.is_ok_and(|server| server.iter().map(|server| &server.id).eq(&ids))
         };
-        self.until(is_it).await.unwrap()
+        self.until(has_ids).await.unwrap()
     }
 
     async fn end(self) {
         self.stop.cancel();
-        let ended = timeout(Duration::from_secs(2), self.task).await;
-        ended.expect("the source should stop promptly").expect("the source should not panic");
+        let joined = timeout(Duration::from_secs(2), self.task).await;
+        joined.expect("the source should stop promptly").expect("the source should not panic");
     }
 }
 
 const SOON: Duration = Duration::from_millis(200);
 
 #[tokio::test]
-async fn instances_become_servers_and_changes_follow() {
+async fn discovers_instances_and_their_changes() {
     let cloud = Cloud::start();
     let web = cloud.add_group("web");
-    let one = cloud.add(&web, &[("port", "81")]);
-    let mut asked = ask(&client(&cloud), group("web"), SOON);
-    let answer = asked.until_found(&[&one]).await;
-    let found = &answer.found[0];
-    assert_eq!(found.labels["port"], "81");
+    let first = cloud.add(&web, &[("port", "81")]);
+    let mut running = ask(&client(&cloud), group("web"), SOON);
+    let response = running.until_found(&[&first]).await;
+    let server = &response.found[0];
+    assert_eq!(server.labels["port"], "81");
     assert_eq!(
-        (found.port, found.weight),
+        (server.port, server.weight),
         (None, None),
         "the source should not interpret tags"
     );
-    assert_eq!(found.zone.as_deref(), Some("eu-west-1a"));
-    assert_eq!(found.condition, Condition::InService);
-    let kinds: Vec<_> = found
+    assert_eq!(server.zone.as_deref(), Some("eu-west-1a"));
+    assert_eq!(server.condition, Condition::InService);
+    let kinds: Vec<_> = server
         .addresses
         .iter()
         .map(|address| &address.kind)
         .collect();
     assert_eq!(kinds, [&AddressKind::Private, &AddressKind::Public]);
-    assert_eq!(found.addresses[0].ip.to_string(), cloud.private_ip(&one));
+    assert_eq!(server.addresses[0].ip.to_string(), cloud.private_ip(&first));
 
-    let two = cloud.add(&web, &[]);
-    asked.until_found(&[&one, &two]).await;
-    cloud.change(&one, "port", "82");
-    asked
-        .until(|said| {
-            said.as_ref().is_ok_and(|answer| {
-                answer
+    let second = cloud.add(&web, &[]);
+    running.until_found(&[&first, &second]).await;
+    cloud.change(&first, "port", "82");
+    running
+        .until(|result| {
+            result.as_ref().is_ok_and(|response| {
+                response
                     .found
                     .iter()
-                    .any(|found| found.labels.get("port").is_some_and(|port| port == "82"))
+                    .any(|server| server.labels.get("port").is_some_and(|port| port == "82"))
             })
         })
         .await
         .unwrap();
-    cloud.remove(&[&one]);
-    asked.until_found(&[&two]).await;
-    cloud.stop(&[&two]);
-    asked.until_found(&[]).await;
-    asked.end().await;
+    cloud.remove(&[&first]);
+    running.until_found(&[&second]).await;
+    cloud.stop(&[&second]);
+    running.until_found(&[]).await;
+    running.end().await;
 }
 
 #[tokio::test]
-async fn every_fault_is_an_error_and_passes_by_itself() {
+async fn classifies_each_fault_and_recovers() {
     let cloud = Cloud::start();
-    let one = cloud.add(&cloud.add_group("web"), &[]);
+    let instance = cloud.add(&cloud.add_group("web"), &[]);
     cloud.break_down();
-    let mut asked = ask(&client(&cloud), group("web"), SOON);
-    let error = asked.until(Result::is_err).await.unwrap_err();
+    let mut running = ask(&client(&cloud), group("web"), SOON);
+    let error = running.until(Result::is_err).await.unwrap_err();
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
         "{error:?}"
     );
     cloud.mend();
-    asked.until_found(&[&one]).await;
+    running.until_found(&[&instance]).await;
     type Is = fn(&SourceError) -> bool;
     let faults: [(Fault, Is); 4] = [
         (Fault::Down, |error| {
@@ -167,47 +167,47 @@ async fn every_fault_is_an_error_and_passes_by_itself() {
             matches!(error, SourceError::Malformed { .. })
         }),
     ];
-    for (fault, is_right) in faults {
+    for (fault, is_expected) in faults {
         cloud.gate().set(fault);
-        asked
-            .until(|said| said.as_ref().is_err_and(is_right))
+        running
+            .until(|result| result.as_ref().is_err_and(is_expected))
             .await
             .unwrap_err();
         cloud.mend();
-        asked.until_found(&[&one]).await;
+        running.until_found(&[&instance]).await;
     }
-    asked.end().await;
+    running.end().await;
 }
 
 #[tokio::test]
-async fn who_is_in_standby_is_set_aside() {
+async fn standby_instances_are_out_of_service() {
     let cloud = Cloud::start();
     let blue = cloud.add_auto_scaling_group("blue", 2);
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
         ..InstanceQuery::default()
     };
-    let mut asked = ask(&client(&cloud), query, SOON);
-    let conditions = |answer: &Answer| {
-        let found = answer.found.iter();
-        found
-            .filter(|found| found.condition == Condition::SetAside)
-            .map(|found| found.id.clone())
+    let mut running = ask(&client(&cloud), query, SOON);
+    let standby_ids = |response: &Answer| {
+        let servers = response.found.iter();
+        servers
+            .filter(|server| server.condition == Condition::SetAside)
+            .map(|server| server.id.clone())
             .collect::<Vec<_>>()
     };
     let ids: Vec<_> = blue.iter().map(String::as_str).collect();
-    assert_eq!(conditions(&asked.until_found(&ids).await), [""; 0]);
+    assert_eq!(standby_ids(&running.until_found(&ids).await), [""; 0]);
     cloud.set_aside("blue", &blue[0]);
-    let is_set_aside = |said: &Result<Answer, _>| {
-        said.as_ref()
-            .is_ok_and(|answer| conditions(answer) == blue[..1])
+    let is_on_standby = |result: &Result<Answer, _>| {
+        result.as_ref()
+            .is_ok_and(|response| standby_ids(response) == blue[..1])
     };
-    asked.until(is_set_aside).await.unwrap();
-    asked.end().await;
+    running.until(is_on_standby).await.unwrap();
+    running.end().await;
 }
 
 #[tokio::test]
-async fn what_is_broken_there_is_told_from_what_is_not_reached() {
+async fn server_error_is_distinguished_from_unreachable() {
     let cloud = Cloud::start();
     let web = cloud.add_group("web");
     for _ in 0..6 {
@@ -218,47 +218,47 @@ async fn what_is_broken_there_is_told_from_what_is_not_reached() {
         ..settings(&cloud)
     };
     cloud.gate().set(Fault::FailingPage);
-    let mut asked = ask(&hafleet_ec2::connect(settings), group("web"), SOON);
-    let error = asked.until(Result::is_err).await.unwrap_err();
+    let mut running = ask(&hafleet_ec2::connect(settings), group("web"), SOON);
+    let error = running.until(Result::is_err).await.unwrap_err();
     assert!(matches!(error, SourceError::Broken { .. }), "{error:?}");
-    asked.end().await;
+    running.end().await;
 }
 
 #[tokio::test]
-async fn throttled_it_waits_an_interval_and_one_client_counts_for_all() {
+async fn throttled_sources_wait_at_least_an_interval() {
     let cloud = Cloud::start();
     cloud.add_group("web");
     let client = client(&cloud);
     let interval = Duration::from_secs(1);
     cloud.gate().set(Fault::Throttled);
-    let begun = Instant::now();
-    let mut one = ask(&client, group("web"), interval);
-    let mut other = ask(&client, group("api"), interval);
-    for asked in [&mut one, &mut other] {
-        let said = asked
+    let start = Instant::now();
+    let mut first = ask(&client, group("web"), interval);
+    let mut second = ask(&client, group("api"), interval);
+    for running in [&mut first, &mut second] {
+        let update = running
             .said
-            .wait_for(|said| said.as_ref().is_some_and(|said| said.count >= 3));
-        timeout(DEADLINE, said)
+            .wait_for(|update| update.as_ref().is_some_and(|update| update.count >= 3));
+        timeout(DEADLINE, update)
             .await
             .expect("the source should retry")
             .expect("the source should keep running");
     }
-    let elapsed = begun.elapsed();
+    let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.gate().actions().len() as u128;
-    // Each asked three times; the quicker of the two perhaps once more.
-    let most = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
-    assert!((6..=most).contains(&calls), "{calls} in {elapsed:?}");
-    one.end().await;
-    other.end().await;
+    // Each source has polled three times, and the faster one possibly once more.
+    let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
+    assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
+    first.end().await;
+    second.end().await;
 }
 
 #[tokio::test]
-async fn it_ends_in_the_middle_of_a_question_and_when_nobody_listens() {
+async fn stops_during_a_request_when_cancelled_or_abandoned() {
     let cloud = Cloud::start();
     cloud.gate().set(Fault::Slow);
     let client = client(&cloud);
-    let waiting = async |count| {
+    let wait_for_requests = async |count| {
         let arrived = async {
             while cloud.gate().count("DescribeInstances") < count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -266,16 +266,16 @@ async fn it_ends_in_the_middle_of_a_question_and_when_nobody_listens() {
         };
         timeout(DEADLINE, arrived).await.expect("the source should send a request");
     };
-    let asked = ask(&client, group("web"), SOON);
-    waiting(1).await;
-    asked.end().await;
+    let running = ask(&client, group("web"), SOON);
+    wait_for_requests(1).await;
+    running.end().await;
     let Asked {
-        said,
+        said: updates,
         task,
         stop: _stop,
     } = ask(&client, group("web"), SOON);
-    waiting(2).await;
-    drop(said);
+    wait_for_requests(2).await;
+    drop(updates);
     timeout(Duration::from_secs(2), task)
         .await
         .expect("the source should stop promptly")

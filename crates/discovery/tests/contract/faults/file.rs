@@ -1,4 +1,4 @@
-//! Files that are half written, replaced, no files at all, or not there.
+//! Tests with files that are partially written, replaced, missing or not regular files.
 
 use std::fs::File;
 use std::io::Write;
@@ -21,13 +21,13 @@ async fn fixture(servers: u8) -> FileFixture {
     fixture
 }
 
-/// A source that only sees changes, and does not read by the interval.
+/// Starts a source whose poll interval is so long that only directory events trigger updates.
 fn watching(fixture: &FileFixture) -> SourceWatcher {
     SourceWatcher::running(Box::new(FileSource::new(fixture.path(), RARELY)))
 }
 
 #[tokio::test]
-async fn garbage_is_an_error_with_its_line_until_it_is_replaced() {
+async fn invalid_file_is_an_error_until_it_is_replaced() {
     let fixture = fixture(2).await;
     let mut watcher = watching(&fixture);
     watcher.until_numbers::<FileFixture>(&[1, 2]).await;
@@ -43,47 +43,47 @@ async fn garbage_is_an_error_with_its_line_until_it_is_replaced() {
 }
 
 #[tokio::test]
-async fn what_is_written_in_place_is_never_believed_by_half() {
+async fn partial_write_never_causes_a_partial_response() {
     let mut fixture = fixture(30).await;
     let mut watcher = watching(&fixture);
     let all: Vec<_> = (1..=30).collect();
     watcher.until_numbers::<FileFixture>(&all).await;
     for _ in 0..20 {
         let content = fixture.content();
-        let (begin, end) = content.split_at(content.len() / 2);
+        let (head, tail) = content.split_at(content.len() / 2);
         let mut file = File::create(fixture.path()).unwrap();
-        file.write_all(begin.as_bytes()).unwrap();
+        file.write_all(head.as_bytes()).unwrap();
         file.sync_all().unwrap();
         tokio::task::yield_now().await;
-        file.write_all(end.as_bytes()).unwrap();
+        file.write_all(tail.as_bytes()).unwrap();
     }
     fixture.remove(30).await;
     watcher.until_numbers::<FileFixture>(&all[..29]).await;
-    for said in &watcher.history {
-        let is_whole = has::<FileFixture>(said, &all) || has::<FileFixture>(said, &all[..29]);
-        assert!(said.result.is_err() || is_whole, "{said:?}");
+    for update in &watcher.history {
+        let is_complete = has::<FileFixture>(update, &all) || has::<FileFixture>(update, &all[..29]);
+        assert!(update.result.is_err() || is_complete, "{update:?}");
     }
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn a_link_that_leads_elsewhere_is_seen() {
+async fn detects_a_swapped_symlink() {
     let (old, new) = (fixture(1).await, fixture(2).await);
-    let home = TempDir::new().unwrap();
-    let at = |name| home.path().join(name);
-    symlink(old.directory(), at("current")).unwrap();
-    symlink("current/servers.json", at("servers.json")).unwrap();
-    let source = FileSource::new(at("servers.json"), RARELY);
+    let temp_dir = TempDir::new().unwrap();
+    let path_to = |name| temp_dir.path().join(name);
+    symlink(old.directory(), path_to("current")).unwrap();
+    symlink("current/servers.json", path_to("servers.json")).unwrap();
+    let source = FileSource::new(path_to("servers.json"), RARELY);
     let mut watcher = SourceWatcher::running(Box::new(source));
     watcher.until_numbers::<FileFixture>(&[1]).await;
-    symlink(new.directory(), at("next")).unwrap();
-    std::fs::rename(at("next"), at("current")).unwrap();
+    symlink(new.directory(), path_to("next")).unwrap();
+    std::fs::rename(path_to("next"), path_to("current")).unwrap();
     watcher.until_numbers::<FileFixture>(&[1, 2]).await;
     watcher.stop().await;
 }
 
 #[tokio::test]
-async fn a_file_that_is_not_there_is_an_error_until_it_comes() {
+async fn missing_file_is_an_error_until_it_is_created() {
     let mut fixture = fixture(1).await;
     fixture.break_down().await;
     let mut watcher = watching(&fixture);
@@ -95,14 +95,14 @@ async fn a_file_that_is_not_there_is_an_error_until_it_comes() {
 }
 
 #[tokio::test]
-async fn what_is_no_file_to_read_is_an_error() {
+async fn oversized_special_and_relative_files_are_errors() {
     let fixture = fixture(1).await;
     let large = fixture.directory().join("large");
     File::create(&large).unwrap().set_len(MAX_SIZE + 1).unwrap();
     let pipe = fixture.directory().join("pipe");
-    let made = std::process::Command::new("mkfifo").arg(&pipe).status();
-    assert!(made.unwrap().success());
-    for (path, words) in [
+    let status = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(status.unwrap().success());
+    for (path, fragment) in [
         (large, "larger"),
         (pipe, "regular"),
         (fixture.directory(), "regular"),
@@ -111,7 +111,7 @@ async fn what_is_no_file_to_read_is_an_error() {
         let source = FileSource::new(path, SETTINGS);
         let mut watcher = SourceWatcher::running(Box::new(source));
         let error = watcher.until_error().await.to_string();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(fragment), "{error}");
         watcher.stop().await;
     }
 }

@@ -1,4 +1,4 @@
-//! What only one kind of source can go through.
+//! Tests of failures that are specific to one kind of source.
 
 mod dns;
 mod dns_responses;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hafleet_discovery::SourceSettings;
 
-/// Nothing happens by the interval with these: what is found is found for another reason.
+/// Settings that effectively disable polling, so that every update must have another trigger.
 const RARELY: SourceSettings = SourceSettings {
     interval: Duration::from_secs(3600),
     timeout: Duration::from_secs(5),
