@@ -167,25 +167,25 @@ fn removal_of_a_flapping_item_is_deferred() {
 proptest! {
     /// No reported item is ever missing, and a stable response eventually takes effect.
     #[test]
-    fn converges_to_a_stable_response(answers in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
-        let mut scene = Scene::new("abcdef");
-        for answer in answers {
-            let (served, _) = scene.poll(&answer);
-            prop_assert!(set(&answer).is_subset(&served.chars().collect()));
+    fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
+        let mut fixture = Scene::new("abcdef");
+        for response in responses {
+            let (served, _) = fixture.poll(&response);
+            prop_assert!(set(&response).is_subset(&served.chars().collect()));
         }
         for _ in 0..4 {
-            scene.poll(&last);
+            fixture.poll(&last);
         }
-        prop_assert_eq!(&scene.present, &set(&last));
+        prop_assert_eq!(&fixture.present, &set(&last));
     }
 
     /// A single response never removes more than `max_shrink` percent of the items.
     #[test]
-    fn one_response_never_exceeds_max_shrink(before in "[a-j]{1,10}", answer in "[a-j]{0,10}") {
-        let mut scene = Scene::new(&before);
-        let of = scene.present.len();
-        let (served, _) = scene.poll(&answer);
-        let left = set(&before).intersection(&served.chars().collect()).count();
-        prop_assert!((of - left) * 100 <= of * 50);
+    fn one_response_never_exceeds_max_shrink(initial in "[a-j]{1,10}", response in "[a-j]{0,10}") {
+        let mut fixture = Scene::new(&initial);
+        let total = fixture.present.len();
+        let (served, _) = fixture.poll(&response);
+        let remaining = set(&initial).intersection(&served.chars().collect()).count();
+        prop_assert!((total - remaining) * 100 <= total * 50);
     }
 }

@@ -389,7 +389,7 @@ fn judged(leader: &mut Leader, result: Result<Answer, SourceError>) -> Judgement
         state.or_default().note(Reading {
             count: 0,
             at: leader.now,
-            result: result,
+            result,
         });
     } else {
         leader.hear(binding.query, result);

@@ -93,8 +93,8 @@ proptest! {
             .iter()
             .map(|(key, value)| ([PREFIX.as_bytes(), key].concat(), value.clone()))
             .collect();
-        let answer = answer(PREFIX, &keys);
-        prop_assert_eq!(answer.found.len() + answer.left_out.len(), pairs.len());
+        let response = answer(PREFIX, &keys);
+        prop_assert_eq!(response.found.len() + response.left_out.len(), pairs.len());
     }
 
     #[test]

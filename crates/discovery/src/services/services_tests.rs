@@ -234,12 +234,12 @@ proptest! {
 
     #[test]
     fn accepted_service_has_a_valid_route(domain in any::<String>(), path in any::<String>(), port in any::<String>()) {
-        let answer = read(&[
+        let response = read(&[
             ("services/a/domain", &domain),
             ("services/a/url_beg", &path),
             ("services/a/port", &port),
         ]);
-        for service in answer.services {
+        for service in response.services {
             prop_assert!(service.port > 0);
             let ServiceKind::Http { domain, path_prefix, .. } = service.kind else {
                 return Err(TestCaseError::fail("expected an HTTP service"));

@@ -113,8 +113,8 @@ async fn lost_containers_are_removed_only_after_the_engine_restarts() {
     let before_restart = watcher.history.iter().filter(|update| update.count <= before);
     assert!(
         before_restart
-            .filter(|said| said.result.is_ok())
-            .all(|said| found(said) == 1)
+            .filter(|update| update.result.is_ok())
+            .all(|update| found(update) == 1)
     );
     fixture.add(2).await;
     watcher.until_numbers::<DockerFixture>(&[2]).await;
