@@ -219,7 +219,7 @@ impl AccessLogs {
             let mark = self.mark.clone();
             #[expect(
                 clippy::disallowed_methods,
-                reason = "one batch of lines at a time: a disk that hangs holds up nothing else"
+                reason = "only one batch is in flight, so a hung disk blocks nothing else"
             )]
             let written = tokio::task::spawn_blocking(move || {
                 append(&lines)?;
@@ -229,7 +229,7 @@ impl AccessLogs {
             let error = written.await.map_err(io::Error::other).flatten().err();
             if let Some(error) = error.as_ref().filter(|_| !is_failing) {
                 let directory = self.directory.display();
-                tracing::error!(%directory, %error, "access logs of load balancers cannot be written");
+                tracing::error!(%directory, %error, "cannot write ELB access logs");
             }
             is_failing = error.is_some();
         }

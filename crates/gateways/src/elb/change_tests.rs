@@ -275,7 +275,7 @@ fn what_is_taken_out_stays_out_until_it_is_put_back() {
     assert_eq!(answer, json!({"Instances": [{"InstanceId": "i-000000a2"}]}));
     let register = of(&format!("RegisterInstancesWithLoadBalancer&{one}"));
     let (all, _) = done(&known, &[&deregister, &register]).unwrap();
-    assert_eq!(all, known.spec().load_balancers, "it is the group's again");
+    assert_eq!(all, known.spec().load_balancers, "the instance is managed by its group again");
 
     let zone = |action: &str, zone: &str| {
         of(&format!(

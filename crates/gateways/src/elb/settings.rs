@@ -26,7 +26,7 @@ impl Settings {
     /// Adds what is wrong with them to `faults`.
     pub fn check(&self, faults: &mut Vec<String>) {
         if self.listen.port() == 0 {
-            faults.push("elb.listen: port 0 is not allowed: 1 to 65535 are".into());
+            faults.push("elb.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
         if let Some(directory) = self.access_logs.as_ref().filter(|path| !path.is_absolute()) {
             let directory = directory.display();
