@@ -1,10 +1,12 @@
-//! What users of older programs call, so that they need not change it when they move here.
+//! Emulations of three other tools, so that existing scripts keep working after a migration to hafleet.
 //!
-//! - [`elb`]: programs that manage load balancers of AWS.
-//! - [`lb_agent`]: the HTTP agent that takes a whole haproxy.cfg, and tells the state of servers.
-//! - [`update`]: the cron script that fills one HAProxy from EC2's security groups.
+//! - [`elb`]: the AWS API for Classic Load Balancers, as used by boto3, `aws elb` and Terraform.
+//! - [`lb_agent`]: the HTTP API of lb-agent, which accepts a complete haproxy.cfg and reports server states.
+//! - [`update`]: the haproxy-autoscale cron script, which configures a standalone HAProxy from EC2 security groups.
 //!
-//! The first two are listeners of an agent. Each has its section of the agent's file, and a trait for what it needs of an agent.
+//! The first two are HTTP listeners that run inside the agent. Each has a section in `agent.toml` and a trait that the
+//! agent implements: [`elb::Elb`] and [`lb_agent::LbAgent`]. The third implements `hafleet compat update` and needs no
+//! agent.
 
 #![cfg_attr(
     test,

@@ -1,5 +1,7 @@
-//! Access logs as Elastic Load Balancing has them (User Guide for Classic Load Balancers, "Access log entries" and "Access log
-//! files"). HAProxy tells each request as JSON, and files get the lines that AWS would write, under the names that S3 would have.
+//! Access logs in the ELB format (User Guide for Classic Load Balancers, "Access log entries" and "Access log files").
+//!
+//! HAProxy logs each request as JSON. This module converts the records to ELB entries and appends them to files named
+//! like the objects that AWS writes to S3.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,9 +20,9 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Most requests that are written at once.
+/// Maximum number of records per write.
 const BATCH: usize = 1000;
-/// How clients of AWS know the fleet.
+/// The placeholder AWS account ID that appears in file names.
 const ACCOUNT: &str = "000000000000";
 
 /// The lines of a frontend that have HAProxy tell its requests, or its connections where it reads none.
@@ -39,11 +41,12 @@ pub(super) fn lines(is_http: bool) -> Vec<String> {
     }
 }
 
-/// What HAProxy tells of one request or connection. Times are in milliseconds, and -1 where it did not come so far.
+/// HAProxy's log record for one request or TCP connection. Timers are in milliseconds, or -1 if the phase was not
+/// reached.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct Served {
     backend: String,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     at: i64,
     ms: String,
     client: String,
@@ -58,7 +61,7 @@ struct Served {
     request: Option<Request>,
 }
 
-/// What only a request has.
+/// The fields that only HTTP requests have.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct Request {
     request: i64,
@@ -72,18 +75,19 @@ struct Request {
 }
 
 impl Served {
-    /// Reads what HAProxy tells; none where it tells something else, such as that it starts.
-    fn read(told: &str) -> Option<Self> {
-        serde_json::from_str(told).ok()
+    /// Parses a log line. Returns `None` for other HAProxy messages, such as startup notices.
+    fn read(line: &str) -> Option<Self> {
+        serde_json::from_str(line).ok()
     }
 
-    /// The load balancer that it was for, and its port.
+    /// Extracts the load balancer's name and listener port from the backend name.
     fn balancer(&self) -> Option<(&str, u16)> {
         let (name, port) = self.backend.strip_prefix("elb-")?.rsplit_once('-')?;
         Some((name, port.parse().ok()?))
     }
 
-    /// The entry of the log, for which the time of the request is `time` up to its seconds (`2026-12-21T09:53:00`).
+    /// Formats the record as an ELB log entry. `time` is the request time without fractional seconds
+    /// (`2026-12-21T09:53:00`).
     fn entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
         let has_server = self.connect >= 0;
         let server = if has_server { &self.server } else { "-" };
@@ -95,28 +99,28 @@ impl Served {
             false => "-1".to_owned(),
         };
         let (times, status, request, agent) = match &self.request {
-            Some(of) => {
+            Some(http) => {
                 let listeners = balancer.listeners.iter();
                 let mut listeners = listeners.filter(|listener| listener.port == port);
                 let is_tls = listeners.any(|listener| listener.protocol.is_tls());
                 let scheme = if is_tls { "https" } else { "http" };
-                let host = of.host.rsplit_once(':').map_or(&*of.host, |(host, _)| host);
-                let own = if has_server { of.status } else { 0 };
+                let host = http.host.rsplit_once(':').map_or(&*http.host, |(host, _)| host);
+                let backend_status = if has_server { http.status } else { 0 };
                 (
                     [
-                        seconds(&[of.request, self.queue, self.connect]),
-                        seconds(&[of.response]),
+                        seconds(&[http.request, self.queue, self.connect]),
+                        seconds(&[http.response]),
                         seconds(&[]),
                     ],
-                    format!("{} {own}", of.status),
+                    format!("{} {backend_status}", http.status),
                     format!(
                         "{} {scheme}://{}:{port}{} {}",
-                        of.method,
+                        http.method,
                         quoted(host),
-                        quoted(&of.uri),
-                        of.version
+                        quoted(&http.uri),
+                        http.version
                     ),
-                    quoted(&of.agent),
+                    quoted(&http.agent),
                 )
             }
             None => (
@@ -144,46 +148,45 @@ impl Served {
     }
 }
 
-/// `text` as it can stand between quotes on a line.
+/// Escapes `text` for use in a double-quoted field.
 fn quoted(text: &str) -> String {
-    let shown = text.chars().flat_map(|c| match c {
+    let escaped = text.chars().flat_map(|c| match c {
         '"' | '\\' => vec!['\\', c],
         _ if c.is_control() => c.escape_default().collect(),
         _ => vec![c],
     });
-    shown.collect()
+    escaped.collect()
 }
 
-/// Where they are written, and what is in their names.
+/// The writer of this node's access logs.
 #[derive(Debug, Clone)]
 pub struct AccessLogs {
-    /// Has the time that HAProxy gave the last line that was written, for the agent's next start.
+    /// The file that stores HAProxy's timestamp of the last line written, so that a restarted agent resumes there.
     pub mark: PathBuf,
-    /// Where directories of buckets are.
+    /// The root directory, which has one subdirectory per bucket.
     pub directory: PathBuf,
-    /// In the place of AWS's region.
+    /// The fleet name, which replaces the AWS region in paths.
     pub fleet: String,
-    /// Whose HAProxy it is.
+    /// This node's ID, used in file names.
     pub node: String,
-    /// Where clients reach that.
+    /// This node's client-facing address, used in file names.
     pub address: IpAddr,
 }
 
 impl AccessLogs {
-    /// Writes what HAProxy logs until `stop`. No failure here is worth an agent.
-    /// `newest` gives the fleet's spec.
+    /// Follows HAProxy's log and writes entries until `stop` is cancelled. Failures never stop the agent.
     pub async fn write(
         self,
         inspector: Inspector,
-        newest: impl Fn() -> Option<Arc<LoadedSpec>>,
+        latest_spec: impl Fn() -> Option<Arc<LoadedSpec>>,
         stop: CancellationToken,
     ) {
-        let (sender, logged) = mpsc::channel(BATCH);
-        let written = fs::read_to_string(&self.mark).unwrap_or_default();
+        let (sender, receiver) = mpsc::channel(BATCH);
+        let checkpoint = fs::read_to_string(&self.mark).unwrap_or_default();
         let work = async {
             tokio::join!(
-                inspector.follow_logs(written, sender),
-                self.write_all(logged, newest)
+                inspector.follow_logs(checkpoint, sender),
+                self.write_all(receiver, latest_spec)
             )
         };
         tokio::select! {
@@ -194,14 +197,14 @@ impl AccessLogs {
 
     async fn write_all(
         &self,
-        mut logged: mpsc::Receiver<Logged>,
-        newest: impl Fn() -> Option<Arc<LoadedSpec>>,
+        mut receiver: mpsc::Receiver<Logged>,
+        latest_spec: impl Fn() -> Option<Arc<LoadedSpec>>,
     ) {
         let mut batch = Vec::with_capacity(BATCH);
         let mut is_failing = false;
-        while logged.recv_many(&mut batch, BATCH).await > 0 {
+        while receiver.recv_many(&mut batch, BATCH).await > 0 {
             let last = batch.last().map(|last| last.at.clone());
-            let Some((spec, last)) = newest().zip(last) else {
+            let Some((spec, last)) = latest_spec().zip(last) else {
                 batch.clear();
                 continue;
             };
@@ -216,17 +219,17 @@ impl AccessLogs {
             if lines.is_empty() {
                 continue;
             }
-            let mark = self.mark.clone();
+            let checkpoint_file = self.mark.clone();
             #[expect(
                 clippy::disallowed_methods,
                 reason = "only one batch is in flight, so a hung disk blocks nothing else"
             )]
-            let written = tokio::task::spawn_blocking(move || {
+            let result = tokio::task::spawn_blocking(move || {
                 append(&lines)?;
-                // It need not outlast the machine: HAProxy's memory does not either.
-                file::open_or_make(&mark, file::PRIVATE)?.write_all_at(last.as_bytes(), 0)
+                // No fsync is needed: HAProxy's log buffer does not survive a reboot either.
+                file::open_or_make(&checkpoint_file, file::PRIVATE)?.write_all_at(last.as_bytes(), 0)
             });
-            let error = written.await.map_err(io::Error::other).flatten().err();
+            let error = result.await.map_err(io::Error::other).flatten().err();
             if let Some(error) = error.as_ref().filter(|_| !is_failing) {
                 let directory = self.directory.display();
                 tracing::error!(%directory, %error, "cannot write ELB access logs");
@@ -235,25 +238,26 @@ impl AccessLogs {
         }
     }
 
-    /// The file and the line for what HAProxy told, if its load balancer is logged.
-    fn entry(&self, told: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
-        let served = Served::read(told)?;
-        let (name, port) = served.balancer()?;
+    /// Converts an HAProxy log line to an entry and its file path. Returns `None` unless the load balancer has access
+    /// logging enabled.
+    fn entry(&self, line: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
+        let record = Served::read(line)?;
+        let (name, port) = record.balancer()?;
         let mut balancers = spec.spec.load_balancers.iter();
         let balancer = balancers.find(|balancer| balancer.name == name)?;
         let log = balancer.attributes.access_log.as_ref()?;
         let file = self
             .file(name, log, Timestamp::now())
             .filter(|_| log.enabled)?;
-        let time = Timestamp::from_second(served.at).ok()?;
+        let time = Timestamp::from_second(record.at).ok()?;
         let time = time.strftime("%Y-%m-%dT%H:%M:%S").to_string();
-        Some((file, served.entry(&time, balancer, port)))
+        Some((file, record.entry(&time, balancer, port)))
     }
 
-    /// The file for what is told at `now`. Its name has the time at which it will be complete.
+    /// Returns the log file for the interval that contains `now`. The file is named after the end of the interval.
     fn file(&self, balancer: &str, log: &AccessLog, now: Timestamp) -> Option<PathBuf> {
-        let length = log.seconds();
-        let end = (now.as_second() / length + 1) * length;
+        let interval = log.seconds();
+        let end = (now.as_second() / interval + 1) * interval;
         let end = Timestamp::from_second(end).ok()?;
         let Self {
             fleet,
@@ -261,16 +265,16 @@ impl AccessLogs {
             address,
             ..
         } = self;
-        let place = format!(
+        let relative_path = format!(
             "AWSLogs/{ACCOUNT}/elasticloadbalancing/{fleet}/{}/{ACCOUNT}_elasticloadbalancing_{fleet}_{balancer}_{}_{address}_{node}.log",
             end.strftime("%Y/%m/%d"),
             end.strftime("%Y%m%dT%H%MZ")
         );
-        Some(self.directory.join(log.directory()?).join(place))
+        Some(self.directory.join(log.directory()?).join(relative_path))
     }
 }
 
-/// Appends to files, for their owner and group alone: requests have tokens in them.
+/// Appends lines to their files. Only the owner and group can read the files, because URLs may contain tokens.
 fn append(lines: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     for (path, lines) in lines {
         file::make_directory_with(file::directory_of(path), 0o750)?;
@@ -287,9 +291,9 @@ mod tests {
 
     const TOLD: &str = r#"{"backend":"elb-my-shop-80","at":1766311980,"ms":"007","client":"192.0.2.9:4711","server":"192.0.2.1:8080","queue":0,"connect":1,"received":90,"sent":300,"cipher":"-","tls":"-","request":2,"response":1040,"status":200,"method":"GET","uri":"/a?\"b","version":"HTTP/1.1","host":"www.example.com:80","agent":"curl\n"}"#;
 
-    fn entry(told: &str) -> String {
-        let served = Served::read(told).unwrap();
-        assert_eq!(served.balancer(), Some(("my-shop", 80)));
+    fn entry(line: &str) -> String {
+        let record = Served::read(line).unwrap();
+        assert_eq!(record.balancer(), Some(("my-shop", 80)));
         let balancer = LoadBalancer {
             name: "my-shop".to_owned(),
             listeners: vec![Listener {
@@ -298,23 +302,23 @@ mod tests {
             }],
             ..LoadBalancer::default()
         };
-        served.entry("2026-12-21T09:53:00", &balancer, 80)
+        record.entry("2026-12-21T09:53:00", &balancer, 80)
     }
 
     #[test]
-    fn entries_are_as_aws_writes_them() {
+    fn entries_match_aws_format() {
         assert_eq!(
             entry(TOLD),
             r#"2026-12-21T09:53:00.007000Z my-shop 192.0.2.9:4711 192.0.2.1:8080 0.003000 1.040000 0.000000 200 200 90 300 "GET http://www.example.com:80/a?\"b HTTP/1.1" "curl\n" - -"#
         );
-        let refused = TOLD.replace("\"connect\":1,", "\"connect\":-1,");
-        let refused = refused.replace(":200,", ":503,");
-        let refused = entry(&refused);
-        assert!(refused.contains(" - -1 -1 -1 503 0 90 300 "), "{refused}");
-        let (bytes, _) = TOLD.split_once(",\"request\"").unwrap();
-        let connection = entry(&format!("{bytes}}}"));
-        let end = r#" 0.001000 0.000000 0.000000 - - 90 300 "- - - " "-" - -"#;
-        assert!(connection.ends_with(end), "{connection}");
+        let connect_failed = TOLD.replace("\"connect\":1,", "\"connect\":-1,");
+        let connect_failed = connect_failed.replace(":200,", ":503,");
+        let connect_failed = entry(&connect_failed);
+        assert!(connect_failed.contains(" - -1 -1 -1 503 0 90 300 "), "{connect_failed}");
+        let (tcp_fields, _) = TOLD.split_once(",\"request\"").unwrap();
+        let connection = entry(&format!("{tcp_fields}}}"));
+        let expected_suffix = r#" 0.001000 0.000000 0.000000 - - 90 300 "- - - " "-" - -"#;
+        assert!(connection.ends_with(expected_suffix), "{connection}");
         assert_eq!(Served::read("Proxy elb-80 started."), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Answers and errors in the XML of AWS's query protocol.
+//! XML responses and errors of the AWS query protocol.
 
 use axum::body::Body;
 use hafleet_api::Failure;
@@ -8,20 +8,19 @@ use http::{Response, StatusCode, header};
 use quick_xml::escape::escape;
 use serde_json::Value;
 
-/// Clients compare it.
+/// The XML namespace of ELB responses, which clients verify.
 pub(super) const NAMESPACE: &str = "http://elasticloadbalancing.amazonaws.com/doc/2012-06-01/";
 
-/// What an action came to.
+/// The result of a successful action.
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// Of its elements.
     pub(super) namespace: &'static str,
     pub(super) action: String,
-    /// An object; its lists become `member` elements.
+    /// A JSON object that is serialized as XML. Array items become `member` elements.
     pub(super) result: Value,
 }
 
-/// Why a request is refused, with AWS's code.
+/// An error response with an HTTP status and an AWS error code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Fault {
     status: u16,
@@ -38,19 +37,20 @@ impl Fault {
         }
     }
 
-    /// A parameter is missing or cannot be what it is.
+    /// Creates the error for a missing or invalid parameter.
     pub(super) fn invalid(message: impl Into<String>) -> Self {
         Self::new(400, "ValidationError", message)
     }
 
-    /// It goes against something else that the load balancer has.
+    /// Creates the error for a request that conflicts with the load balancer's configuration.
     pub(super) fn configuration(message: impl Into<String>) -> Self {
         Self::new(409, "InvalidConfigurationRequest", message)
     }
 
-    /// Why the spec would not be one. Clients do not see it, so they are not told where in it.
-    fn of_findings(findings: &[Finding]) -> Self {
-        let messages = findings.iter().map(|finding| finding.message.as_str());
+    /// Creates the error for a change that would make the spec invalid. Paths are omitted, because ELB clients never
+    /// see the spec.
+    fn of_findings(diagnostics: &[Finding]) -> Self {
+        let messages = diagnostics.iter().map(|diagnostic| diagnostic.message.as_str());
         Self::configuration(messages.collect::<Vec<_>>().join("; "))
     }
 
@@ -84,7 +84,7 @@ impl Fault {
             "<ErrorResponse xmlns=\"{NAMESPACE}\"><Error><Type>{kind}</Type><Code>{code}</Code><Message>{message}</Message></Error><RequestId>{id}</RequestId></ErrorResponse>"
         );
         let mut response = response(self.status, text, &id);
-        // Who is not known loses the connection, as with 401 and 403.
+        // Close the connection of an unauthenticated client, as for statuses 401 and 403.
         if ["IncompleteSignature", "RequestExpired"].contains(&code) {
             let close = header::HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
@@ -98,12 +98,12 @@ impl From<Failure> for Fault {
         let message = failure.to_string();
         match failure {
             Failure::Denied { .. } => Self::new(403, "AccessDenied", message),
-            Failure::InvalidSpec(findings) => Self::of_findings(&findings.0),
+            Failure::InvalidSpec(diagnostics) => Self::of_findings(&diagnostics.0),
             Failure::InvalidArgument { .. } => Self::invalid(message),
             Failure::Answered(status) => match status.code() {
                 tonic::Code::InvalidArgument => match findings(&status) {
-                    all if all.is_empty() => Self::configuration(status.message()),
-                    all => Self::of_findings(&all),
+                    diagnostics if diagnostics.is_empty() => Self::configuration(status.message()),
+                    diagnostics => Self::of_findings(&diagnostics),
                 },
                 _ if is_certificate_in_use(&status) => Self::configuration(status.message()),
                 tonic::Code::PermissionDenied => Self::new(403, "AccessDenied", status.message()),
@@ -120,7 +120,7 @@ impl Answer {
         response(200, self.text(&id), &id)
     }
 
-    /// The document that answers the request `id`.
+    /// Serializes the response as an XML document with the request ID `id`.
     pub(super) fn text(self, id: &str) -> String {
         let Self {
             namespace,
@@ -139,15 +139,15 @@ impl Answer {
 fn response(status: u16, text: String, id: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST);
-    let kind = header::HeaderValue::from_static("text/xml");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    let content_type = header::HeaderValue::from_static("text/xml");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     if let Ok(id) = header::HeaderValue::from_str(id) {
         response.headers_mut().insert("x-amzn-requestid", id);
     }
     response
 }
 
-/// Writes what `value` holds. What is null is left out: clients take an empty number for a fault.
+/// Appends `value` as XML. Null fields are omitted, because clients fail to parse an empty element as a number.
 fn write(text: &mut String, value: &Value) {
     let mut element = |name: &str, value: &Value| {
         if value.is_null() {
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_have_members_and_what_is_not_there_has_no_element() {
+    fn arrays_become_members_and_nulls_are_omitted() {
         let result = serde_json::json!({
             "Names": ["a<b", "c"], "None": [], "Port": 80, "Absent": null, "On": true,
         });

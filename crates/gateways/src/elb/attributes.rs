@@ -1,4 +1,4 @@
-//! Attributes and health checks of load balancers, with the ranges that AWS allows.
+//! Load balancer attributes and health checks, validated against AWS's ranges.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +10,8 @@ use super::Known;
 use super::answer::Fault;
 use super::form::Form;
 
-/// The one attribute that AWS has besides those with elements of their own. HAProxy refuses such requests whatever it says.
+/// The only key that AWS defines for `AdditionalAttributes`. The value is only stored: HAProxy always rejects desync
+/// requests.
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
 
@@ -57,16 +58,16 @@ pub(super) fn configure_health_check(
             "HealthCheck timeout must be less than interval",
         ));
     }
-    let answer = json!({"HealthCheck": health_check(&check)});
+    let response = json!({"HealthCheck": health_check(&check)});
     balancer.health_check = Some(check);
-    Ok(answer)
+    Ok(response)
 }
 
 pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
     let form = form.below("LoadBalancerAttributes");
-    let all = &mut balancer.attributes;
+    let attributes = &mut balancer.attributes;
     let set = |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
-    // What a stored spec has otherwise is no reason to refuse another change.
+    // Only values in the request are checked, so an out-of-range value in the stored spec does not block other changes.
     let number = |value: &mut u16, name, allowed| -> Result<(), Fault> {
         if let Some(new) = form.value(name)? {
             expect(name, new, &allowed)?;
@@ -74,20 +75,20 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
         }
         Ok(())
     };
-    set(&mut all.cross_zone, "CrossZoneLoadBalancing.Enabled")?;
-    set(&mut all.connection_draining, "ConnectionDraining.Enabled")?;
+    set(&mut attributes.cross_zone, "CrossZoneLoadBalancing.Enabled")?;
+    set(&mut attributes.connection_draining, "ConnectionDraining.Enabled")?;
     let draining = "ConnectionDraining.Timeout";
-    number(&mut all.draining_timeout, draining, 1..=3600)?;
+    number(&mut attributes.draining_timeout, draining, 1..=3600)?;
     let idle = "ConnectionSettings.IdleTimeout";
-    number(&mut all.idle_timeout, idle, 1..=4000)?;
+    number(&mut attributes.idle_timeout, idle, 1..=4000)?;
     if form.has("AccessLog") {
-        let mut log = all.access_log.clone().unwrap_or_else(|| AccessLog {
+        let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
             interval: 60,
             ..AccessLog::default()
         });
-        let said = form.below("AccessLog");
-        log.enabled = said.value("Enabled")?.unwrap_or(log.enabled);
-        if let Some(minutes) = said.value("EmitInterval")? {
+        let log_form = form.below("AccessLog");
+        log.enabled = log_form.value("Enabled")?.unwrap_or(log.enabled);
+        if let Some(minutes) = log_form.value("EmitInterval")? {
             if ![5, 60].contains(&minutes) {
                 return Err(Fault::invalid(format!(
                     "AccessLog.EmitInterval is {minutes}, and is to be 5 or 60"
@@ -95,11 +96,11 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
             }
             log.interval = minutes;
         }
-        if let Some(bucket) = said.text("S3BucketName") {
+        if let Some(bucket) = log_form.text("S3BucketName") {
             bucket.clone_into(&mut log.bucket);
         }
-        if said.has("S3BucketPrefix") {
-            said.text("S3BucketPrefix")
+        if log_form.has("S3BucketPrefix") {
+            log_form.text("S3BucketPrefix")
                 .unwrap_or_default()
                 .clone_into(&mut log.prefix);
         }
@@ -107,14 +108,14 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
             let message = "AccessLog: S3BucketName is missing, without which there is no log";
             return Err(Fault::configuration(message));
         }
-        let is_said = log.enabled || !log.bucket.is_empty();
-        all.access_log = Some(log).filter(|_| is_said);
+        let is_configured = log.enabled || !log.bucket.is_empty();
+        attributes.access_log = Some(log).filter(|_| is_configured);
     }
     for member in form.members("AdditionalAttributes") {
         let (key, value) = (member.required("Key")?, member.text("Value"));
         if key != DESYNC_MODE {
-            let shown: String = key.chars().take(80).collect();
-            let message = format!("There is no attribute {shown:?}: {DESYNC_MODE} is one");
+            let truncated: String = key.chars().take(80).collect();
+            let message = format!("There is no attribute {truncated:?}: {DESYNC_MODE} is one");
             return Err(Fault::new(400, "LoadBalancerAttributeNotFound", message));
         }
         let value = value.filter(|value| DESYNC_MODES.contains(value));
@@ -124,7 +125,7 @@ pub(super) fn modify(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
                 DESYNC_MODES.join(", ")
             ))
         })?;
-        all.additional.insert(key.to_owned(), value.to_owned());
+        attributes.additional.insert(key.to_owned(), value.to_owned());
     }
     Ok(json!({
         "LoadBalancerName": balancer.name,

@@ -1,5 +1,7 @@
-//! Actions that change load balancers. Each changes the list as it is to be, and [`edits`] makes edits of the spec of that. What
-//! is so already is a success and changes nothing, as with AWS.
+//! Actions that modify load balancers.
+//!
+//! Each action mutates a copy of the spec's load balancers, and [`edits`] converts the difference to spec edits. As in
+//! AWS, actions are idempotent.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +18,25 @@ use super::describe::{LIMITS, unknown};
 use super::form::Form;
 use super::{attributes, instances, listener_policies};
 
-/// AWS's limit.
+/// AWS's limit on tags per load balancer.
 const MAX_TAGS: usize = 10;
-/// The tag by which a load balancer follows an Auto Scaling group.
+/// The tag that attaches an Auto Scaling group to a load balancer.
 const GROUP_TAG: &str = "hafleet:auto-scaling-group";
-/// The tag with the names in requests that are for it, where several share a port, with blanks between them.
+/// The tag with the space-separated hostnames that select a load balancer when several share a port.
 const HOSTS_TAG: &str = "hafleet:hosts";
 
-/// Does `action` to `all`.
+/// Applies `action` to `balancers` and returns the action's result.
 pub(super) fn change(
     action: &str,
     form: &Form,
-    known: &Known,
-    all: &mut Vec<LoadBalancer>,
+    fleet: &Known,
+    balancers: &mut Vec<LoadBalancer>,
 ) -> Result<Value, Fault> {
     match action {
-        "CreateLoadBalancer" => return create(form, known, all),
+        "CreateLoadBalancer" => return create(form, fleet, balancers),
         "DeleteLoadBalancer" => {
             let name = form.required("LoadBalancerName")?;
-            all.retain(|balancer| balancer.name != name);
+            balancers.retain(|balancer| balancer.name != name);
             return Ok(json!({}));
         }
         "AddTags" | "RemoveTags" => {
@@ -42,33 +44,34 @@ pub(super) fn change(
             let [name] = names.as_slice() else {
                 return Err(Fault::invalid("LoadBalancerNames is to have one name"));
             };
-            return tag(action == "AddTags", form, find(all, name)?);
+            return tag(action == "AddTags", form, find(balancers, name)?);
         }
         _ => {}
     }
-    let Some(change) = of_one(action) else {
+    let Some(handler) = of_one(action) else {
         return Err(unknown(action));
     };
-    change(form, known, find(all, form.required("LoadBalancerName")?)?)
+    handler(form, fleet, find(balancers, form.required("LoadBalancerName")?)?)
 }
 
-/// Sees that nothing is wrong with the load balancers of `after` that `before` does not have so.
+/// Validates the load balancers that are new or modified in `after`.
 pub(super) fn expect_valid(before: &[LoadBalancer], after: &[LoadBalancer]) -> Result<(), Fault> {
     let mut changed = after.iter().filter(|balancer| !before.contains(balancer));
-    let fault = changed.find_map(|balancer| faults_of_load_balancer(balancer).into_iter().next());
-    let Some(fault) = fault else {
+    let diagnostic = changed.find_map(|balancer| faults_of_load_balancer(balancer).into_iter().next());
+    let Some(diagnostic) = diagnostic else {
         return Ok(());
     };
-    let message = format!("{}: {}", fault.path, fault.message);
-    Err(match fault.path.starts_with("attributes") {
+    let message = format!("{}: {}", diagnostic.path, diagnostic.message);
+    Err(match diagnostic.path.starts_with("attributes") {
         true => Fault::configuration(message),
         false => Fault::invalid(message),
     })
 }
 
-/// Sees that all live agents understand what is left out of load balancers. Others would refuse the spec, and follow none from then on.
-pub(super) fn expect_understood(known: &Known, after: &[LoadBalancer]) -> Result<(), Fault> {
-    let leaves_out = |balancer: &LoadBalancer| {
+/// Rejects the first use of an `except_*` field while an outdated agent is live. That agent would reject this spec and
+/// all later ones.
+pub(super) fn expect_understood(fleet: &Known, after: &[LoadBalancer]) -> Result<(), Fault> {
+    let has_exclusions = |balancer: &LoadBalancer| {
         let lists = [
             &balancer.except_instances,
             &balancer.except_zones,
@@ -76,17 +79,17 @@ pub(super) fn expect_understood(known: &Known, after: &[LoadBalancer]) -> Result
         ];
         lists.into_iter().any(|list| !list.is_empty())
     };
-    let did = known.spec().load_balancers.iter().any(leaves_out);
-    if did || known.outdated.is_empty() || !after.iter().any(leaves_out) {
+    let had_exclusions = fleet.spec().load_balancers.iter().any(has_exclusions);
+    if had_exclusions || fleet.outdated.is_empty() || !after.iter().any(has_exclusions) {
         return Ok(());
     }
-    let outdated = Failure::Outdated(known.outdated.join(", "));
+    let outdated = Failure::Outdated(fleet.outdated.join(", "));
     Err(Fault::configuration(outdated.to_string()))
 }
 
 type Change = fn(&Form, &Known, &mut LoadBalancer) -> Result<Value, Fault>;
 
-/// The actions on one load balancer.
+/// Returns the handler of an action that modifies one existing load balancer.
 fn of_one(action: &str) -> Option<Change> {
     Some(match action {
         "CreateLoadBalancerListeners" => create_listeners,
@@ -114,21 +117,21 @@ fn of_one(action: &str) -> Option<Change> {
     })
 }
 
-fn find<'a>(all: &'a mut [LoadBalancer], name: &str) -> Result<&'a mut LoadBalancer, Fault> {
-    let found = all.iter_mut().find(|balancer| balancer.name == name);
-    found.ok_or_else(|| Fault::no_balancer(name))
+fn find<'a>(balancers: &'a mut [LoadBalancer], name: &str) -> Result<&'a mut LoadBalancer, Fault> {
+    let balancer = balancers.iter_mut().find(|balancer| balancer.name == name);
+    balancer.ok_or_else(|| Fault::no_balancer(name))
 }
 
-pub(super) fn add(list: &mut Vec<String>, more: Vec<String>) {
-    for item in more {
+pub(super) fn add(list: &mut Vec<String>, items: Vec<String>) {
+    for item in items {
         if !list.contains(&item) {
             list.push(item);
         }
     }
 }
 
-pub(super) fn remove(list: &mut Vec<String>, less: &[String]) {
-    list.retain(|item| !less.contains(item));
+pub(super) fn remove(list: &mut Vec<String>, items: &[String]) {
+    list.retain(|item| !items.contains(item));
 }
 
 pub(super) fn most(name: &str) -> usize {
@@ -138,9 +141,9 @@ pub(super) fn most(name: &str) -> usize {
         .map_or(0, |(_, most)| *most)
 }
 
-fn create(form: &Form, known: &Known, all: &mut Vec<LoadBalancer>) -> Result<Value, Fault> {
+fn create(form: &Form, fleet: &Known, balancers: &mut Vec<LoadBalancer>) -> Result<Value, Fault> {
     let name = form.required("LoadBalancerName")?;
-    let listeners = listeners(form, known)?;
+    let listeners = listeners(form, fleet)?;
     if listeners.is_empty() {
         return Err(Fault::invalid(
             "Listeners is missing: at least one is needed",
@@ -164,110 +167,110 @@ fn create(form: &Form, known: &Known, all: &mut Vec<LoadBalancer>) -> Result<Val
     for listener in listeners {
         add_listener(&mut balancer, listener)?;
     }
-    let answer = json!({"DNSName": known.dns_name(&balancer)});
-    if let Some(there) = all.iter().find(|there| there.name == name) {
-        // A script that runs again finds what it made, also with listeners that came later.
-        let has = |wanted: &Listener| there.listeners.iter().any(|item| is_same(item, wanted));
-        if balancer.listeners.iter().all(has) && there.scheme == balancer.scheme {
-            return Ok(answer);
+    let response = json!({"DNSName": fleet.dns_name(&balancer)});
+    if let Some(existing) = balancers.iter().find(|existing| existing.name == name) {
+        // Creation is idempotent, even if listeners have been added since.
+        let has_listener = |requested: &Listener| existing.listeners.iter().any(|item| is_same(item, requested));
+        if balancer.listeners.iter().all(has_listener) && existing.scheme == balancer.scheme {
+            return Ok(response);
         }
         let message = "The specified load balancer name already exists for this account, with other listeners or another scheme";
         return Err(Fault::new(400, "DuplicateLoadBalancerName", message));
     }
-    if let Some(alike) = all
+    if let Some(similar) = balancers
         .iter()
-        .find(|there| there.name.eq_ignore_ascii_case(name))
+        .find(|existing| existing.name.eq_ignore_ascii_case(name))
     {
         let message = format!(
             "There is {} already, and DNS knows no capitals: take another name",
-            alike.name
+            similar.name
         );
         return Err(Fault::new(400, "DuplicateLoadBalancerName", message));
     }
-    if all.len() >= most("classic-load-balancers") {
+    if balancers.len() >= most("classic-load-balancers") {
         let message = "there are as many load balancers as a fleet may have: delete one";
         return Err(Fault::new(400, "TooManyLoadBalancers", message));
     }
-    all.push(balancer);
-    Ok(answer)
+    balancers.push(balancer);
+    Ok(response)
 }
 
-fn listeners(form: &Form, known: &Known) -> Result<Vec<Listener>, Fault> {
+fn listeners(form: &Form, fleet: &Known) -> Result<Vec<Listener>, Fault> {
     let members = form.members("Listeners");
     members
         .iter()
-        .map(|member| listener(member, known))
+        .map(|member| listener(member, fleet))
         .collect()
 }
 
-fn listener(form: &Form, known: &Known) -> Result<Listener, Fault> {
+fn listener(form: &Form, fleet: &Known) -> Result<Listener, Fault> {
     let protocol = |text: &str| {
         Protocol::read(text).ok_or_else(|| {
-            let shown: String = text.chars().take(40).collect();
-            let message = format!("{shown:?} is no protocol: HTTP, HTTPS, TCP and SSL are");
+            let truncated: String = text.chars().take(40).collect();
+            let message = format!("{truncated:?} is no protocol: HTTP, HTTPS, TCP and SSL are");
             Fault::new(400, "UnsupportedProtocol", message)
         })
     };
-    let clients = protocol(form.required("Protocol")?)?;
+    let client_protocol = protocol(form.required("Protocol")?)?;
     let certificate = form.text("SSLCertificateId");
-    if clients.is_tls() {
+    if client_protocol.is_tls() {
         let Some(certificate) = certificate else {
             return Err(Fault::invalid(
                 "Secure Listeners need to specify a SSLCertificateId",
             ));
         };
-        expect_certificate(certificate, known)?;
+        expect_certificate(certificate, fleet)?;
     }
     let instance_protocol = form.text("InstanceProtocol").map(protocol).transpose()?;
     let listener = Listener {
         port: form.required_value("LoadBalancerPort")?,
-        protocol: clients,
+        protocol: client_protocol,
         instance_port: form.required_value("InstancePort")?,
         instance_protocol: None,
-        certificate: certificate.filter(|_| clients.is_tls()).map(str::to_owned),
+        certificate: certificate.filter(|_| client_protocol.is_tls()).map(str::to_owned),
         policies: Vec::new(),
     };
-    // As people write it: what goes without saying is not said.
-    let is_said = instance_protocol.filter(|protocol| *protocol != listener.instance_protocol());
+    // Omit the instance protocol if it is the default, as a handwritten spec would.
+    let explicit_protocol = instance_protocol.filter(|protocol| *protocol != listener.instance_protocol());
     Ok(Listener {
-        instance_protocol: is_said,
+        instance_protocol: explicit_protocol,
         ..listener
     })
 }
 
-fn expect_certificate(certificate: &str, known: &Known) -> Result<(), Fault> {
-    if known.certificates.contains(certificate_name(certificate)) {
+fn expect_certificate(certificate: &str, fleet: &Known) -> Result<(), Fault> {
+    if fleet.certificates.contains(certificate_name(certificate)) {
         return Ok(());
     }
-    let shown: String = certificate.chars().take(200).collect();
+    let truncated: String = certificate.chars().take(200).collect();
     let message = format!(
-        "Server Certificate not found for the key: {shown}; what follows its last / is to be the name of a certificate that `hafleet certificate list` shows"
+        "Server Certificate not found for the key: {truncated}; what follows its last / is to be the name of a certificate that `hafleet certificate list` shows"
     );
     Err(Fault::new(400, "CertificateNotFound", message))
 }
 
-/// Whether the listener that is `there` is the one that is `wanted`, whatever policies it has got since.
-fn is_same(there: &Listener, wanted: &Listener) -> bool {
+/// Compares two listeners, ignoring the policies that were attached to `existing` after its creation.
+fn is_same(existing: &Listener, requested: &Listener) -> bool {
     let bare = Listener {
         policies: Vec::new(),
-        ..there.clone()
+        ..existing.clone()
     };
-    bare == *wanted
+    bare == *requested
 }
 
 fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), Fault> {
-    let there = balancer
+    let existing = balancer
         .listeners
         .iter()
-        .find(|there| there.port == listener.port);
-    match there {
-        Some(there) => {
-            if is_same(there, &listener) {
+        .find(|existing| existing.port == listener.port);
+    match existing {
+        Some(existing) => {
+            if is_same(existing, &listener) {
                 return Ok(());
             }
             let message = format!(
                 "A listener already exists for {} with LoadBalancerPort {}, but with a different InstancePort, Protocol, or SSLCertificateId",
-                balancer.name, there.port
+                balancer.name, existing.port
             );
             Err(Fault::new(400, "DuplicateListener", message))
         }
@@ -283,10 +286,10 @@ fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), F
 
 fn create_listeners(
     form: &Form,
-    known: &Known,
+    fleet: &Known,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, Fault> {
-    for listener in listeners(form, known)? {
+    for listener in listeners(form, fleet)? {
         add_listener(balancer, listener)?;
     }
     Ok(json!({}))
@@ -299,7 +302,7 @@ fn delete_listeners(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Resu
     Ok(json!({}))
 }
 
-/// The listener that a request names by its port.
+/// Returns the listener on the request's `LoadBalancerPort`.
 pub(super) fn at_port<'b>(
     form: &Form,
     balancer: &'b mut LoadBalancer,
@@ -316,7 +319,7 @@ pub(super) fn at_port<'b>(
 
 fn set_certificate(
     form: &Form,
-    known: &Known,
+    fleet: &Known,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, Fault> {
     let certificate = form.required("SSLCertificateId")?;
@@ -328,13 +331,13 @@ fn set_certificate(
         );
         return Err(Fault::configuration(message));
     }
-    expect_certificate(certificate, known)?;
+    expect_certificate(certificate, fleet)?;
     listener.certificate = Some(certificate.to_owned());
     Ok(json!({}))
 }
 
-fn tag(adds: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
-    if adds {
+fn tag(is_add: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
+    if is_add {
         add_tags(balancer, form)?;
         return Ok(json!({}));
     }
@@ -346,7 +349,7 @@ fn tag(adds: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, Fa
     Ok(json!({}))
 }
 
-/// Does what the tag `key` means, if it means something here.
+/// Updates the field that a reserved `hafleet:` tag controls. Other tags have no effect.
 fn mean(balancer: &mut LoadBalancer, key: &str, value: &str) {
     match key {
         GROUP_TAG => {
@@ -359,7 +362,7 @@ fn mean(balancer: &mut LoadBalancer, key: &str, value: &str) {
 }
 
 fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), Fault> {
-    let mut seen = Vec::new();
+    let mut keys = Vec::new();
     for member in form.members("Tags") {
         let key = member.required("Key")?.to_owned();
         let value = member.text("Value").unwrap_or_default().to_owned();
@@ -368,13 +371,13 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), Fault> {
                 "a tag's Key may have 128 characters, and its Value 256",
             ));
         }
-        if seen.contains(&key) {
+        if keys.contains(&key) {
             let message = format!("the tag {key} is there twice");
             return Err(Fault::new(400, "DuplicateTagKeys", message));
         }
         mean(balancer, &key, &value);
         balancer.tags.insert(key.clone(), value);
-        seen.push(key);
+        keys.push(key);
     }
     if balancer.tags.len() > MAX_TAGS {
         let message = format!("a load balancer may have {MAX_TAGS} tags");
@@ -383,7 +386,7 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), Fault> {
     Ok(())
 }
 
-/// What makes `after` of `before`, in the words of the spec.
+/// Returns the spec edits that turn `before` into `after`.
 pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::SpecEdit> {
     let fields = |balancer: &LoadBalancer| match serde_json::to_value(balancer) {
         Ok(Value::Object(fields)) => fields,
@@ -398,14 +401,14 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
         },
         ..v1::SpecEdit::default()
     };
-    let by_name = |all: &'_ [LoadBalancer]| -> BTreeMap<String, usize> {
-        let names = all.iter().map(|balancer| balancer.name.clone());
+    let by_name = |balancers: &'_ [LoadBalancer]| -> BTreeMap<String, usize> {
+        let names = balancers.iter().map(|balancer| balancer.name.clone());
         names.zip(0..).collect()
     };
-    let (known, wanted) = (by_name(before), by_name(after));
+    let (old_indices, new_indices) = (by_name(before), by_name(after));
     let mut edits = Vec::new();
     for old in before {
-        let new = wanted.get(&old.name).and_then(|at| after.get(*at));
+        let new = new_indices.get(&old.name).and_then(|index| after.get(*index));
         let Some(new) = new else {
             edits.push(edit(Action::Remove, &old.name, Map::new()));
             continue;
@@ -425,7 +428,7 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
         let name = old.get("name").and_then(Value::as_str).unwrap_or_default();
         edits.push(edit(Action::Set, name, changed.collect()));
     }
-    for new in after.iter().filter(|new| !known.contains_key(&new.name)) {
+    for new in after.iter().filter(|new| !old_indices.contains_key(&new.name)) {
         let mut fields = fields(new);
         fields.shift_remove("name");
         edits.push(edit(Action::Add, &new.name, fields));

@@ -13,7 +13,7 @@ use crate::elb::places::Known as Places;
 fn known(text: &str) -> Known {
     Known {
         revision: None,
-        loaded: Arc::new(load(text).unwrap_or_else(|findings| panic!("{findings}"))),
+        loaded: Arc::new(load(text).unwrap_or_else(|diagnostics| panic!("{diagnostics}"))),
         endpoints: Arc::default(),
         certificates: ["www.pem".to_owned()].into(),
         address: "192.0.2.1".to_owned(),
@@ -21,18 +21,18 @@ fn known(text: &str) -> Known {
     }
 }
 
-/// The load balancers after each of `requests`, and the last answer.
-fn done(known: &Known, requests: &[&str]) -> Result<(Vec<LoadBalancer>, Value), Fault> {
-    let mut all = known.spec().load_balancers.clone();
-    let mut answer = Value::Null;
+/// Applies `requests` in order, and returns the resulting load balancers and the last response.
+fn done(fleet: &Known, requests: &[&str]) -> Result<(Vec<LoadBalancer>, Value), Fault> {
+    let mut balancers = fleet.spec().load_balancers.clone();
+    let mut response = Value::Null;
     for request in requests {
         let form = Form::read(request, b"").unwrap();
-        answer = change(form.required("Action")?, &form, known, &mut all)?;
+        response = change(form.required("Action")?, &form, fleet, &mut balancers)?;
     }
-    Ok((all, answer))
+    Ok((balancers, response))
 }
 
-/// All actions of the API's version.
+/// All actions of API version 2012-06-01.
 const ACTIONS: [&str; 29] = [
     "AddTags",
     "ApplySecurityGroupsToLoadBalancer",
@@ -65,38 +65,39 @@ const ACTIONS: [&str; 29] = [
     "SetLoadBalancerPoliciesOfListener",
 ];
 
-/// Whether `action` is known, whatever it says of `query`.
+/// Returns whether `action` is implemented, even if it rejects `query`. Also checks that a successful response is
+/// well-formed XML.
 fn is_known(action: &str, query: &str) -> bool {
-    let known = known(
+    let fleet = known(
         "version: 1\nload_balancers: [{name: x, listeners: [{port: 80, instance_port: 80}]}]",
     );
     let form = Form::read(query, b"").unwrap();
     let result = match action {
-        "DescribeInstanceHealth" => describe::named(&form, &known).map(|_| Value::default()),
-        _ if action.starts_with("Describe") => describe::describe(action, &form, &known),
+        "DescribeInstanceHealth" => describe::named(&form, &fleet).map(|_| Value::default()),
+        _ if action.starts_with("Describe") => describe::describe(action, &form, &fleet),
         _ => {
-            let mut all = known.spec().load_balancers.clone();
-            change(action, &form, &known, &mut all)
+            let mut balancers = fleet.spec().load_balancers.clone();
+            change(action, &form, &fleet, &mut balancers)
         }
     };
     match result {
         Ok(result) => {
-            let answer = Answer {
+            let response = Answer {
                 namespace: NAMESPACE,
                 action: "Any".to_owned(),
                 result,
             };
-            let text = answer.text("1");
+            let text = response.text("1");
             let mut reader = quick_xml::Reader::from_str(&text);
             while reader.read_event().unwrap() != quick_xml::events::Event::Eof {}
             true
         }
-        Err(fault) => fault.code != "InvalidAction",
+        Err(error) => error.code != "InvalidAction",
     }
 }
 
 #[test]
-fn all_actions_are_there() {
+fn all_actions_are_implemented() {
     for action in ACTIONS {
         assert!(is_known(action, "LoadBalancerName=x"), "{action}");
     }
@@ -107,7 +108,7 @@ proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn no_form_is_too_strange(
+    fn arbitrary_parameters_do_not_panic(
         action in proptest::sample::select(ACTIONS.to_vec()),
         names in proptest::collection::vec("(LoadBalancerName|Listeners|Instances|Policy(Name|Names|Attributes)|Tags|HealthCheck|LoadBalancerAttributes)(\\.(member|[0-9]{1,11}|Key|Value|Target|Interval|Protocol|InstanceId)){0,3}=[ -~]{0,9}", 0..9),
     ) {
@@ -119,51 +120,51 @@ proptest::proptest! {
 const CREATE: &str = "Action=CreateLoadBalancer&LoadBalancerName=shop&Listeners.member.1.Protocol=http&Listeners.member.1.LoadBalancerPort=80&Listeners.member.1.InstancePort=8080&AvailabilityZones.member.1=eu-west-1a";
 
 #[test]
-fn what_is_made_can_be_described_and_made_again() {
-    let known = known("version: 1");
+fn create_is_idempotent_and_can_be_described() {
+    let fleet = known("version: 1");
     let register = "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId=i-0123456789abcdef0";
-    let (all, answer) = done(&known, &[CREATE, CREATE, register]).unwrap();
-    assert_eq!(answer["Instances"][0]["InstanceId"], "i-0123456789abcdef0");
-    assert_eq!(all.len(), 1);
-    let edits = edits(&[], &all);
+    let (balancers, response) = done(&fleet, &[CREATE, CREATE, register]).unwrap();
+    assert_eq!(response["Instances"][0]["InstanceId"], "i-0123456789abcdef0");
+    assert_eq!(balancers.len(), 1);
+    let edits = edits(&[], &balancers);
     assert_eq!(edits.len(), 1);
     let text = format!(
         "version: 1\nload_balancers: [{}]",
-        serde_json::to_string(&all[0]).unwrap()
+        serde_json::to_string(&balancers[0]).unwrap()
     );
     let stored = self::known(&text);
     let form = Form::default();
-    let told = describe::describe("DescribeLoadBalancers", &form, &stored).unwrap();
-    let told = &told["LoadBalancerDescriptions"][0];
-    assert_eq!(told["HealthCheck"]["Target"], "TCP:8080");
+    let description = describe::describe("DescribeLoadBalancers", &form, &stored).unwrap();
+    let description = &description["LoadBalancerDescriptions"][0];
+    assert_eq!(description["HealthCheck"]["Target"], "TCP:8080");
     assert_eq!(
-        told["ListenerDescriptions"][0]["Listener"]["InstanceProtocol"],
+        description["ListenerDescriptions"][0]["Listener"]["InstanceProtocol"],
         "HTTP"
     );
-    assert_eq!(told["DNSName"], "192.0.2.1");
+    assert_eq!(description["DNSName"], "192.0.2.1");
 }
 
 #[test]
-fn what_cannot_be_has_the_code_of_aws() {
-    let known = known("version: 1");
-    let code = |requests: &[&str]| done(&known, requests).map(drop).unwrap_err().code;
-    let of = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
+fn invalid_requests_return_aws_error_codes() {
+    let fleet = known("version: 1");
+    let code = |requests: &[&str]| done(&fleet, requests).map(drop).unwrap_err().code;
+    let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     assert_eq!(code(&["Action=Fly&LoadBalancerName=x"]), "InvalidAction");
-    assert_eq!(code(&[&of("ConfigureHealthCheck")]), "LoadBalancerNotFound");
+    assert_eq!(code(&[&query("ConfigureHealthCheck")]), "LoadBalancerNotFound");
     let other = CREATE.replace("8080", "8081");
     assert_eq!(code(&[CREATE, &other]), "DuplicateLoadBalancerName");
-    let more = other.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
-    assert_eq!(code(&[CREATE, &more]), "DuplicateListener");
+    let add_listener = other.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
+    assert_eq!(code(&[CREATE, &add_listener]), "DuplicateListener");
     let secure = CREATE.replace("=http", "=https");
     assert_eq!(code(&[&secure]), "ValidationError");
     let secure = format!(
         "{secure}&Listeners.member.1.SSLCertificateId=arn:aws:iam::1:server-certificate/x.pem"
     );
     assert_eq!(code(&[&secure]), "CertificateNotFound");
-    done(&known, &[&secure.replace("x.pem", "www.pem")]).unwrap();
-    let unknown = of("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
+    done(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
+    let unknown = query("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
     assert_eq!(code(&[CREATE, &unknown]), "InvalidInstance");
-    let policy = of("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
+    let policy = query("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
     assert_eq!(code(&[CREATE, &policy]), "PolicyNotFound");
     assert_eq!(
         code(&[CREATE, &policy.replace("=80", "=81")]),
@@ -172,13 +173,13 @@ fn what_cannot_be_has_the_code_of_aws() {
 }
 
 #[test]
-fn only_what_is_different_is_written() {
-    let known = known("version: 1");
-    let (before, _) = done(&known, &[CREATE]).unwrap();
+fn edits_contain_only_changed_fields() {
+    let fleet = known("version: 1");
+    let (before, _) = done(&fleet, &[CREATE]).unwrap();
     let modify = "Action=ModifyLoadBalancerAttributes&LoadBalancerName=shop&LoadBalancerAttributes.ConnectionDraining.Enabled=false";
     let mut after = before.clone();
     let form = Form::read(modify, b"").unwrap();
-    change("ModifyLoadBalancerAttributes", &form, &known, &mut after).unwrap();
+    change("ModifyLoadBalancerAttributes", &form, &fleet, &mut after).unwrap();
     assert_eq!(edits(&before, &after), []);
     after[0].tags.insert("team".to_owned(), "web".to_owned());
     let changed = edits(&before, &after);
@@ -187,12 +188,12 @@ fn only_what_is_different_is_written() {
 }
 
 #[test]
-fn no_call_leads_an_instance_to_an_agent_or_to_loopback() {
-    let known = known(
+fn instances_cannot_target_agent_ports_or_loopback() {
+    let fleet = known(
         "version: 1\nbackends: [{name: app, servers: [{name: web1, address: 127.0.0.21, port: 9000}]}]",
     );
     let agent = ("lb1".parse().unwrap(), "127.0.0.11:6666".parse().unwrap());
-    let places = Places {
+    let addresses = Places {
         agents: [agent].into_iter().collect(),
         names: [("here.example.com".to_owned(), Some([127, 0, 0, 1].into()))].into(),
     };
@@ -202,12 +203,12 @@ fn no_call_leads_an_instance_to_an_agent_or_to_loopback() {
             "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId={instance}"
         )
     };
-    let refused = |requests: &[&str]| {
-        let (all, _) = done(&known, requests).unwrap();
-        let fault = expect_places(&known, &places, all).err();
-        fault.map(|fault| (fault.code, fault.message))
+    let rejection = |requests: &[&str]| {
+        let (balancers, _) = done(&fleet, requests).unwrap();
+        let error = expect_places(&fleet, &addresses, balancers).err();
+        error.map(|error| (error.code, error.message))
     };
-    for (instance, port, words) in [
+    for (instance, port, expected) in [
         (
             "127.0.0.11",
             "6666",
@@ -232,26 +233,26 @@ fn no_call_leads_an_instance_to_an_agent_or_to_loopback() {
         ("169.254.169.254", "80", "link-local"),
         ("0.0.0.0", "80", "unspecified"),
     ] {
-        let (code, message) = refused(&[&create(port), &register(instance)]).unwrap();
+        let (code, message) = rejection(&[&create(port), &register(instance)]).unwrap();
         assert!(
-            code == "InvalidInstance" && message.contains(words),
+            code == "InvalidInstance" && message.contains(expected),
             "{message}"
         );
         assert!(message.contains(instance), "{message}");
     }
-    // What a person has written into a backend is reached, by name and by address.
+    // A server that a spec backend already lists is allowed, by name or by address.
     for instance in ["web1", "127.0.0.21", "192.0.2.7"] {
-        assert_eq!(refused(&[&create("9000"), &register(instance)]), None);
+        assert_eq!(rejection(&[&create("9000"), &register(instance)]), None);
     }
-    // Another port later is no way round.
+    // Adding a listener later does not bypass the check.
     let listener = create("6666").replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
     let listener = listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
-    assert!(refused(&[&create("9000"), &register("web1"), &listener]).is_some());
+    assert!(rejection(&[&create("9000"), &register("web1"), &listener]).is_some());
 }
 
 #[test]
-fn what_is_taken_out_stays_out_until_it_is_put_back() {
-    let mut known = known(
+fn excluded_instances_and_zones_can_be_restored() {
+    let mut fleet = known(
         "version: 1\nload_balancers: [{name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, availability_zones: [a, b]}]",
     );
     let endpoint = |name: &str| Endpoint {
@@ -262,36 +263,36 @@ fn what_is_taken_out_stays_out_until_it_is_put_back() {
         zone: Some("a".to_owned()),
         source: "ec2 asg=web".to_owned(),
     };
-    let found = vec![endpoint("i-000000a1"), endpoint("i-000000a2")];
-    known.endpoints = Arc::new(Endpoints {
-        backends: [("elb-shop-80".to_owned(), found)].into(),
+    let discovered = vec![endpoint("i-000000a1"), endpoint("i-000000a2")];
+    fleet.endpoints = Arc::new(Endpoints {
+        backends: [("elb-shop-80".to_owned(), discovered)].into(),
         services: Vec::new(),
     });
-    let of = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
-    let one = "Instances.member.1.InstanceId=i-000000a1";
-    let deregister = of(&format!("DeregisterInstancesFromLoadBalancer&{one}"));
-    let (all, answer) = done(&known, &[&deregister]).unwrap();
-    assert_eq!(all[0].except_instances, ["i-000000a1"]);
-    assert_eq!(answer, json!({"Instances": [{"InstanceId": "i-000000a2"}]}));
-    let register = of(&format!("RegisterInstancesWithLoadBalancer&{one}"));
-    let (all, _) = done(&known, &[&deregister, &register]).unwrap();
-    assert_eq!(all, known.spec().load_balancers, "the instance is managed by its group again");
+    let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
+    let instance = "Instances.member.1.InstanceId=i-000000a1";
+    let deregister = query(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
+    let (balancers, response) = done(&fleet, &[&deregister]).unwrap();
+    assert_eq!(balancers[0].except_instances, ["i-000000a1"]);
+    assert_eq!(response, json!({"Instances": [{"InstanceId": "i-000000a2"}]}));
+    let register = query(&format!("RegisterInstancesWithLoadBalancer&{instance}"));
+    let (balancers, _) = done(&fleet, &[&deregister, &register]).unwrap();
+    assert_eq!(balancers, fleet.spec().load_balancers, "the instance is managed by its group again");
 
     let zone = |action: &str, zone: &str| {
-        of(&format!(
+        query(&format!(
             "{action}AvailabilityZonesForLoadBalancer&AvailabilityZones.member.1={zone}"
         ))
     };
     let (disable, enable) = (zone("Disable", "a"), zone("Enable", "a"));
-    let (all, _) = done(&known, &[&disable]).unwrap();
-    assert!(all[0].leaves_out(&endpoint("i-000000a1")));
-    // Agents of earlier versions would refuse the spec.
-    known.outdated = vec!["lb2".to_owned()];
-    let refused = expect_understood(&known, &all).unwrap_err();
-    assert!(refused.message.contains("upgrade lb2"), "{refused:?}");
-    let (all, _) = done(&known, &[&disable, &enable]).unwrap();
-    assert!(!all[0].leaves_out(&endpoint("i-000000a1")));
-    expect_understood(&known, &all).unwrap();
-    let last = done(&known, &[&disable, &zone("Disable", "b")]).unwrap_err();
+    let (balancers, _) = done(&fleet, &[&disable]).unwrap();
+    assert!(balancers[0].leaves_out(&endpoint("i-000000a1")));
+    // Older agents would reject the spec.
+    fleet.outdated = vec!["lb2".to_owned()];
+    let error = expect_understood(&fleet, &balancers).unwrap_err();
+    assert!(error.message.contains("upgrade lb2"), "{error:?}");
+    let (balancers, _) = done(&fleet, &[&disable, &enable]).unwrap();
+    assert!(!balancers[0].leaves_out(&endpoint("i-000000a1")));
+    expect_understood(&fleet, &balancers).unwrap();
+    let last = done(&fleet, &[&disable, &zone("Disable", "b")]).unwrap_err();
     assert_eq!(last.code, "InvalidConfigurationRequest");
 }

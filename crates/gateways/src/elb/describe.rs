@@ -1,4 +1,4 @@
-//! Actions that change nothing.
+//! The read-only `Describe*` actions, except `DescribeInstanceHealth`.
 
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
@@ -9,28 +9,27 @@ use super::answer::Fault;
 use super::form::Form;
 use super::{attributes, policies, security};
 
-/// How many load balancers are on a page, and may be.
+/// The default and maximum number of load balancers per page.
 const PAGE: usize = 400;
-/// How many names one `DescribeTags` may have.
+/// Maximum number of load balancer names in a `DescribeTags` request.
 const MAX_TAGGED: usize = 20;
-/// The limits of this implementation, by AWS's names.
+/// This implementation's account limits, keyed by AWS's limit names.
 pub(super) const LIMITS: [(&str, usize); 3] = [
     ("classic-load-balancers", 5_000),
     ("classic-listeners", 100),
     ("classic-registered-instances", 1_000),
 ];
 
-/// Answers `action`.
-pub(super) fn describe(action: &str, form: &Form, known: &Known) -> Result<Value, Fault> {
+pub(super) fn describe(action: &str, form: &Form, fleet: &Known) -> Result<Value, Fault> {
     match action {
-        "DescribeLoadBalancers" => balancers(form, known),
+        "DescribeLoadBalancers" => balancers(form, fleet),
         "DescribeLoadBalancerAttributes" => {
-            let balancer = named(form, known)?;
+            let balancer = named(form, fleet)?;
             Ok(json!({"LoadBalancerAttributes": attributes::told(&balancer.attributes)}))
         }
-        "DescribeLoadBalancerPolicies" => described_policies(form, known),
+        "DescribeLoadBalancerPolicies" => described_policies(form, fleet),
         "DescribeLoadBalancerPolicyTypes" => policies::types(&form.texts("PolicyTypeNames")),
-        "DescribeTags" => tags(form, known),
+        "DescribeTags" => tags(form, fleet),
         "DescribeAccountLimits" => {
             let limits = LIMITS.map(|(name, max)| json!({"Name": name, "Max": max.to_string()}));
             Ok(json!({"Limits": limits}))
@@ -40,28 +39,28 @@ pub(super) fn describe(action: &str, form: &Form, known: &Known) -> Result<Value
 }
 
 pub(super) fn unknown(action: &str) -> Fault {
-    let shown: String = action.chars().take(80).collect();
-    let message = format!("Classic Load Balancers have no action {shown:?}");
+    let truncated: String = action.chars().take(80).collect();
+    let message = format!("Classic Load Balancers have no action {truncated:?}");
     Fault::new(400, "InvalidAction", message)
 }
 
-/// The load balancer that a request names.
-pub(super) fn named<'k>(form: &Form, known: &'k Known) -> Result<&'k LoadBalancer, Fault> {
-    find(known, form.required("LoadBalancerName")?)
+/// Returns the load balancer named by the request's `LoadBalancerName`.
+pub(super) fn named<'k>(form: &Form, fleet: &'k Known) -> Result<&'k LoadBalancer, Fault> {
+    find(fleet, form.required("LoadBalancerName")?)
 }
 
-fn find<'k>(known: &'k Known, name: &str) -> Result<&'k LoadBalancer, Fault> {
-    let mut all = known.spec().load_balancers.iter();
-    all.find(|balancer| balancer.name == name)
+fn find<'k>(fleet: &'k Known, name: &str) -> Result<&'k LoadBalancer, Fault> {
+    let mut balancers = fleet.spec().load_balancers.iter();
+    balancers.find(|balancer| balancer.name == name)
         .ok_or_else(|| Fault::no_balancer(name))
 }
 
-fn balancers(form: &Form, known: &Known) -> Result<Value, Fault> {
+fn balancers(form: &Form, fleet: &Known) -> Result<Value, Fault> {
     let names = form.texts("LoadBalancerNames");
     if !names.is_empty() {
-        let found = names.iter().map(|name| Ok(told(known, find(known, name)?)));
-        let found = found.collect::<Result<Vec<_>, Fault>>()?;
-        return Ok(json!({"LoadBalancerDescriptions": found}));
+        let descriptions = names.iter().map(|name| Ok(told(fleet, find(fleet, name)?)));
+        let descriptions = descriptions.collect::<Result<Vec<_>, Fault>>()?;
+        return Ok(json!({"LoadBalancerDescriptions": descriptions}));
     }
     let size = form.value("PageSize")?.unwrap_or(PAGE);
     if !(1..=PAGE).contains(&size) {
@@ -69,66 +68,66 @@ fn balancers(form: &Form, known: &Known) -> Result<Value, Fault> {
             "PageSize is to be from 1 to {PAGE}"
         )));
     }
-    let all = &known.spec().load_balancers;
-    // In the order of their names, so that pages go on where they were when one comes or goes.
-    let mut sorted: Vec<_> = all.iter().collect();
+    let balancers = &fleet.spec().load_balancers;
+    // Sorting by name keeps the marker valid when load balancers are added or removed between pages.
+    let mut sorted: Vec<_> = balancers.iter().collect();
     sorted.sort_by(|a, b| a.name.cmp(&b.name));
-    let after = form.text("Marker").unwrap_or_default();
-    sorted.retain(|balancer| balancer.name.as_str() > after);
+    let marker = form.text("Marker").unwrap_or_default();
+    sorted.retain(|balancer| balancer.name.as_str() > marker);
     let page = sorted.get(..size.min(sorted.len())).unwrap_or_default();
     let next = (sorted.len() > size).then(|| page.last().map(|last| last.name.clone()));
-    let page: Vec<_> = page.iter().map(|balancer| told(known, balancer)).collect();
+    let page: Vec<_> = page.iter().map(|balancer| told(fleet, balancer)).collect();
     Ok(json!({"LoadBalancerDescriptions": page, "NextMarker": next.flatten()}))
 }
 
-/// A load balancer as clients expect it. They fall over where a part of it lacks.
-fn told(known: &Known, balancer: &LoadBalancer) -> Value {
-    let name = known.dns_name(balancer);
+/// Builds a `LoadBalancerDescription`. All elements are included, because clients fail on missing ones.
+fn told(fleet: &Known, balancer: &LoadBalancer) -> Value {
+    let name = fleet.dns_name(balancer);
     let listeners = balancer.listeners.iter();
     let listeners = listeners.map(|item| {
-        let usual = security::usual(balancer, item);
+        let default_policy = security::usual(balancer, item);
         let names: Vec<_> = item
             .policies
             .iter()
             .map(String::as_str)
-            .chain(usual)
+            .chain(default_policy)
             .collect();
         json!({"Listener": listener(item), "PolicyNames": names})
     });
-    let instances = known.instances(balancer).into_iter();
-    let of_type = |wanted: &'static str| {
+    let instances = fleet.instances(balancer).into_iter();
+    let of_type = |policy_type: &'static str| {
         let policies = balancer.policies.iter();
-        policies.filter(move |policy| policy.policy_type == wanted)
+        policies.filter(move |policy| policy.policy_type == policy_type)
     };
-    let app = of_type(Policy::APP_COOKIE).map(
+    let app_cookies = of_type(Policy::APP_COOKIE).map(
         |policy| json!({"PolicyName": policy.name, "CookieName": policy.attribute("CookieName")}),
     );
-    let own = of_type(Policy::LB_COOKIE).map(|policy| {
+    let lb_cookies = of_type(Policy::LB_COOKIE).map(|policy| {
         let period = policy.attribute("CookieExpirationPeriod");
         let period = period.and_then(|period| period.parse::<u64>().ok());
         json!({"PolicyName": policy.name, "CookieExpirationPeriod": period.filter(|period| *period > 0)})
     });
-    let all = security::policies(balancer);
-    let others = all.iter().filter(|policy| {
+    let all_policies = security::policies(balancer);
+    let others = all_policies.iter().filter(|policy| {
         ![Policy::APP_COOKIE, Policy::LB_COOKIE].contains(&policy.policy_type.as_str())
     });
-    let behind = balancer.instance_policies.iter();
-    let behind =
-        behind.map(|of| json!({"InstancePort": of.instance_port, "PolicyNames": of.policies}));
+    let backend_servers = balancer.instance_policies.iter();
+    let backend_servers =
+        backend_servers.map(|entry| json!({"InstancePort": entry.instance_port, "PolicyNames": entry.policies}));
     json!({
         "LoadBalancerName": balancer.name,
         "DNSName": name,
         "CanonicalHostedZoneName": name,
-        // Many scripts read both without asking whether they are there.
-        "CanonicalHostedZoneNameID": balancer.zone_id(known.spec()).unwrap_or_default(),
+        // Many scripts read these two elements without checking that they exist.
+        "CanonicalHostedZoneNameID": balancer.zone_id(fleet.spec()).unwrap_or_default(),
         "SourceSecurityGroup": {"OwnerAlias": "amazon-elb", "GroupName": "amazon-elb-sg"},
         "ListenerDescriptions": listeners.collect::<Vec<_>>(),
         "Policies": {
-            "AppCookieStickinessPolicies": app.collect::<Vec<_>>(),
-            "LBCookieStickinessPolicies": own.collect::<Vec<_>>(),
+            "AppCookieStickinessPolicies": app_cookies.collect::<Vec<_>>(),
+            "LBCookieStickinessPolicies": lb_cookies.collect::<Vec<_>>(),
             "OtherPolicies": others.map(|policy| policy.name.as_str()).collect::<Vec<_>>(),
         },
-        "BackendServerDescriptions": behind.collect::<Vec<_>>(),
+        "BackendServerDescriptions": backend_servers.collect::<Vec<_>>(),
         "AvailabilityZones": balancer.availability_zones,
         "Subnets": balancer.subnets,
         "Instances": instances.map(|id| json!({"InstanceId": id})).collect::<Vec<_>>(),
@@ -139,13 +138,13 @@ fn told(known: &Known, balancer: &LoadBalancer) -> Value {
     })
 }
 
-/// How AWS's clients call a certificate of the fleet.
+/// Returns the IAM ARN of a fleet certificate.
 pub(super) fn arn(certificate: &str) -> String {
     format!("arn:aws:iam::000000000000:server-certificate/{certificate}")
 }
 
 fn listener(listener: &Listener) -> Value {
-    // Clients tell an absent certificate from an empty one.
+    // Clients distinguish an absent certificate ID from an empty one.
     let certificate = listener
         .certificate
         .as_ref()
@@ -162,30 +161,30 @@ fn listener(listener: &Listener) -> Value {
     })
 }
 
-fn described_policies(form: &Form, known: &Known) -> Result<Value, Fault> {
-    let all = match form.text("LoadBalancerName") {
-        Some(name) => security::policies(find(known, name)?),
+fn described_policies(form: &Form, fleet: &Known) -> Result<Value, Fault> {
+    let available = match form.text("LoadBalancerName") {
+        Some(name) => security::policies(find(fleet, name)?),
         None => SECURITY_POLICIES.map(Policy::of_aws).into(),
     };
     let names = form.texts("PolicyNames");
-    let is_known = |name: &&String| all.iter().any(|policy| policy.name == **name);
-    if let Some(unknown) = names.iter().find(|name| !is_known(name)) {
+    let exists = |name: &&String| available.iter().any(|policy| policy.name == **name);
+    if let Some(unknown) = names.iter().find(|name| !exists(name)) {
         return Err(policies::not_found(unknown));
     }
-    let wanted = all.iter();
-    let wanted = wanted.filter(|policy| names.is_empty() || names.contains(&policy.name));
-    let told = wanted.map(policies::told).collect::<Vec<_>>();
-    Ok(json!({"PolicyDescriptions": told}))
+    let selected = available.iter();
+    let selected = selected.filter(|policy| names.is_empty() || names.contains(&policy.name));
+    let descriptions = selected.map(policies::told).collect::<Vec<_>>();
+    Ok(json!({"PolicyDescriptions": descriptions}))
 }
 
-fn tags(form: &Form, known: &Known) -> Result<Value, Fault> {
+fn tags(form: &Form, fleet: &Known) -> Result<Value, Fault> {
     let names = form.texts("LoadBalancerNames");
     if names.is_empty() || names.len() > MAX_TAGGED {
         let message = format!("LoadBalancerNames is to have 1 to {MAX_TAGGED} names");
         return Err(Fault::invalid(message));
     }
     let descriptions = names.iter().map(|name| {
-        let tags = find(known, name)?.tags.iter();
+        let tags = find(fleet, name)?.tags.iter();
         let tags = tags.map(|(key, value)| json!({"Key": key, "Value": value}));
         Ok(json!({"LoadBalancerName": name, "Tags": tags.collect::<Vec<_>>()}))
     });
@@ -194,10 +193,10 @@ fn tags(form: &Form, known: &Known) -> Result<Value, Fault> {
 }
 
 pub(super) fn invalid_instance(id: &str) -> Fault {
-    let shown: String = id.chars().take(80).collect();
+    let truncated: String = id.chars().take(80).collect();
     Fault::new(
         400,
         "InvalidInstance",
-        format!("Could not find EC2 instance {shown}."),
+        format!("Could not find EC2 instance {truncated}."),
     )
 }

@@ -1,16 +1,16 @@
-//! Parameters of AWS's query protocol: `Listeners.member.1.Protocol=HTTP`.
+//! Request parameters of the AWS query protocol, such as `Listeners.member.1.Protocol=HTTP`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use super::answer::Fault;
 
-/// What a request says, or the part of it below a name.
+/// The parameters of a request, or those nested under a prefix.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Form(BTreeMap<String, String>);
 
 impl Form {
-    /// Reads a query, and a body that is a form.
+    /// Parses a query string and a form-encoded body. Body parameters take precedence.
     pub(super) fn read(query: &str, body: &[u8]) -> Result<Self, Fault> {
         if std::str::from_utf8(body).is_err() {
             return Err(Fault::invalid("the body is no form: it is not UTF-8"));
@@ -20,19 +20,19 @@ impl Form {
         Ok(Self(pairs.collect()))
     }
 
-    /// The value of `name`; none where it is missing or empty.
+    /// Returns the value of `name`, or `None` if it is missing or empty.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         let value = self.0.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())
     }
 
-    /// The same, which has to be there.
+    /// Like [`Self::text`], but fails if the parameter is missing.
     pub(super) fn required(&self, name: &str) -> Result<&str, Fault> {
         self.text(name)
             .ok_or_else(|| Fault::invalid(format!("{name} is missing")))
     }
 
-    /// A number or a truth value; none where it is missing.
+    /// Parses `name` as a number or boolean. Returns `None` if the parameter is missing.
     pub(super) fn value<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
         let Some(text) = self.text(name) else {
             return Ok(None);
@@ -43,32 +43,33 @@ impl Form {
             .ok_or_else(|| Fault::invalid(format!("{name}: {text:?} is not allowed")))
     }
 
-    /// The same, which has to be there.
+    /// Like [`Self::value`], but fails if the parameter is missing.
     pub(super) fn required_value<T: FromStr>(&self, name: &str) -> Result<T, Fault> {
         self.required(name)?;
         self.value(name)?
             .ok_or_else(|| Fault::invalid(format!("{name} is missing")))
     }
 
-    /// Whether anything below `name` is said, also that a list is empty.
+    /// Returns whether `name` or a parameter nested under it is present. An empty value, which encodes an empty list,
+    /// counts as present.
     pub(super) fn has(&self, name: &str) -> bool {
-        let below = format!("{name}.");
+        let prefix = format!("{name}.");
         self.0
             .keys()
-            .any(|key| key == name || key.starts_with(&below))
+            .any(|key| key == name || key.starts_with(&prefix))
     }
 
-    /// The part below `name`.
+    /// Returns the parameters under `name`, with that prefix removed.
     pub(super) fn below(&self, name: &str) -> Self {
-        let below = format!("{name}.");
-        let found = self
+        let prefix = format!("{name}.");
+        let nested = self
             .0
             .iter()
-            .filter_map(|(key, value)| Some((key.strip_prefix(&below)?.to_owned(), value.clone())));
-        Self(found.collect())
+            .filter_map(|(key, value)| Some((key.strip_prefix(&prefix)?.to_owned(), value.clone())));
+        Self(nested.collect())
     }
 
-    /// The members of the list `name`, in their order; each is a part.
+    /// Returns the members of a list of structures, in index order.
     pub(super) fn members(&self, name: &str) -> Vec<Self> {
         let members = self.below(&format!("{name}.member"));
         members
@@ -78,7 +79,7 @@ impl Form {
             .collect()
     }
 
-    /// The members of the list `name`, in their order; each is a text.
+    /// Returns the members of a list of strings, in index order.
     pub(super) fn texts(&self, name: &str) -> Vec<String> {
         let members = self.below(&format!("{name}.member"));
         let indices = members.indices().into_iter();
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_in_the_order_of_their_numbers() {
+    fn list_members_are_sorted_numerically() {
         let form =
             "A.member.10=c&A.member.2=b&A.member.1=a&B=&L.member.1.Port=80&L.member.1.Name=x+y%20z";
         let form = Form::read("Action=X", form.as_bytes()).unwrap();

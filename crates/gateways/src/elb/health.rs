@@ -1,4 +1,5 @@
-//! `DescribeInstanceHealth`: what all HAProxies, the spec and EC2 say of instances, in AWS's words (API Reference, `InstanceState`).
+//! `DescribeInstanceHealth`, which derives each instance's state from HAProxy statistics, the spec and EC2 (API
+//! Reference, `InstanceState`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,16 +13,16 @@ use super::form::Form;
 use super::instances::{ids, of_ec2};
 use super::{Elb, Known};
 
-/// What is needed of each load balancer to say how the instances behind `backends` stand.
+/// Returns the request for the statistics that each node must supply to determine instance health in `backends`.
 pub fn wanted(backends: BTreeSet<String>) -> Wanted {
-    let mut wanted = crate::lb_agent::wanted(backends);
-    if let Some(table) = &mut wanted.table {
+    let mut request = crate::lb_agent::wanted(backends);
+    if let Some(table) = &mut request.table {
         table.columns.want("scur");
     }
-    wanted
+    request
 }
 
-/// How an instance stands.
+/// An ELB `InstanceState`: the state, reason code and description.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct State {
     state: &'static str,
@@ -42,17 +43,17 @@ impl State {
         Self::new("OutOfService", reason, description)
     }
 
-    /// Of an instance that is not known to work yet.
+    /// Returns the state of an instance that has not been confirmed healthy yet.
     fn registering() -> Self {
         Self::out("ELB", "Instance registration is still in progress.")
     }
 
-    /// Of an instance that gets nothing new, and has not ended what it has.
+    /// Returns the state of an instance that receives no new traffic but still has open connections.
     fn leaving(description: &str) -> Self {
         Self::new("InService", "N/A", description)
     }
 
-    /// Of a server that is registered.
+    /// Maps the HAProxy state of a registered instance.
     fn of(server: ServerState) -> Self {
         match server {
             ServerState::Up | ServerState::GoingDown | ServerState::Unchecked => {
@@ -80,39 +81,39 @@ impl State {
     }
 }
 
-/// What HAProxies say of the servers behind a load balancer.
+/// The server statistics of one load balancer, gathered from all nodes.
 struct Seen<'a> {
-    /// The state and the connections of each server, once for each HAProxy and backend that has it.
+    /// The state and connection count of each server, with one entry per node and backend.
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
-    /// How often one is there that all have.
+    /// The number of entries for a server that exists in every backend on every node.
     full: usize,
-    /// Why it is not known how instances stand.
+    /// The reason that instance states cannot be determined, if any.
     unknown: Option<String>,
 }
 
 impl<'a> Seen<'a> {
-    fn of(asked: &'a Asked, backends: usize) -> Self {
+    fn of(gathered: &'a Asked, backend_count: usize) -> Self {
         let mut servers = BTreeMap::<_, Vec<_>>::new();
-        let tables = asked.parts.iter().filter_map(|part| part.table.as_ref());
+        let tables = gathered.parts.iter().filter_map(|part| part.table.as_ref());
         for row in tables.flat_map(|table| table.of(RowKind::Server)) {
             let state = ServerState::of(row);
             let connections = row.field("scur").and_then(|count| count.parse().ok());
-            let seen = (state, connections.unwrap_or_default());
-            servers.entry(row.service()).or_default().push(seen);
+            let entry = (state, connections.unwrap_or_default());
+            servers.entry(row.service()).or_default().push(entry);
         }
-        let missing = asked.missing.iter();
+        let missing = gathered.missing.iter();
         let missing: Vec<_> = missing
             .map(|missing| format!("{}: {}", missing.node_id, missing.reason))
             .collect();
-        let unknown = match missing.is_empty() {
+        let unknown_reason = match missing.is_empty() {
             false => Some(format!("no answer without {}", missing.join("; "))),
-            true if asked.parts.is_empty() => Some("no load balancer runs an HAProxy".to_owned()),
+            true if gathered.parts.is_empty() => Some("no load balancer runs an HAProxy".to_owned()),
             true => None,
         };
         Self {
             servers,
-            full: asked.parts.len() * backends,
-            unknown,
+            full: gathered.parts.len() * backend_count,
+            unknown: unknown_reason,
         }
     }
 
@@ -120,7 +121,8 @@ impl<'a> Seen<'a> {
         self.servers.get(instance).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether an instance that is to get nothing still serves somebody, or will, since HAProxy has not followed yet.
+    /// Returns whether an instance that is being removed still has connections, or can still receive new ones because
+    /// HAProxy has not applied the change yet.
     fn is_busy(&self, instance: &str) -> bool {
         let mut servers = self.servers(instance).iter();
         servers.any(|(state, connections)| {
@@ -128,12 +130,12 @@ impl<'a> Seen<'a> {
         })
     }
 
-    /// How an instance stands that is registered: as where it stands worst.
+    /// Returns the worst state of a registered instance across all nodes and backends.
     fn state(&self, instance: &str) -> State {
         let servers = self.servers(instance);
-        let has = |state: &ServerState| servers.iter().any(|(seen, _)| seen == state);
-        let mut worst = ServerState::ALL.into_iter().rev();
-        match worst.find(|state| has(state) && !is_serving(*state)) {
+        let is_reported = |state: &ServerState| servers.iter().any(|(reported, _)| reported == state);
+        let mut worst_first = ServerState::ALL.into_iter().rev();
+        match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
             Some(state) => State::of(state),
             None if servers.len() < self.full => State::registering(),
             None => State::of(ServerState::Up),
@@ -145,49 +147,49 @@ fn is_serving(state: ServerState) -> bool {
     State::of(state).state == "InService"
 }
 
-/// Whether `instance` is in a zone or subnet that was taken out of `balancer`.
-fn is_off(known: &Known, balancer: &LoadBalancer, instance: &str) -> bool {
-    let mut found = known.found(balancer);
-    found.any(|endpoint| endpoint.name == instance && balancer.leaves_out(endpoint))
+/// Returns whether `instance` is in a zone or subnet that was removed from `balancer`.
+fn is_off(fleet: &Known, balancer: &LoadBalancer, instance: &str) -> bool {
+    let mut endpoints = fleet.found(balancer);
+    endpoints.any(|endpoint| endpoint.name == instance && balancer.leaves_out(endpoint))
 }
 
-/// What EC2's word for a state means, of an instance that is out of service; none where it runs.
+/// Explains why an instance is out of service, based on its EC2 state. Returns `None` if the instance is running.
 fn of_ec2_state(state: Option<&str>) -> Option<State> {
-    let word = match state {
+    let name = match state {
         Some("running") => return None,
         Some("pending") => "pending",
         Some("stopping" | "stopped") => "stopped",
-        // EC2 forgets terminated instances within the hour.
+        // EC2 stops listing terminated instances within an hour.
         _ => "terminated",
     };
-    let description = format!("Instance is in {word} state.");
+    let description = format!("Instance is in {name} state.");
     Some(State::out("Instance", description))
 }
 
-/// Answers `DescribeInstanceHealth`.
-pub(super) async fn describe(agent: &dyn Elb, form: &Form, known: &Known) -> Result<Value, Fault> {
-    let balancer = named(form, known)?;
+/// Handles `DescribeInstanceHealth`.
+pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &Known) -> Result<Value, Fault> {
+    let balancer = named(form, fleet)?;
     let listeners = balancer.listeners.iter();
     let backends: BTreeSet<_> = listeners
         .map(|listener| balancer.backend(listener.port))
         .collect();
-    let registered = known.instances(balancer);
-    let mut wanted = ids(form)?;
-    if wanted.is_empty() {
-        wanted.clone_from(&registered);
+    let registered = fleet.instances(balancer);
+    let mut requested = ids(form)?;
+    if requested.is_empty() {
+        requested.clone_from(&registered);
     }
-    let count = backends.len();
-    let asked = agent.servers(backends).await;
-    let seen = Seen::of(&asked, count);
+    let backend_count = backends.len();
+    let gathered = agent.servers(backends).await;
+    let stats = Seen::of(&gathered, backend_count);
     let mut states = Vec::new();
-    for id in wanted {
+    for id in requested {
         let is_registered = registered.contains(&id);
-        let is_busy = seen.is_busy(&id);
+        let is_busy = stats.is_busy(&id);
         if !is_registered && !is_busy && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
-        let state = match &seen.unknown {
-            Some(why) => State::new("Unknown", "ELB", why.as_str()),
+        let state = match &stats.unknown {
+            Some(reason) => State::new("Unknown", "ELB", reason.as_str()),
             None if !is_registered && is_busy => {
                 State::leaving("Instance deregistration currently in progress.")
             }
@@ -195,7 +197,7 @@ pub(super) async fn describe(agent: &dyn Elb, form: &Form, known: &Known) -> Res
                 "ELB",
                 "Instance is not currently registered with the LoadBalancer.",
             ),
-            None if !is_off(known, balancer, &id) => seen.state(&id),
+            None if !is_off(fleet, balancer, &id) => stats.state(&id),
             None if is_busy => {
                 State::leaving("Disable Availability Zone is currently in progress.")
             }
@@ -206,18 +208,18 @@ pub(super) async fn describe(agent: &dyn Elb, form: &Form, known: &Known) -> Res
         };
         states.push((id, state));
     }
-    // Why an instance does not answer, EC2 may know better.
-    let out = states.iter().filter(|(id, state)| {
-        state.state == "OutOfService" && registered.contains(id) && !is_off(known, balancer, id)
+    // EC2 may have a more specific reason for an instance being out of service.
+    let unhealthy = states.iter().filter(|(id, state)| {
+        state.state == "OutOfService" && registered.contains(id) && !is_off(fleet, balancer, id)
     });
-    let out = of_ec2(out.map(|(id, _)| id.clone()));
-    if !out.is_empty()
-        && let Some(known) = agent.instance_states(&out).await
+    let unhealthy = of_ec2(unhealthy.map(|(id, _)| id.clone()));
+    if !unhealthy.is_empty()
+        && let Some(ec2_states) = agent.instance_states(&unhealthy).await
     {
         for (id, state) in &mut states {
-            let known = out.get(id).map(|id| known.get(id).map(String::as_str));
-            if let Some(better) = known.and_then(of_ec2_state) {
-                *state = better;
+            let ec2_state = unhealthy.get(id).map(|id| ec2_states.get(id).map(String::as_str));
+            if let Some(explained) = ec2_state.and_then(of_ec2_state) {
+                *state = explained;
             }
         }
     }

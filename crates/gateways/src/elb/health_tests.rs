@@ -22,7 +22,7 @@ load_balancers:
   except_zones: [z1]
 ";
 
-/// An agent whose HAProxies say `rows`, and that asks an EC2 of which `ec2` is known.
+/// An agent with fixed HAProxy statistics and EC2 instance states. If `ec2` is `None`, EC2 does not respond.
 struct Agent {
     rows: &'static str,
     ec2: Option<&'static [(&'static str, &'static str)]>,
@@ -43,7 +43,7 @@ impl Elb for Agent {
             zone: Some(zone.to_owned()),
             source: "ec2 asg=web".to_owned(),
         };
-        let found = vec![
+        let discovered = vec![
             endpoint("i-000000a5", "z1"),
             endpoint("i-000000a6", "z1"),
             endpoint("i-000000b1", "z2"),
@@ -52,7 +52,7 @@ impl Elb for Agent {
             revision: None,
             loaded: Arc::new(load(SPEC).unwrap()),
             endpoints: Arc::new(Endpoints {
-                backends: [("elb-shop-80".to_owned(), found)].into(),
+                backends: [("elb-shop-80".to_owned(), discovered)].into(),
                 services: Vec::new(),
             }),
             certificates: BTreeSet::new(),
@@ -91,9 +91,9 @@ impl Elb for Agent {
     }
 
     async fn instance_states(&self, ids: &BTreeSet<String>) -> Option<BTreeMap<String, String>> {
-        let known = self.ec2?.iter().filter(|(id, _)| ids.contains(*id));
-        let known = known.map(|(id, state)| ((*id).to_owned(), (*state).to_owned()));
-        Some(known.collect())
+        let states = self.ec2?.iter().filter(|(id, _)| ids.contains(*id));
+        let states = states.map(|(id, state)| ((*id).to_owned(), (*state).to_owned()));
+        Some(states.collect())
     }
 
     async fn servers(&self, _: BTreeSet<String>) -> Asked {
@@ -112,14 +112,14 @@ impl Elb for Agent {
     }
 }
 
-/// State and description of each instance that is asked about; of all that are registered where none is.
+/// Returns the state and description of `instances`, or of all registered instances if the list is empty.
 async fn told(agent: &Agent, instances: &[&str]) -> Result<Vec<String>, Fault> {
     let members = instances.iter().enumerate();
-    let members = members.map(|(at, id)| format!("Instances.member.{}.InstanceId={id}&", at + 1));
+    let members = members.map(|(index, id)| format!("Instances.member.{}.InstanceId={id}&", index + 1));
     let form = format!("LoadBalancerName=shop&{}", members.collect::<String>());
     let form = Form::read(&form, b"").unwrap();
-    let told = describe(agent, &form, &agent.known().unwrap()).await?;
-    let states = told["InstanceStates"].as_array().unwrap().iter();
+    let response = describe(agent, &form, &agent.known().unwrap()).await?;
+    let states = response["InstanceStates"].as_array().unwrap().iter();
     let states = states.map(|state| {
         let text = |name: &str| state[name].as_str().unwrap().to_owned();
         format!("{} {}", text("State"), text("Description"))
@@ -137,49 +137,49 @@ elb-shop-80,i-000000b2,0,MAINT,1,,2,
 ";
 
 #[tokio::test]
-async fn registered_instances_are_told_in_the_words_of_aws() {
+async fn registered_instances_use_aws_states_and_descriptions() {
     let mut agent = Agent {
         rows: ROWS,
         ec2: None,
     };
-    let progress = "OutOfService Instance registration is still in progress.";
+    let registering = "OutOfService Instance registration is still in progress.";
     let failed = "OutOfService Instance has failed at least the UnhealthyThreshold number of health checks consecutively.";
-    let passed = "OutOfService Instance has not passed the configured HealthyThreshold number of health checks consecutively.";
-    let zone = "OutOfService Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.";
-    let leaving = "InService Disable Availability Zone is currently in progress.";
-    let all = told(&agent, &[]).await.unwrap();
+    let not_passed = "OutOfService Instance has not passed the configured HealthyThreshold number of health checks consecutively.";
+    let zone_disabled = "OutOfService Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.";
+    let zone_draining = "InService Disable Availability Zone is currently in progress.";
+    let states = told(&agent, &[]).await.unwrap();
     assert_eq!(
-        all,
-        ["InService N/A", failed, passed, progress, zone, leaving]
+        states,
+        ["InService N/A", failed, not_passed, registering, zone_disabled, zone_draining]
     );
     agent.ec2 = Some(&[("i-000000a2", "stopped"), ("i-000000a3", "running")]);
-    let all = told(&agent, &[]).await.unwrap();
-    let (stopped, ended) = (
+    let states = told(&agent, &[]).await.unwrap();
+    let (stopped, terminated) = (
         "OutOfService Instance is in stopped state.",
         "OutOfService Instance is in terminated state.",
     );
     assert_eq!(
-        all,
-        ["InService N/A", stopped, passed, ended, zone, leaving]
+        states,
+        ["InService N/A", stopped, not_passed, terminated, zone_disabled, zone_draining]
     );
 }
 
 #[tokio::test]
-async fn deregistered_instances_are_in_service_until_nobody_is_served() {
+async fn deregistered_instances_stay_in_service_until_drained() {
     let agent = Agent {
         rows: ROWS,
         ec2: Some(&[]),
     };
-    let gone = "OutOfService Instance is not currently registered with the LoadBalancer.";
-    let all = told(&agent, &["i-000000b1", "i-000000b2", "i-000000b3"]).await;
+    let deregistered = "OutOfService Instance is not currently registered with the LoadBalancer.";
+    let states = told(&agent, &["i-000000b1", "i-000000b2", "i-000000b3"]).await;
     assert_eq!(
-        all.unwrap(),
+        states.unwrap(),
         [
             "InService Instance deregistration currently in progress.",
-            gone,
-            gone
+            deregistered,
+            deregistered
         ]
     );
-    let never = told(&agent, &["i-000000c1"]).await.unwrap_err();
-    assert_eq!(never.code, "InvalidInstance");
+    let error = told(&agent, &["i-000000c1"]).await.unwrap_err();
+    assert_eq!(error.code, "InvalidInstance");
 }

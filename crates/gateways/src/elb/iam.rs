@@ -1,4 +1,4 @@
-//! The actions of AWS's Identity and Access Management by which clients give and take certificates (API version 2010-05-08).
+//! The IAM actions that manage server certificates (API version 2010-05-08).
 
 use hafleet_api::Failure;
 use hafleet_model::Digest;
@@ -14,12 +14,12 @@ use super::{Elb, Known};
 pub(super) const VERSION: &str = "2010-05-08";
 pub(super) const NAMESPACE: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
 
-/// Does `action`.
+/// Handles an IAM action.
 pub(super) async fn answer(agent: &dyn Elb, action: &str, form: &Form) -> Result<Value, Fault> {
     if action == "ListServerCertificates" {
         let names = agent.known()?.certificates.into_iter();
-        let all: Vec<_> = names.map(|name| told(&name, None)).collect();
-        return Ok(json!({"ServerCertificateMetadataList": all, "IsTruncated": false}));
+        let metadata_list: Vec<_> = names.map(|name| told(&name, None)).collect();
+        return Ok(json!({"ServerCertificateMetadataList": metadata_list, "IsTruncated": false}));
     }
     let name = form.required("ServerCertificateName");
     match action {
@@ -34,16 +34,16 @@ pub(super) async fn answer(agent: &dyn Elb, action: &str, form: &Form) -> Result
                 form.text("CertificateChain").unwrap_or_default(),
                 form.required("PrivateKey")?,
             ];
-            let put = agent.put_certificate(name, parts.join("\n")).await;
-            put.map_err(|failure| refused(failure, "MalformedCertificate"))?;
+            let result = agent.put_certificate(name, parts.join("\n")).await;
+            result.map_err(|failure| refused(failure, "MalformedCertificate"))?;
             Ok(json!({"ServerCertificateMetadata": told(name, Some(Timestamp::now()))}))
         }
         "GetServerCertificate" => {
             let name = name?;
             let pem = agent.certificate(name).ok_or_else(|| not_found(name))?;
-            let mut all = certificates(pem.expose());
-            let body = all.next().unwrap_or_default();
-            let chain = all.collect::<Vec<_>>().join("\n");
+            let mut blocks = certificates(pem.expose());
+            let body = blocks.next().unwrap_or_default();
+            let chain = blocks.collect::<Vec<_>>().join("\n");
             Ok(json!({"ServerCertificate": {
                 "ServerCertificateMetadata": told(name, None),
                 "CertificateBody": body,
@@ -52,12 +52,12 @@ pub(super) async fn answer(agent: &dyn Elb, action: &str, form: &Form) -> Result
         }
         "DeleteServerCertificate" => {
             let name = name?;
-            let known = agent.known()?;
-            if !known.certificates.contains(name) {
+            let fleet = agent.known()?;
+            if !fleet.certificates.contains(name) {
                 return Err(not_found(name));
             }
-            let removed = agent.remove_certificate(name).await;
-            removed.map_err(|failure| in_use(&known, name, refused(failure, "DeleteConflict")))?;
+            let result = agent.remove_certificate(name).await;
+            result.map_err(|failure| in_use(&fleet, name, refused(failure, "DeleteConflict")))?;
             Ok(json!({}))
         }
         _ => {
@@ -72,7 +72,7 @@ fn not_found(name: &str) -> Fault {
     Fault::new(404, "NoSuchEntity", message)
 }
 
-/// The certificates in `pem`, which has a key as well.
+/// Returns the certificate blocks in `pem`, skipping the private key.
 fn certificates(pem: &str) -> impl Iterator<Item = &str> {
     const END: &str = "-----END CERTIFICATE-----";
     pem.match_indices("-----BEGIN CERTIFICATE-----")
@@ -82,35 +82,36 @@ fn certificates(pem: &str) -> impl Iterator<Item = &str> {
         })
 }
 
-/// `fault` with the load balancer that uses the certificate, in words after which Terraform tries again.
-fn in_use(known: &Known, name: &str, fault: Fault) -> Fault {
-    let mut balancers = known.spec().load_balancers.iter();
-    let user = balancers.find(|balancer| {
-        let mut used = balancer.listeners.iter().flat_map(|one| &one.certificate);
+/// Rewrites a `DeleteConflict` to name the load balancer that uses the certificate. Terraform matches this wording and
+/// retries.
+fn in_use(fleet: &Known, name: &str, error: Fault) -> Fault {
+    let mut balancers = fleet.spec().load_balancers.iter();
+    let balancer = balancers.find(|balancer| {
+        let mut used = balancer.listeners.iter().flat_map(|listener| &listener.certificate);
         used.any(|used| certificate_name(used) == name)
     });
-    match user {
-        Some(user) if fault.code == "DeleteConflict" => Fault::new(
+    match balancer {
+        Some(balancer) if error.code == "DeleteConflict" => Fault::new(
             409,
-            fault.code,
+            error.code,
             format!(
                 "Certificate: {name} is currently in use by arn:aws:elasticloadbalancing::000000000000:loadbalancer/{}. Please remove it first before deleting it from IAM.",
-                user.name
+                balancer.name
             ),
         ),
-        _ => fault,
+        _ => error,
     }
 }
 
-/// Why a certificate is not taken or given: `code`, where it is for what was asked.
+/// Converts `failure` to an IAM error. Errors caused by the request get `code`; others keep their ELB code.
 fn refused(failure: Failure, code: &'static str) -> Fault {
-    let fault = Fault::from(failure);
-    match fault.code {
+    let error = Fault::from(failure);
+    match error.code {
         "InvalidConfigurationRequest" | "ValidationError" => {
             let status = if code == "DeleteConflict" { 409 } else { 400 };
-            Fault::new(status, code, fault.message)
+            Fault::new(status, code, error.message)
         }
-        _ => fault,
+        _ => error,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Instances, registered and taken out again, and the zones and subnets that are taken out with all that is in them.
+//! Actions that register and deregister instances, or enable and disable whole zones and subnets.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::form::Form;
 use super::places::{Known as Places, PlaceFault, misplaced};
 use super::{Elb, Known};
 
-/// The ids that a request has.
+/// Returns the instance IDs in the request.
 pub(super) fn ids(form: &Form) -> Result<Vec<String>, Fault> {
     let members = form.members("Instances");
     let ids = members
@@ -23,18 +23,18 @@ pub(super) fn ids(form: &Form) -> Result<Vec<String>, Fault> {
     ids.collect()
 }
 
-/// Those of `ids` that EC2 has given.
+/// Keeps only EC2 instance IDs, dropping IP addresses and names.
 pub(super) fn of_ec2(ids: impl IntoIterator<Item = String>) -> BTreeSet<String> {
     let ids = ids.into_iter();
     ids.filter(|id| matches!(Instance::read(id), Some(Instance::Ec2(_))))
         .collect()
 }
 
-/// Sees that EC2 has the instances that a request registers. Where it does not answer, they are taken: the sources of the load
-/// balancer have the same trouble then, and `hafleet status` tells it.
-pub(super) async fn expect_known(agent: &dyn Elb, known: &Known, form: &Form) -> Result<(), Fault> {
-    let there = known.instances(named(form, known)?);
-    let new = ids(form)?.into_iter().filter(|id| !there.contains(id));
+/// Checks that the instances being registered exist in EC2. If EC2 does not respond, they are accepted: the load
+/// balancer's discovery sources then fail too, which `hafleet status` reports.
+pub(super) async fn expect_known(agent: &dyn Elb, fleet: &Known, form: &Form) -> Result<(), Fault> {
+    let existing = fleet.instances(named(form, fleet)?);
+    let new = ids(form)?.into_iter().filter(|id| !existing.contains(id));
     let new = of_ec2(new);
     if new.is_empty() {
         return Ok(());
@@ -48,60 +48,62 @@ pub(super) async fn expect_known(agent: &dyn Elb, known: &Known, form: &Form) ->
     }
 }
 
-fn registered(balancer: &LoadBalancer, known: &Known) -> Value {
-    let instances = known.instances(balancer).into_iter();
+fn registered(balancer: &LoadBalancer, fleet: &Known) -> Value {
+    let instances = fleet.instances(balancer).into_iter();
     let instances = instances.map(|id| json!({"InstanceId": id}));
     json!({"Instances": instances.collect::<Vec<_>>()})
 }
 
 pub(super) fn register(
     form: &Form,
-    known: &Known,
+    fleet: &Known,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, Fault> {
     let mut ids = ids(form)?;
     for id in &ids {
-        let is_known = match Instance::read(id) {
+        let is_valid = match Instance::read(id) {
             Some(Instance::Ec2(_) | Instance::Address(_)) => true,
-            Some(Instance::Named(name)) => known.has_server(name),
+            Some(Instance::Named(name)) => fleet.has_server(name),
             None => false,
         };
-        if !is_known {
+        if !is_valid {
             return Err(invalid_instance(id));
         }
     }
-    // One of the group's comes back as it came, and leaves with the group.
-    let group = known.of_group(balancer);
-    let out = std::mem::take(&mut balancer.except_instances);
-    let (back, out) = out.into_iter().partition(|id| ids.contains(id));
-    let back: Vec<String> = back;
-    balancer.except_instances = out;
-    ids.retain(|id| !(back.contains(id) && group.contains(id)));
+    // A restored member of the Auto Scaling group is not listed explicitly, so that it is removed when it leaves the
+    // group.
+    let group = fleet.of_group(balancer);
+    let excluded = std::mem::take(&mut balancer.except_instances);
+    let (restored, excluded) = excluded.into_iter().partition(|id| ids.contains(id));
+    let restored: Vec<String> = restored;
+    balancer.except_instances = excluded;
+    ids.retain(|id| !(restored.contains(id) && group.contains(id)));
     add(&mut balancer.instances, ids);
     if balancer.instances.len() > most("classic-registered-instances") {
         return Err(Fault::configuration(
             "there are as many instances as a load balancer may have",
         ));
     }
-    Ok(registered(balancer, known))
+    Ok(registered(balancer, fleet))
 }
 
 pub(super) fn deregister(
     form: &Form,
-    known: &Known,
+    fleet: &Known,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, Fault> {
     let ids = ids(form)?;
     remove(&mut balancer.instances, &ids);
-    // It may come by the group as well, and discovery says no more than that it is there.
-    let found = known.found(balancer).map(|endpoint| &endpoint.name);
-    let found = found.filter(|_| balancer.auto_scaling_group.is_some());
-    let found: BTreeSet<_> = found.collect();
-    let new = ids.into_iter().filter(|id| found.contains(id)).collect();
-    // Those that are gone need no word any more.
-    balancer.except_instances.retain(|id| found.contains(id));
-    add(&mut balancer.except_instances, new);
-    Ok(registered(balancer, known))
+    // The instance may also belong to the Auto Scaling group, which discovery cannot rule out, so exclude it
+    // explicitly.
+    let discovered = fleet.found(balancer).map(|endpoint| &endpoint.name);
+    let discovered = discovered.filter(|_| balancer.auto_scaling_group.is_some());
+    let discovered: BTreeSet<_> = discovered.collect();
+    let newly_excluded = ids.into_iter().filter(|id| discovered.contains(id)).collect();
+    // Drop the exclusions of instances that are no longer discovered.
+    balancer.except_instances.retain(|id| discovered.contains(id));
+    add(&mut balancer.except_instances, newly_excluded);
+    Ok(registered(balancer, fleet))
 }
 
 pub(super) fn attach_subnets(
@@ -143,9 +145,9 @@ pub(super) fn disable_zones(
     balancer: &mut LoadBalancer,
 ) -> Result<Value, Fault> {
     let zones = form.texts("AvailabilityZones");
-    let had_some = !balancer.availability_zones.is_empty();
+    let had_zones = !balancer.availability_zones.is_empty();
     remove(&mut balancer.availability_zones, &zones);
-    if had_some && balancer.availability_zones.is_empty() {
+    if had_zones && balancer.availability_zones.is_empty() {
         return Err(Fault::configuration(
             "a load balancer has at least one zone: enable another one first",
         ));
@@ -154,37 +156,37 @@ pub(super) fn disable_zones(
     Ok(json!({"AvailabilityZones": balancer.availability_zones}))
 }
 
-/// Sees that a change leads no instance to where programs may not have one, neither by its address nor by a port, and that no
-/// listener wants an agent's port. What was there before is no reason to refuse another change.
+/// Rejects a change that points an instance at a forbidden address or port, or that adds a listener on an agent's port.
+/// Existing violations do not block other changes.
 pub(super) fn expect_places(
-    known: &Known,
-    places: &Places,
+    fleet: &Known,
+    addresses: &Places,
     balancers: Vec<LoadBalancer>,
 ) -> Result<(), Fault> {
     let ports = |balancers: &[LoadBalancer]| -> BTreeSet<u16> {
         let listeners = balancers.iter().flat_map(|balancer| &balancer.listeners);
         listeners.map(|listener| listener.port).collect()
     };
-    let (had, wanted) = (ports(&known.spec().load_balancers), ports(&balancers));
-    for port in wanted.difference(&had) {
-        if let Some(node) = places.agents.listening(*port) {
+    let (old_ports, new_ports) = (ports(&fleet.spec().load_balancers), ports(&balancers));
+    for port in new_ports.difference(&old_ports) {
+        if let Some(node) = addresses.agents.listening(*port) {
             let message =
                 format!("port {port} is in use: the agent of {node} listens there. Take another");
             return Err(Fault::configuration(message));
         }
     }
-    let of = |spec: &Spec| misplaced(spec, &known.endpoints, places);
-    let before = of(known.spec());
-    let after = of(&Spec {
+    let violations = |spec: &Spec| misplaced(spec, &fleet.endpoints, addresses);
+    let before = violations(fleet.spec());
+    let after = violations(&Spec {
         load_balancers: balancers,
-        ..known.spec().clone()
+        ..fleet.spec().clone()
     });
-    // A name that nobody knows yet leads nowhere.
-    let mut new = after
+    // An unresolved hostname receives no traffic, so it is allowed.
+    let mut new_violations = after
         .iter()
         .filter(|item| item.fault != PlaceFault::Unknown && !before.contains(item));
-    match new.next() {
-        Some(misplaced) => Err(Fault::new(400, "InvalidInstance", misplaced.to_string())),
+    match new_violations.next() {
+        Some(violation) => Err(Fault::new(400, "InvalidInstance", violation.to_string())),
         None => Ok(()),
     }
 }

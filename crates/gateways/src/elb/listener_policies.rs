@@ -1,4 +1,4 @@
-//! Policies of a load balancer: made, taken away, and set for listeners and for connections to instances.
+//! Actions that create and delete policies, and attach them to listeners or instance ports.
 
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::{
@@ -44,9 +44,9 @@ pub(super) fn create_lb_cookie(
 }
 
 pub(super) fn create(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
-    let kind = form.required("PolicyTypeName")?;
-    if !policies::is_type(kind) {
-        return Err(policies::no_type(kind));
+    let policy_type = form.required("PolicyTypeName")?;
+    if !policies::is_type(policy_type) {
+        return Err(policies::no_type(policy_type));
     }
     let members = form.members("PolicyAttributes");
     let attributes = members.iter().map(|member| {
@@ -54,16 +54,16 @@ pub(super) fn create(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
         Ok((name, member.text("AttributeValue").unwrap_or_default()))
     });
     let attributes = attributes.collect::<Result<Vec<_>, Fault>>()?;
-    if kind == Policy::SSL_NEGOTIATION {
+    if policy_type == Policy::SSL_NEGOTIATION {
         security::expect_known(&attributes)?;
     }
-    add_policy(form, balancer, kind, attributes)
+    add_policy(form, balancer, policy_type, attributes)
 }
 
 fn add_policy(
     form: &Form,
     balancer: &mut LoadBalancer,
-    kind: &str,
+    policy_type: &str,
     attributes: Vec<(&str, &str)>,
 ) -> Result<Value, Fault> {
     let attributes = attributes.into_iter().map(|(name, value)| PolicyAttribute {
@@ -72,11 +72,11 @@ fn add_policy(
     });
     let policy = Policy {
         name: form.required("PolicyName")?.to_owned(),
-        policy_type: kind.to_owned(),
+        policy_type: policy_type.to_owned(),
         attributes: attributes.collect(),
     };
     match balancer.policy(&policy.name) {
-        Some(there) if *there == policy => {}
+        Some(existing) if *existing == policy => {}
         Some(_) => {
             let message = format!(
                 "Policy {} exists already, with other attributes",
@@ -92,8 +92,8 @@ fn add_policy(
 pub(super) fn delete(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Result<Value, Fault> {
     let name = form.required("PolicyName")?.to_owned();
     let listeners = balancer.listeners.iter().map(|listener| &listener.policies);
-    let behind = balancer.instance_policies.iter().map(|of| &of.policies);
-    if listeners.chain(behind).any(|names| names.contains(&name)) {
+    let instance_ports = balancer.instance_policies.iter().map(|entry| &entry.policies);
+    if listeners.chain(instance_ports).any(|names| names.contains(&name)) {
         let message =
             format!("Policy {name} is in use: take it from its listener or instance port first");
         return Err(Fault::configuration(message));
@@ -102,7 +102,8 @@ pub(super) fn delete(form: &Form, _: &Known, balancer: &mut LoadBalancer) -> Res
     Ok(json!({}))
 }
 
-/// The names that a request has, all of which are policies of `balancer`. Those that AWS has ready become some.
+/// Returns the request's `PolicyNames` after checking that `balancer` has each policy. Predefined security policies are
+/// added on first use.
 fn named_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String>, Fault> {
     let names = form.texts("PolicyNames");
     for name in &names {
@@ -129,7 +130,7 @@ pub(super) fn set_of_listener(
     if sticky.count() > 1 {
         return Err(Fault::configuration("a listener can follow one cookie"));
     }
-    // Ansible gives such a policy to listeners for TCP too, where it means nothing.
+    // Ansible also sets stickiness policies on TCP listeners, so they are accepted there and have no effect.
     at_port(form, balancer)?.policies = names;
     Ok(json!({}))
 }
@@ -141,14 +142,14 @@ pub(super) fn set_of_instances(
 ) -> Result<Value, Fault> {
     let port = form.required_value("InstancePort")?;
     let policies = named_policies(form, balancer)?;
-    let mut kinds = policies.iter().filter_map(|name| balancer.policy(name));
-    if kinds.any(|policy| policy.policy_type == policies::AUTHENTICATION) {
+    let mut selected = policies.iter().filter_map(|name| balancer.policy(name));
+    if selected.any(|policy| policy.policy_type == policies::AUTHENTICATION) {
         let message = "HAProxy cannot compare the public keys of instances; have backends of the spec check certificates (`tls: {ca: …}`)";
         return Err(Fault::configuration(message));
     }
     balancer
         .instance_policies
-        .retain(|of| of.instance_port != port);
+        .retain(|entry| entry.instance_port != port);
     if !policies.is_empty() {
         balancer.instance_policies.push(InstancePolicies {
             instance_port: port,

@@ -1,16 +1,17 @@
-//! Elastic Load Balancing's API for Classic Load Balancers (version 2012-06-01), for programs that were written for it.
+//! The Elastic Load Balancing API for Classic Load Balancers (version 2012-06-01).
 //!
-//! - `signature`: who has signed a request (Signature Version 4).
-//! - `iam`: certificates, which clients give to another service of AWS before they use them.
-//! - `form`: parameters as AWS's query protocol writes them. `answer`: answers and errors in XML.
-//! - `describe`, `health`: what changes nothing. `change`, with `instances`, `attributes` and `listener_policies`: all else, as a
-//!   change of the spec's load balancers.
-//! - `policies`, `security`: what AWS has for policies.
-//! - `expand`, with `ciphers` and `access_log`: the frontends and backends that load balancers become. [`places`]: the instances that
-//!   these have.
+//! A request is authenticated (`signature`), parsed (`form`), dispatched by its action, and answered in XML
+//! (`response`):
 //!
-//! What a caller may is decided by the same table as for all other calls ([`hafleet_api::access`]), and what they change is
-//! in history and audit log as every change is.
+//! - `describe` and `health` implement the read-only actions.
+//! - `change` implements the other actions as edits of the spec's `load_balancers`, together with `instances`,
+//!   `attributes` and `listener_policies`.
+//! - `iam` implements the IAM actions with which clients upload server certificates.
+//! - `policies` and `security` define AWS's policy types and TLS policies.
+//! - `access_log` writes access logs in the AWS format.
+//!
+//! Requests are authorized by the same table as gRPC calls ([`hafleet_api::access`]), and changes are recorded in the
+//! spec history and the audit log.
 
 mod access_log;
 mod answer;
@@ -62,34 +63,33 @@ use places::Known as Places;
 pub use settings::Settings;
 use signature::Signed;
 
-/// The longest body of a request, in bytes.
+/// Maximum size of a request body, in bytes.
 const MAX_BODY_LEN: usize = 1024 * 1024;
-/// How often a change is made anew because another write came between.
+/// Maximum number of attempts at a change that conflicts with concurrent writes.
 const ATTEMPTS: u32 = 20;
-/// The version of the API that is spoken here.
+/// The supported ELB API version.
 const VERSION: &str = "2012-06-01";
 
-/// What the listener needs of an agent.
+/// The operations that the agent provides to the ELB listener.
 #[async_trait]
 pub trait Elb: Send + Sync + 'static {
-    /// The access key of that id.
+    /// Looks up an access key by its ID.
     fn key(&self, id: &str) -> Option<AccessKey>;
 
-    /// What is known of the fleet now.
+    /// Returns a snapshot of the fleet's current state.
     ///
     /// # Errors
-    /// When this node cannot read the newest spec.
+    /// Fails if this node cannot read the latest spec.
     fn known(&self) -> Result<Known, Failure>;
 
-    /// What is known of places, those of the host names in `balancers` too.
+    /// Returns the agents' addresses and the resolved hostnames, including those in `balancers`.
     async fn places(&self, balancers: &[LoadBalancer]) -> Places;
 
-    /// Makes `edits` to the spec's revision `base`, in the name of whoever asks and with a comment for the history, and returns when this node has the
-    /// new one.
-    /// False means that another write came between, and nothing was written.
+    /// Applies `edits` to revision `base` of the spec on behalf of the caller, and waits until this node has the new
+    /// revision. Returns `false`, without writing, if another write replaced `base` first.
     ///
     /// # Errors
-    /// Why nothing was written.
+    /// Fails if the edits could not be written for any other reason.
     async fn edit(
         &self,
         edits: Vec<v1::SpecEdit>,
@@ -97,46 +97,44 @@ pub trait Elb: Send + Sync + 'static {
         comment: String,
     ) -> Result<bool, Failure>;
 
-    /// Gives the fleet a certificate with its key, as PEM.
+    /// Stores a certificate and its private key, both in `pem`, in the fleet.
     ///
     /// # Errors
-    /// Why it has it not.
+    /// Fails if the certificate is rejected or cannot be stored.
     async fn put_certificate(&self, name: &str, pem: String) -> Result<(), Failure>;
 
-    /// Takes a certificate out of the fleet.
+    /// Removes a certificate from the fleet.
     ///
     /// # Errors
-    /// Why it has it still.
+    /// Fails if the certificate is in use or the change cannot be stored.
     async fn remove_certificate(&self, name: &str) -> Result<(), Failure>;
 
-    /// The fleet's certificate of that name, with its chain and key as PEM.
+    /// Returns the named certificate with its chain and private key, as PEM.
     fn certificate(&self, name: &str) -> Option<Confidential>;
 
-    /// Whether a load balancer had that instance at any time that this node remembers.
+    /// Returns whether `instance` was registered with `balancer` at any time in this node's history.
     fn was_registered(&self, balancer: &str, instance: &str) -> bool;
 
-    /// What EC2 says now of the states of instances, in its words. One that it does not know is not among them. None where it does not
-    /// answer.
+    /// Queries EC2 for the state names of instances, such as `running`. Instances unknown to EC2 are omitted. Returns
+    /// `None` if EC2 does not respond.
     async fn instance_states(&self, ids: &BTreeSet<String>) -> Option<BTreeMap<String, String>>;
 
-    /// What all load balancers say of the servers of these backends, as [`wanted`].
+    /// Gathers the statistics that [`stats_request`] selects from all nodes.
     async fn servers(&self, backends: BTreeSet<String>) -> Asked;
 }
 
-/// What answers are made of.
+/// The fleet state from which a request is served.
 #[derive(Debug, Clone)]
 pub struct Known {
-    /// The spec's revision; none where there is none.
+    /// The spec's revision, or `None` if the fleet has no spec yet.
     pub revision: Option<Revision>,
-    /// What it says.
     pub loaded: Arc<LoadedSpec>,
-    /// What discovery found.
+    /// The servers found by discovery.
     pub endpoints: Arc<Endpoints>,
-    /// The names of the fleet's certificates.
     pub certificates: BTreeSet<String>,
-    /// Where clients reach a load balancer that has no name in DNS.
+    /// The `DNSName` of load balancers for which the spec publishes no DNS record.
     pub address: String,
-    /// Live agents of versions that would refuse a spec in which a load balancer leaves something out.
+    /// Live nodes whose agents are too old to accept the `except_*` fields of a load balancer.
     pub outdated: Vec<String>,
 }
 
@@ -145,15 +143,15 @@ impl Known {
         &self.loaded.spec
     }
 
-    /// Whether a backend or a source has a server of that name.
+    /// Returns whether a static or discovered server has this name.
     fn has_server(&self, name: &str) -> bool {
-        let mut own = self
+        let mut static_servers = self
             .spec()
             .backends
             .iter()
             .flat_map(|backend| &backend.servers);
-        let mut found = self.endpoints.backends.values().flatten();
-        own.any(|server| server.name == name) || found.any(|server| server.name == name)
+        let mut discovered = self.endpoints.backends.values().flatten();
+        static_servers.any(|server| server.name == name) || discovered.any(|server| server.name == name)
     }
 
     fn dns_name(&self, balancer: &LoadBalancer) -> String {
@@ -161,7 +159,7 @@ impl Known {
         name.unwrap_or_else(|| self.address.clone())
     }
 
-    /// What discovery found for `balancer`, once for each of its listeners.
+    /// Returns the discovered endpoints of `balancer`, repeated for each of its listeners.
     fn found(&self, balancer: &LoadBalancer) -> impl Iterator<Item = &Endpoint> {
         let listeners = balancer.listeners.iter();
         let backends = listeners.map(|listener| balancer.backend(listener.port));
@@ -169,24 +167,24 @@ impl Known {
         backends.flat_map(|backend| self.endpoints.of(&backend))
     }
 
-    /// The instances that `balancer` has by its Auto Scaling group, those that were taken out too.
+    /// Returns the instances in the Auto Scaling group of `balancer`, including deregistered ones.
     fn of_group(&self, balancer: &LoadBalancer) -> BTreeSet<String> {
         let group = balancer.auto_scaling_group.as_ref();
         let Some(source) = group.map(|group| format!(" asg={group}")) else {
             return BTreeSet::new();
         };
-        let found = self.found(balancer);
-        let found = found.filter(|endpoint| endpoint.source.contains(&source));
-        found.map(|endpoint| endpoint.name.clone()).collect()
+        let endpoints = self.found(balancer);
+        let endpoints = endpoints.filter(|endpoint| endpoint.source.contains(&source));
+        endpoints.map(|endpoint| endpoint.name.clone()).collect()
     }
 
-    /// The instances that are registered with `balancer`.
+    /// Returns the IDs of the instances registered with `balancer`, without duplicates.
     fn instances(&self, balancer: &LoadBalancer) -> Vec<String> {
         let group = self.of_group(balancer);
-        let is_out = |id: &String| balancer.except_instances.contains(id);
-        let all = balancer.instances.iter().cloned().chain(group);
-        let mut seen = BTreeSet::new();
-        all.filter(|id| !is_out(id) && seen.insert(id.clone()))
+        let is_excluded = |id: &String| balancer.except_instances.contains(id);
+        let ids = balancer.instances.iter().cloned().chain(group);
+        let mut unique = BTreeSet::new();
+        ids.filter(|id| !is_excluded(id) && unique.insert(id.clone()))
             .collect()
     }
 }
@@ -195,7 +193,7 @@ struct Shared {
     agent: Arc<dyn Elb>,
     gate: Gate,
     body_deadline: Duration,
-    /// Changes by way of this node are one at a time, so that none has to be made anew for another.
+    /// Serializes changes made through this node, so that they do not conflict with each other.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -205,46 +203,46 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Serves `visitors` until `stop`. A body may take `body_deadline` to arrive.
+/// Serves the ELB API until `stop` is cancelled. `body_timeout` limits the time to receive a request body.
 pub async fn serve(
-    visitors: Visitors,
+    incoming: Visitors,
     agent: Arc<dyn Elb>,
     gate: Gate,
-    body_deadline: Duration,
+    body_timeout: Duration,
     stop: CancellationToken,
 ) {
     let shared = Arc::new(Shared {
         agent,
         gate,
-        body_deadline,
+        body_deadline: body_timeout,
         turn: tokio::sync::Mutex::default(),
     });
     let router = Router::new().fallback(answer).with_state(shared);
-    hafleet_api::http::serve(visitors, router, stop).await;
+    hafleet_api::http::serve(incoming, router, stop).await;
 }
 
 async fn answer(
     State(shared): State<Arc<Shared>>,
-    Extension(visitor): Extension<Visitor>,
+    Extension(peer): Extension<Visitor>,
     request: Request,
 ) -> Response<Body> {
-    let answered = shared.answer(&visitor, request).await;
-    answered.map_or_else(Fault::response, Answer::response)
+    let result = shared.answer(&peer, request).await;
+    result.map_or_else(Fault::response, Answer::response)
 }
 
-/// What is done to which load balancer.
+/// Returns the action and the name of its target, for the audit log and the spec history.
 fn subject(action: &str, form: &Form) -> String {
     let balancer = form
         .text("LoadBalancerName")
         .or_else(|| form.text("LoadBalancerNames.member.1"))
         .or_else(|| form.text("ServerCertificateName"));
     let parts = [action, balancer.unwrap_or_default()];
-    let shown = parts.map(|text| text.chars().take(80).collect::<String>());
-    shown.join(" ").trim().to_owned()
+    let truncated = parts.map(|text| text.chars().take(80).collect::<String>());
+    truncated.join(" ").trim().to_owned()
 }
 
 impl Shared {
-    async fn answer(&self, visitor: &Visitor, request: Request) -> Result<Answer, Fault> {
+    async fn answer(&self, peer: &Visitor, request: Request) -> Result<Answer, Fault> {
         let (head, body) = request.into_parts();
         let body = axum::body::to_bytes(body, MAX_BODY_LEN);
         let body = tokio::time::timeout(self.body_deadline, body).await;
@@ -252,7 +250,7 @@ impl Shared {
             .ok()
             .and_then(Result::ok)
             .ok_or_else(|| Fault::invalid("the body is too long, or did not arrive in time"))?;
-        let caller = self.caller(visitor, &head, &body)?;
+        let caller = self.caller(peer, &head, &body)?;
         let form = Form::read(head.uri.query().unwrap_or_default(), &body)?;
         let action = form.required("Action")?.to_owned();
         let version = form.text("Version").unwrap_or(VERSION);
@@ -266,23 +264,23 @@ impl Shared {
                 ),
             ));
         }
-        let reading = ["Describe", "Get", "List"];
-        let is_reading = reading.iter().any(|word| action.starts_with(word));
-        let method = match is_reading {
+        let read_prefixes = ["Describe", "Get", "List"];
+        let is_read_only = read_prefixes.iter().any(|prefix| action.starts_with(prefix));
+        let method = match is_read_only {
             true => access::ELB_DESCRIBE,
             false => access::ELB_CHANGE,
         };
         self.gate.admit_to(&caller, method)?;
-        let note = Note::default();
-        note.about(subject(&action, &form));
-        let done = async {
-            Ok(match is_reading {
+        let audit = Note::default();
+        audit.about(subject(&action, &form));
+        let dispatch = async {
+            Ok(match is_read_only {
                 _ if is_iam => iam::answer(&*self.agent, &action, &form).await,
                 true => self.describe(&action, &form).await,
                 false => self.change(&action, &form).await,
             })
         };
-        let result = self.gate.note(caller, method, &note, done).await??;
+        let result = self.gate.note(caller, method, &audit, dispatch).await??;
         Ok(Answer {
             namespace: match is_iam {
                 true => iam::NAMESPACE,
@@ -293,29 +291,29 @@ impl Shared {
         })
     }
 
-    /// In whose name the request is signed.
+    /// Verifies the request's signature and returns the user who owns the access key.
     fn caller(
         &self,
-        visitor: &Visitor,
+        peer: &Visitor,
         head: &http::request::Parts,
         body: &[u8],
     ) -> Result<Caller, Fault> {
-        let signed = Signed::read(head)?;
-        let refused = |fault: Fault| {
+        let signature = Signed::read(head)?;
+        let reject = |error: Fault| {
             self.gate
-                .turned_away(visitor.remote, head.uri.path(), &fault.message);
-            fault
+                .turned_away(peer.remote, head.uri.path(), &error.message);
+            error
         };
-        let key = self.agent.key(&signed.access_key_id);
-        let key = key.ok_or_else(|| refused(Fault::unknown_key(&signed.access_key_id)))?;
-        signed
+        let key = self.agent.key(&signature.access_key_id);
+        let key = key.ok_or_else(|| reject(Fault::unknown_key(&signature.access_key_id)))?;
+        signature
             .verify(key.secret.expose(), head, body, Timestamp::now())
-            .map_err(refused)?;
+            .map_err(reject)?;
         let credentials = self.gate.credentials();
-        let vouched = credentials.vouch_for_holder(&key.certificate);
-        let (identity, certificate) = vouched.map_err(|problem| {
-            let id = &signed.access_key_id;
-            refused(match has_ended(&key.certificate) {
+        let verified = credentials.vouch_for_holder(&key.certificate);
+        let (identity, certificate) = verified.map_err(|problem| {
+            let id = &signature.access_key_id;
+            reject(match has_ended(&key.certificate) {
                 true => Fault::expired_key(id),
                 false => Fault::new(
                     403,
@@ -324,42 +322,42 @@ impl Shared {
                 ),
             })
         })?;
-        Ok(Caller::vouched(identity, certificate, visitor.remote))
+        Ok(Caller::vouched(identity, certificate, peer.remote))
     }
 
     async fn describe(&self, action: &str, form: &Form) -> Result<serde_json::Value, Fault> {
-        let known = self.agent.known()?;
+        let fleet = self.agent.known()?;
         if action == "DescribeInstanceHealth" {
-            return health::describe(&*self.agent, form, &known).await;
+            return health::describe(&*self.agent, form, &fleet).await;
         }
-        describe::describe(action, form, &known)
+        describe::describe(action, form, &fleet)
     }
 
-    /// Makes a change to the newest spec, anew where another one came between.
+    /// Applies `action` to the latest spec, retrying after a conflicting write.
     async fn change(&self, action: &str, form: &Form) -> Result<serde_json::Value, Fault> {
         if action == "RegisterInstancesWithLoadBalancer" {
             instances::expect_known(&*self.agent, &self.agent.known()?, form).await?;
         }
-        let _turn = self.turn.lock().await;
-        let mut attempts = ATTEMPTS;
+        let _guard = self.turn.lock().await;
+        let mut attempts_left = ATTEMPTS;
         loop {
-            attempts -= 1;
-            let known = self.agent.known()?;
-            let mut balancers = known.spec().load_balancers.clone();
-            let result = change::change(action, form, &known, &mut balancers)?;
-            let edits = change::edits(&known.spec().load_balancers, &balancers);
+            attempts_left -= 1;
+            let fleet = self.agent.known()?;
+            let mut balancers = fleet.spec().load_balancers.clone();
+            let result = change::change(action, form, &fleet, &mut balancers)?;
+            let edits = change::edits(&fleet.spec().load_balancers, &balancers);
             if edits.is_empty() {
                 return Ok(result);
             }
-            change::expect_valid(&known.spec().load_balancers, &balancers)?;
-            change::expect_understood(&known, &balancers)?;
-            let places = self.agent.places(&balancers).await;
-            instances::expect_places(&known, &places, balancers)?;
+            change::expect_valid(&fleet.spec().load_balancers, &balancers)?;
+            change::expect_understood(&fleet, &balancers)?;
+            let addresses = self.agent.places(&balancers).await;
+            instances::expect_places(&fleet, &addresses, balancers)?;
             let comment = subject(action, form);
-            if self.agent.edit(edits, known.revision, comment).await? {
+            if self.agent.edit(edits, fleet.revision, comment).await? {
                 return Ok(result);
             }
-            if attempts == 0 {
+            if attempts_left == 0 {
                 let message =
                     "others change the spec at the same time; nothing was written, try again";
                 return Err(Fault::new(400, "Throttling", message));
@@ -368,9 +366,9 @@ impl Shared {
     }
 }
 
-/// Whether the first certificate in `pem` counts no longer because its time is over.
+/// Returns whether the first certificate in `pem` has expired.
 fn has_ended(pem: &str) -> bool {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
-    let facts = certificate.and_then(|certificate| certificate::facts(&certificate).ok());
-    facts.is_some_and(|facts| facts.not_after <= Timestamp::now())
+    let details = certificate.and_then(|certificate| certificate::facts(&certificate).ok());
+    details.is_some_and(|details| details.not_after <= Timestamp::now())
 }

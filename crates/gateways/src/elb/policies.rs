@@ -1,4 +1,4 @@
-//! Types of policies.
+//! ELB policy types and policy descriptions.
 
 use hafleet_model::spec::load_balancer::Policy;
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::answer::Fault;
 use super::security;
 
-/// Types by name, with what they are for and their attributes: name, type and how many there may be.
+/// A policy type's name, description and attributes. Each attribute has a name, a type and a cardinality.
 type PolicyType = (
     &'static str,
     &'static str,
@@ -47,22 +47,22 @@ const TYPES: [PolicyType; 6] = [
 ];
 
 const PUBLIC_KEY: &str = "PublicKeyPolicyType";
-/// Compares the instances' public keys, which HAProxy cannot.
+/// The policy type that pins the public keys of instances, which HAProxy does not support.
 pub(super) const AUTHENTICATION: &str = "BackendServerAuthenticationPolicyType";
 
-/// `DescribeLoadBalancerPolicyTypes`.
+/// Handles `DescribeLoadBalancerPolicyTypes`.
 pub(super) fn types(names: &[String]) -> Result<Value, Fault> {
     if let Some(unknown) = names.iter().find(|name| !is_type(name)) {
         return Err(no_type(unknown));
     }
-    let wanted = TYPES.iter();
-    let wanted =
-        wanted.filter(|(name, ..)| names.is_empty() || names.iter().any(|known| known == name));
-    let told = wanted.map(|(name, description, attributes)| {
-        let of_tls = security::ATTRIBUTES.iter();
-        let of_tls = of_tls.filter(|_| *name == Policy::SSL_NEGOTIATION);
-        let of_tls = of_tls.map(|name| (*name, "Boolean", "ZERO_OR_ONE"));
-        let attributes = attributes.iter().copied().chain(of_tls);
+    let selected = TYPES.iter();
+    let selected =
+        selected.filter(|(name, ..)| names.is_empty() || names.iter().any(|requested| requested == name));
+    let descriptions = selected.map(|(name, description, attributes)| {
+        let tls_attributes = security::ATTRIBUTES.iter();
+        let tls_attributes = tls_attributes.filter(|_| *name == Policy::SSL_NEGOTIATION);
+        let tls_attributes = tls_attributes.map(|name| (*name, "Boolean", "ZERO_OR_ONE"));
+        let attributes = attributes.iter().copied().chain(tls_attributes);
         let attributes = attributes.map(|(name, kind, cardinality)| {
             json!({"AttributeName": name, "AttributeType": kind, "Cardinality": cardinality})
         });
@@ -72,38 +72,39 @@ pub(super) fn types(names: &[String]) -> Result<Value, Fault> {
             "PolicyAttributeTypeDescriptions": attributes.collect::<Vec<_>>(),
         })
     });
-    Ok(json!({"PolicyTypeDescriptions": told.collect::<Vec<_>>()}))
+    Ok(json!({"PolicyTypeDescriptions": descriptions.collect::<Vec<_>>()}))
 }
 
 pub(super) fn is_type(name: &str) -> bool {
-    TYPES.iter().any(|(known, ..)| *known == name)
+    TYPES.iter().any(|(type_name, ..)| *type_name == name)
 }
 
 pub(super) fn no_type(name: &str) -> Fault {
-    let shown: String = name.chars().take(80).collect();
+    let truncated: String = name.chars().take(80).collect();
     Fault::new(
         400,
         "PolicyTypeNotFound",
-        format!("Policy type {shown} does not exist"),
+        format!("Policy type {truncated} does not exist"),
     )
 }
 
 pub(super) fn not_found(name: &str) -> Fault {
-    let shown: String = name.chars().take(80).collect();
+    let truncated: String = name.chars().take(80).collect();
     Fault::new(
         400,
         "PolicyNotFound",
-        format!("There is no policy with name {shown} for load balancer"),
+        format!("There is no policy with name {truncated} for load balancer"),
     )
 }
 
-/// A policy as clients expect it: of a cookie exactly one attribute, of TLS all that there are.
+/// Builds a `PolicyDescription`. Clients expect exactly one attribute for a cookie policy, and every attribute for a
+/// TLS policy.
 pub(super) fn told(policy: &Policy) -> Value {
-    let given = policy.attributes.iter();
-    let given = given.map(|attribute| (attribute.name.as_str(), attribute.value.as_str()));
+    let stored = policy.attributes.iter();
+    let stored = stored.map(|attribute| (attribute.name.as_str(), attribute.value.as_str()));
     let attributes = match policy.policy_type == Policy::SSL_NEGOTIATION {
         true => security::told(policy),
-        false => given.collect(),
+        false => stored.collect(),
     };
     let attributes = attributes.into_iter();
     let attributes =

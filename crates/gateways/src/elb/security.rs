@@ -1,4 +1,4 @@
-//! Versions and ciphers of TLS, by the names that AWS has for them.
+//! ELB security policies, which select TLS versions and ciphers.
 
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
@@ -6,8 +6,8 @@ use hafleet_model::spec::{LoadBalancer, TlsVersion};
 use super::answer::Fault;
 use super::ciphers::offered;
 
-/// What a policy of the type `SSLNegotiationPolicyType` turns on or off, as `DescribeLoadBalancerPolicies` lists it. Ciphers have
-/// OpenSSL's names.
+/// The attributes of an `SSLNegotiationPolicyType` policy, as `DescribeLoadBalancerPolicies` lists them. Ciphers use
+/// OpenSSL names.
 pub(super) const ATTRIBUTES: [&str; 94] = [
     "Protocol-SSLv2",
     "Protocol-TLSv1",
@@ -105,49 +105,50 @@ pub(super) const ATTRIBUTES: [&str; 94] = [
     "EXP-KRB5-RC4-MD5",
 ];
 
-/// The policy that a listener has for which nobody has chosen one.
+/// Returns the default security policy if `listener` uses TLS and has no explicit one.
 pub(super) fn usual(balancer: &LoadBalancer, listener: &Listener) -> Option<&'static str> {
-    let is_usual = listener.protocol.is_tls() && balancer.security(listener).is_none();
-    is_usual.then_some(SECURITY_POLICIES[0])
+    let uses_default = listener.protocol.is_tls() && balancer.security(listener).is_none();
+    uses_default.then_some(SECURITY_POLICIES[0])
 }
 
-/// All policies of `balancer`, the usual one where a listener has it.
+/// Returns the policies of `balancer`, including the default security policy if a listener uses it.
 pub(super) fn policies(balancer: &LoadBalancer) -> Vec<Policy> {
     let mut listeners = balancer.listeners.iter();
-    let usual = listeners.find_map(|listener| usual(balancer, listener));
-    let usual = usual.filter(|name| balancer.policy(name).is_none());
-    let usual = usual.map(Policy::of_aws);
-    balancer.policies.iter().cloned().chain(usual).collect()
+    let implicit = listeners.find_map(|listener| usual(balancer, listener));
+    let implicit = implicit.filter(|name| balancer.policy(name).is_none());
+    let implicit = implicit.map(Policy::of_aws);
+    balancer.policies.iter().cloned().chain(implicit).collect()
 }
 
-/// Each attribute of `policy` with its value: what clients are offered.
+/// Returns every attribute of `policy`, with values that reflect what HAProxy actually offers to clients.
 pub(super) fn told(policy: &Policy) -> Vec<(&str, &str)> {
-    let (oldest, ciphers) = offered(policy);
-    let is_on = |name: &str| match name {
+    let (min_version, ciphers) = offered(policy);
+    let is_enabled = |name: &str| match name {
         "Protocol-SSLv2" | "Protocol-SSLv3" => false,
-        "Protocol-TLSv1" => oldest == TlsVersion::V1_0,
-        "Protocol-TLSv1.1" => oldest <= TlsVersion::V1_1,
+        "Protocol-TLSv1" => min_version == TlsVersion::V1_0,
+        "Protocol-TLSv1.1" => min_version <= TlsVersion::V1_1,
         "Protocol-TLSv1.2" | "Server-Defined-Cipher-Order" => true,
         cipher => ciphers.contains(&cipher),
     };
     let reference = policy.attribute(Policy::REFERENCE);
     let reference = reference.map(|name| (Policy::REFERENCE, name));
-    let all = ATTRIBUTES.iter();
-    let all = all.map(|name| (*name, if is_on(name) { "true" } else { "false" }));
-    reference.into_iter().chain(all).collect()
+    let flags = ATTRIBUTES.iter();
+    let flags = flags.map(|name| (*name, if is_enabled(name) { "true" } else { "false" }));
+    reference.into_iter().chain(flags).collect()
 }
 
-/// Sees that a new policy names nothing that AWS does not have: whoever wrote it would take it for stricter than it is.
+/// Rejects attributes and reference policies that AWS does not define. Ignoring them would make the policy weaker than
+/// its author expects.
 pub(super) fn expect_known(attributes: &[(&str, &str)]) -> Result<(), Fault> {
     for (name, value) in attributes {
-        let (shown, known) = match *name {
+        let (requested, allowed) = match *name {
             Policy::REFERENCE => (value, SECURITY_POLICIES.as_slice()),
             _ => (name, ATTRIBUTES.as_slice()),
         };
-        if !known.contains(shown) {
-            let shown: String = shown.chars().take(80).collect();
+        if !allowed.contains(requested) {
+            let truncated: String = requested.chars().take(80).collect();
             let message = format!(
-                "Classic Load Balancers have no {shown:?}: take a policy or an attribute that describe-load-balancer-policies shows"
+                "Classic Load Balancers have no {truncated:?}: take a policy or an attribute that describe-load-balancer-policies shows"
             );
             return Err(Fault::configuration(message));
         }

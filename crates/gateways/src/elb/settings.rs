@@ -1,20 +1,19 @@
-//! The section `elb` of the agent's file.
+//! The `[elb]` section of `agent.toml`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::Deserialize;
 
-/// The listener for programs written for Elastic Load Balancing.
+/// The settings of the ELB API listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Where it listens.
     #[serde(default = "usual_listen")]
     pub listen: SocketAddr,
-    /// Absent: everywhere but on loopback.
+    /// Whether to use TLS. By default, TLS is used unless `listen` is a loopback address.
     tls: Option<bool>,
-    /// The directory in which access logs of load balancers are written. None: they are not.
+    /// The directory for access logs. If unset, none are written.
     pub access_logs: Option<PathBuf>,
 }
 
@@ -23,27 +22,28 @@ fn usual_listen() -> SocketAddr {
 }
 
 impl Settings {
-    /// Adds what is wrong with them to `faults`.
-    pub fn check(&self, faults: &mut Vec<String>) {
+    /// Validates the settings and appends a message to `errors` for each problem.
+    pub fn check(&self, errors: &mut Vec<String>) {
         if self.listen.port() == 0 {
-            faults.push("elb.listen: port 0 is not allowed; use a port from 1 to 65535".into());
+            errors.push("elb.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
         if let Some(directory) = self.access_logs.as_ref().filter(|path| !path.is_absolute()) {
             let directory = directory.display();
-            faults.push(format!(
+            errors.push(format!(
                 "elb.access_logs: {directory} is not an absolute path"
             ));
         }
     }
 
-    /// Whether it speaks TLS, with the node's certificate.
+    /// Returns whether the listener uses TLS, with the node's certificate.
     pub fn has_tls(&self) -> bool {
         self.tls.unwrap_or(!self.listen.ip().is_loopback())
     }
 
-    /// Where it listens without TLS, if others than this machine may reach that: keys of certificates are uploaded there.
+    /// Returns the listen address if it accepts plaintext from other hosts. That is unsafe, because clients upload
+    /// private keys.
     pub fn clear(&self) -> Option<SocketAddr> {
-        let is_clear = !self.has_tls() && !self.listen.ip().is_loopback();
-        is_clear.then_some(self.listen)
+        let is_exposed = !self.has_tls() && !self.listen.ip().is_loopback();
+        is_exposed.then_some(self.listen)
     }
 }

@@ -1,7 +1,8 @@
-//! Signature Version 4 (AWS General Reference, "Signing AWS API requests"), in the header `Authorization` or in the query.
+//! Verification of AWS Signature Version 4 (AWS General Reference, "Signing AWS API requests"), in the `Authorization`
+//! header or in a presigned URL.
 //!
-//! It is made anew of the request as it came, with the shared secret, and compared. Libraries for this sign requests; none that
-//! is kept checks them.
+//! The signature is recomputed from the received request and the shared secret. It is implemented here because the
+//! maintained libraries only sign requests.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,40 +17,40 @@ use jiff::tz::TimeZone;
 use super::answer::Fault;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// How far the clocks of both sides may be apart, in seconds.
+/// Maximum clock skew between client and agent, in seconds.
 const MAX_SKEW: i64 = 300;
-/// The longest time for which a request can be signed ahead, in seconds.
+/// Maximum lifetime of a presigned URL, in seconds.
 const MAX_EXPIRY: i64 = 7 * 24 * 3600;
 
-/// How a request says that it is signed.
+/// The unverified signature of a request, with its parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Signed {
     pub(super) access_key_id: String,
-    /// `DATE/REGION/SERVICE/aws4_request`.
+    /// The credential scope: `DATE/REGION/SERVICE/aws4_request`.
     scope: String,
     headers: Vec<String>,
     signature: Vec<u8>,
-    /// As it is written: `20261221T095300Z`.
+    /// The signing time as sent, such as `20261221T095300Z`.
     date: String,
-    /// Seconds, of a request that was signed ahead.
+    /// The lifetime of a presigned URL, in seconds.
     expires: Option<i64>,
 }
 
 impl Signed {
-    /// Reads the signature of a request.
+    /// Extracts the signature from the `Authorization` header, or else from the query string.
     pub(super) fn read(head: &Parts) -> Result<Self, Fault> {
         let missing = || {
             let message = "Request is missing Authentication Token: sign it by Signature Version 4 with an access key that hafleet elb key create has made";
             Fault::new(403, "MissingAuthenticationToken", message)
         };
-        let incomplete = |what: &str| {
-            let message = format!("the signature has no {what}");
+        let incomplete = |component: &str| {
+            let message = format!("the signature has no {component}");
             Fault::new(400, "IncompleteSignature", message)
         };
         let text = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let (parts, date, expires) = match text("authorization") {
-            Some(shown) => {
-                let rest = shown.strip_prefix(ALGORITHM);
+            Some(authorization) => {
+                let rest = authorization.strip_prefix(ALGORITHM);
                 let rest = rest.ok_or_else(|| incomplete(ALGORITHM))?;
                 let parts = rest
                     .split(',')
@@ -92,7 +93,7 @@ impl Signed {
         })
     }
 
-    /// Whether whoever sent the request at `now` has `secret`.
+    /// Verifies that the request was signed with `secret` and is valid at `now`.
     pub(super) fn verify(
         &self,
         secret: &str,
@@ -103,14 +104,14 @@ impl Signed {
         self.verify_time(now)?;
         let host = head.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
-        // Some clients sign it without the port.
-        let bare = host.rsplit_once(':').map_or(host, |(bare, _)| bare);
+        // Some clients sign the host without its port.
+        let hostname = host.rsplit_once(':').map_or(host, |(hostname, _)| hostname);
         let key = self.key(secret);
-        let fits = |host| {
+        let is_valid_for = |host| {
             let text = self.string_to_sign(head, host, body);
             hmac::verify(&key, text.as_bytes(), &self.signature).is_ok()
         };
-        if fits(host) || fits(bare) {
+        if is_valid_for(host) || is_valid_for(hostname) {
             return Ok(());
         }
         let message = "The request signature we calculated does not match the signature you provided: check the secret of the access key, and that nothing between changes the request";
@@ -118,26 +119,26 @@ impl Signed {
     }
 
     fn verify_time(&self, now: Timestamp) -> Result<(), Fault> {
-        let read = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.date).ok();
-        let signed = read.and_then(|date| date.to_zoned(TimeZone::UTC).ok());
-        let signed = signed.ok_or_else(|| {
+        let parsed = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.date).ok();
+        let signed_at = parsed.and_then(|date| date.to_zoned(TimeZone::UTC).ok());
+        let signed_at = signed_at.ok_or_else(|| {
             let message = format!(
                 "X-Amz-Date is {:?}, and is to be like 20261221T095300Z",
                 self.date
             );
             Fault::new(400, "IncompleteSignature", message)
         })?;
-        let age = now.as_second() - signed.timestamp().as_second();
-        let (oldest, code) = match self.expires {
+        let age = now.as_second() - signed_at.timestamp().as_second();
+        let (max_age, code) = match self.expires {
             Some(expires) => (expires.clamp(0, MAX_EXPIRY), "RequestExpired"),
             None => (MAX_SKEW, "SignatureDoesNotMatch"),
         };
-        if (-MAX_SKEW..=oldest).contains(&age) {
+        if (-MAX_SKEW..=max_age).contains(&age) {
             return Ok(());
         }
         let message = format!(
             "Signature expired or not yet valid: it was made at {}, and it is {} here; set the clocks right",
-            signed.timestamp(),
+            signed_at.timestamp(),
             now.strftime("%Y-%m-%dT%H:%M:%SZ")
         );
         Err(Fault::new(
@@ -177,7 +178,7 @@ impl Signed {
         format!("{ALGORITHM}\n{}\n{}\n{hashed}", self.date, self.scope)
     }
 
-    /// The query in the order and encoding that are signed.
+    /// Returns the canonical query string.
     fn query(&self, head: &Parts) -> String {
         let query = head.uri.query().unwrap_or_default();
         let pairs = form_urlencoded::parse(query.as_bytes());
@@ -185,14 +186,14 @@ impl Signed {
         let mut pairs: Vec<_> = pairs
             .map(|(name, value)| (encode(&name, false), encode(&value, false)))
             .collect();
-        // By name and then by value: as one text, `a.10=` would come before `a.1=`.
+        // Sort by name, then by value. Sorting the joined strings would put `a.10=` before `a.1=`.
         pairs.sort();
         let pairs = pairs.iter().map(|(name, value)| format!("{name}={value}"));
         pairs.collect::<Vec<_>>().join("&")
     }
 }
 
-/// `text` with all but unreserved characters encoded (RFC 3986, section 2.3), and slashes left if it is a path.
+/// Percent-encodes all but the unreserved characters (RFC 3986, section 2.3). Slashes are kept in a path.
 fn encode(text: &str, is_path: bool) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -201,7 +202,7 @@ fn encode(text: &str, is_path: bool) -> String {
                 encoded.push(char::from(byte));
             }
             b'/' if is_path => encoded.push('/'),
-            // Writing to memory does not fail.
+            // Writing to a `String` cannot fail.
             _ => drop(write!(encoded, "%{byte:02X}")),
         }
     }
@@ -224,7 +225,7 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    /// The example of AWS's General Reference, "Examples of the complete Signature Version 4 signing process".
+    /// The secret key from the AWS General Reference, "Examples of the complete Signature Version 4 signing process".
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 
     fn example() -> Parts {
@@ -242,31 +243,31 @@ mod tests {
     }
 
     #[test]
-    fn aws_own_example_counts_and_nothing_else() {
+    fn aws_example_verifies_only_when_unmodified() {
         let head = example();
-        let signed = Signed::read(&head).unwrap();
-        assert_eq!(signed.access_key_id, "AKIDEXAMPLE");
-        let at: Timestamp = "2015-08-30T12:38:00Z".parse().unwrap();
-        signed.verify(SECRET, &head, b"", at).unwrap();
-        let refused = signed.verify("another", &head, b"", at).unwrap_err();
-        assert_eq!(refused.code, "SignatureDoesNotMatch");
-        assert!(signed.verify(SECRET, &head, b"more", at).is_err());
+        let signature = Signed::read(&head).unwrap();
+        assert_eq!(signature.access_key_id, "AKIDEXAMPLE");
+        let now: Timestamp = "2015-08-30T12:38:00Z".parse().unwrap();
+        signature.verify(SECRET, &head, b"", now).unwrap();
+        let error = signature.verify("another", &head, b"", now).unwrap_err();
+        assert_eq!(error.code, "SignatureDoesNotMatch");
+        assert!(signature.verify(SECRET, &head, b"more", now).is_err());
         let late: Timestamp = "2015-08-30T12:48:00Z".parse().unwrap();
-        let refused = signed.verify(SECRET, &head, b"", late).unwrap_err();
-        assert!(refused.message.contains("12:48:00"), "{}", refused.message);
-        let mut other = example();
-        other.uri = "/?Action=DeleteUser&Version=2010-05-08".parse().unwrap();
-        assert!(signed.verify(SECRET, &other, b"", at).is_err());
+        let error = signature.verify(SECRET, &head, b"", late).unwrap_err();
+        assert!(error.message.contains("12:48:00"), "{}", error.message);
+        let mut tampered = example();
+        tampered.uri = "/?Action=DeleteUser&Version=2010-05-08".parse().unwrap();
+        assert!(signature.verify(SECRET, &tampered, b"", now).is_err());
     }
 
     #[test]
-    fn parameters_are_sorted_by_their_names_and_not_with_their_values() {
+    fn canonical_query_sorts_by_name_then_value() {
         let uri = "/?A.member.10=x&A.member.1=y&A=z&A.member.2=b&A.member.2=a";
         let request = http::Request::builder().uri(uri).body(()).unwrap();
         let head = request.into_parts().0;
-        let signed = Signed::read(&example()).unwrap();
+        let signature = Signed::read(&example()).unwrap();
         assert_eq!(
-            signed.query(&head),
+            signature.query(&head),
             "A=z&A.member.1=y&A.member.10=x&A.member.2=a&A.member.2=b"
         );
     }
@@ -275,7 +276,7 @@ mod tests {
         #![proptest_config(proptest::prelude::ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn no_request_counts_that_nobody_signed(
+        fn arbitrary_signatures_are_rejected(
             header in "(AWS4-HMAC-SHA256 )?((Credential|SignedHeaders|Signature|X)=[ -~]{0,30},? ?){0,5}",
             date in "(20261221T095300Z|[ -~]{0,20})",
             query in "((X-Amz-(Algorithm|Credential|Date|Expires|SignedHeaders|Signature)|Action)=[0-9a-zA-Z%/;-]{0,20}&){0,8}",
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_signature_is_refused_with_its_cause() {
+    fn malformed_signatures_return_specific_codes() {
         let code = |uri: &str, header: Option<&str>| {
             let mut request = http::Request::builder().uri(uri);
             if let Some(header) = header {
