@@ -64,7 +64,7 @@ pub fn read_token(file: &Path) -> Result<Digest, String> {
     let mode = std::fs::metadata(file).map_err(unreadable)?.mode();
     if mode & 0o007 != 0 {
         return Err(format!(
-            "{name}: everybody may read it: `chmod o= {name}`, and make another token"
+            "{name}: token file is accessible to all users; run `chmod o= {name}` and generate a new token"
         ));
     }
     let text = std::fs::read_to_string(file).map_err(unreadable)?;
@@ -72,7 +72,8 @@ pub fn read_token(file: &Path) -> Result<Digest, String> {
     let is_plain = token.bytes().all(|byte| byte.is_ascii_graphic());
     if token.len() < MIN_TOKEN_LEN || !is_plain {
         return Err(format!(
-            "{name}: a token is one line of {MIN_TOKEN_LEN} or more letters, digits and signs: `openssl rand -hex 32` makes one"
+            "{name}: a token must be one line of at least {MIN_TOKEN_LEN} printable ASCII \
+             characters without spaces; generate one with `openssl rand -hex 32`"
         ));
     }
     Ok(Digest::of(token.as_bytes()))
@@ -129,7 +130,7 @@ impl Door {
             match read_token(&known.file) {
                 Ok(digest) if digest == shown => return self.person(visitor, &known.certificate),
                 Ok(_) => {}
-                Err(error) => tracing::warn!(error, "a token of lb_agent cannot be read"),
+                Err(error) => tracing::warn!(error, "cannot read a file in lb_agent.tokens"),
             }
         }
         Err(Refusal::unauthenticated("the token is not known here"))

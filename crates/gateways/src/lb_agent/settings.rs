@@ -50,35 +50,42 @@ impl Settings {
     pub fn check(&self, is_witness: bool, faults: &mut Vec<String>) {
         let listen = self.listen;
         if is_witness {
-            faults.push("lb_agent: a witness runs no HAProxy: leave this part out".into());
+            faults.push("lb_agent: a witness runs no HAProxy; remove this section".into());
         }
         if listen.port() == 0 {
-            faults.push("lb_agent.listen: port 0 is not allowed: 1 to 65535 are".into());
+            faults.push("lb_agent.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
         if self.default_backend.is_empty() {
-            faults.push("lb_agent.default_backend: it is empty: name a backend".into());
+            faults.push("lb_agent.default_backend: must not be empty; specify a backend".into());
         }
         if !listen.ip().is_loopback() && !self.tls {
             faults.push(format!(
-                "lb_agent.listen: {listen} is not loopback, and whoever reaches it could change what is served: set lb_agent.tls = true, so that callers show a certificate of the fleet or one of lb_agent.tokens, or listen on 127.0.0.1"
+                "lb_agent.listen: {listen} is not loopback, so anyone who can reach it could change \
+                 the configuration; set lb_agent.tls = true, which requires a fleet certificate or \
+                 one of lb_agent.tokens, or listen on 127.0.0.1"
             ));
         }
         let local = self.local();
         if local == Local::Refused && self.certificate.is_some() {
             faults.push(
-                "lb_agent.certificate: it is for callers on loopback without a token: leave it out where there are lb_agent.tokens, or where lb_agent.listen is not loopback"
+                "lb_agent.certificate: applies only to loopback callers without a token; remove it \
+                 if lb_agent.tokens is set or lb_agent.listen is not loopback"
                     .into(),
             );
         }
         if local == Local::Refused && !self.users.is_empty() {
             faults.push(
-                "lb_agent.users: they change things without a token, and everybody needs one where there are lb_agent.tokens, or where lb_agent.listen is not loopback: leave it out"
+                "lb_agent.users: applies only to callers without a token, but all callers need one \
+                 if lb_agent.tokens is set or lb_agent.listen is not loopback; remove it"
                     .into(),
             );
         }
         if local == Local::Node && self.scope == Scope::Fleet {
             faults.push(
-                "lb_agent.certificate: it is required with scope = \"fleet\": the certificate of an administrator in whose name callers without a token change the fleet's spec (`hafleet pki issue --person lb-agent --role admin` makes one; its key is not needed here), or set lb_agent.scope = \"node\""
+                "lb_agent.certificate: required with scope = \"fleet\"; set it to the admin \
+                 certificate as which callers without a token change the spec (create one with \
+                 `hafleet pki issue --person lb-agent --role admin`; its private key is not needed), \
+                 or set lb_agent.scope = \"node\""
                     .into(),
             );
         }

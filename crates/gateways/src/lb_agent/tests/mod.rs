@@ -323,7 +323,7 @@ async fn a_token_may_what_the_person_for_whom_it_stands_may() {
     assert_eq!(
         status,
         StatusCode::SERVICE_UNAVAILABLE,
-        "let in, and there is no load balancer"
+        "the request is authorized, but there are no nodes"
     );
 
     let wrong = "0123456789abcdef0123456789abcdeF";
@@ -550,7 +550,7 @@ fn a_token_is_long_and_not_for_everybody_to_read() {
     };
     assert!(read(&format!(" {TOKEN}\n"), 0o640).is_ok());
     for (text, mode, words) in [
-        (TOKEN, 0o644, "everybody may read it"),
+        (TOKEN, 0o644, "accessible to all users"),
         ("short", 0o600, "openssl rand"),
         ("two words of some length here", 0o600, "one line"),
     ] {
