@@ -1,4 +1,5 @@
-//! The forms of answers: `{"success":true,"message":…}` and `{"success":false,"error":…}`, each with a true status.
+//! The JSON responses of lb-agent: `{"success":true,"message":…}` and `{"success":false,"error":…}`. Unlike lb-agent,
+//! errors also have a matching HTTP status.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use hafleet_api::failure;
 
 use super::users::{UNKNOWN, words_of};
 
-/// An answer, whose members come in the order in which lb-agent gave them.
+/// A response body, with its fields in lb-agent's order.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Answer {
     success: bool,
@@ -28,7 +29,7 @@ pub(super) struct Answer {
     header: Option<Extra>,
 }
 
-/// A header that belongs to a status.
+/// A header that accompanies a status, such as `Allow` for 405.
 type Extra = (HeaderName, &'static str);
 
 impl Answer {
@@ -46,7 +47,7 @@ impl Answer {
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
         let json = HeaderValue::from_static("application/json");
-        // Values of these types always have a JSON form.
+        // Serializing these field types cannot fail.
         let mut body = serde_json::to_string(&self).unwrap_or_default();
         body.push('\n');
         let mut response = (self.status, body).into_response();
@@ -59,7 +60,7 @@ impl IntoResponse for Answer {
     }
 }
 
-/// Why a request is not done. Nothing was changed, unless the words say otherwise.
+/// A failed request. Nothing was changed unless the message says otherwise.
 #[derive(Debug, Clone)]
 pub(crate) struct Refusal {
     status: StatusCode,
@@ -68,10 +69,10 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    pub(super) fn new(status: StatusCode, words: impl Into<String>) -> Self {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
             status,
-            words: words.into(),
+            words: message.into(),
             header: None,
         }
     }
@@ -83,16 +84,17 @@ impl Refusal {
         }
     }
 
-    pub(super) fn unauthenticated(words: &str) -> Self {
-        Self::new(StatusCode::UNAUTHORIZED, words)
+    pub(super) fn unauthenticated(message: &str) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, message)
             .with(header::WWW_AUTHENTICATE, "Bearer realm=\"hafleet\"")
     }
 
-    pub(super) fn forbidden(words: impl Into<String>) -> Self {
-        Self::new(StatusCode::FORBIDDEN, words)
+    pub(super) fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, message)
     }
 
-    /// The user `user` of this machine wants to change something, or one who is not known, and has shown no token.
+    /// Creates the error for a local user who may not make changes without a token. `user` is the caller's UID, if
+    /// known.
     pub(super) fn not_by_place(user: Option<u32>) -> Self {
         const RULE: &str =
             "without a token only root and users whom lb_agent.users names may change this";
@@ -103,16 +105,16 @@ impl Refusal {
             ));
         };
         let accounts = Account::all();
-        let who = words_of(uid, &accounts);
+        let label = words_of(uid, &accounts);
         if uid == UNKNOWN {
             return Self::forbidden(format!(
-                "{RULE}, and this is {who}, who may be anybody: {TOKEN}"
+                "{RULE}, and this is {label}, who may be anybody: {TOKEN}"
             ));
         }
         let account = accounts.iter().find(|account| account.uid == uid);
         let name = account.map_or_else(|| uid.to_string(), |account| account.name.clone());
         Self::forbidden(format!(
-            "{RULE}, and this is {who}: write `users = [{name:?}]` below [lb_agent] in agent.toml, which makes that user as good as root, and restart the agent. Or {TOKEN}"
+            "{RULE}, and this is {label}: write `users = [{name:?}]` below [lb_agent] in agent.toml, which makes that user as good as root, and restart the agent. Or {TOKEN}"
         ))
     }
 
@@ -125,8 +127,8 @@ impl Refusal {
     }
 
     pub(super) fn wrong_method(method: &Method, allowed: &'static str) -> Self {
-        let words = format!("{method} is not for this path, only {allowed}");
-        Self::new(StatusCode::METHOD_NOT_ALLOWED, words).with(header::ALLOW, allowed)
+        let message = format!("{method} is not for this path, only {allowed}");
+        Self::new(StatusCode::METHOD_NOT_ALLOWED, message).with(header::ALLOW, allowed)
     }
 
     pub(super) fn bad_body(problem: &str) -> Self {
@@ -140,18 +142,17 @@ impl Refusal {
         )
     }
 
-    pub(super) fn slow(deadline: Duration) -> Self {
-        let words = format!("the body did not come to its end within {deadline:?}");
-        // What is left of it would be taken for the next request.
-        Self::new(StatusCode::REQUEST_TIMEOUT, words).with(header::CONNECTION, "close")
+    pub(super) fn slow(timeout: Duration) -> Self {
+        let message = format!("the body did not come to its end within {timeout:?}");
+        // Close the connection, or the rest of the body would be parsed as the next request.
+        Self::new(StatusCode::REQUEST_TIMEOUT, message).with(header::CONNECTION, "close")
     }
 
     pub(super) fn busy(limit: usize) -> Self {
-        let words = format!("{limit} configurations are on their way already; try again");
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, words).with(header::RETRY_AFTER, "5")
+        let message = format!("{limit} configurations are on their way already; try again");
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message).with(header::RETRY_AFTER, "5")
     }
 
-    /// What it says.
     pub(crate) fn words(&self) -> &str {
         &self.words
     }
@@ -169,34 +170,34 @@ impl Refusal {
 
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
-        if let Failure::InvalidSpec(findings) = &failure {
-            return Self::new(StatusCode::BAD_REQUEST, of_findings(&findings.0));
+        if let Failure::InvalidSpec(diagnostics) = &failure {
+            return Self::new(StatusCode::BAD_REQUEST, of_findings(&diagnostics.0));
         }
         if matches!(failure, Failure::HasOwnConfiguration { .. }) {
             return Self::new(StatusCode::CONFLICT, failure.to_string());
         }
         let status = Status::from(failure);
-        let findings = failure::findings(&status);
-        let words = match findings.is_empty() {
+        let diagnostics = failure::findings(&status);
+        let message = match diagnostics.is_empty() {
             true => status.message().to_owned(),
-            false => of_findings(&findings),
+            false => of_findings(&diagnostics),
         };
-        Self::new(http_status(status.code()), words)
+        Self::new(http_status(status.code()), message)
     }
 }
 
-/// What is wrong with a configuration. HAProxy names the lines that the caller has sent; where those stand in the spec, the
-/// caller does not know.
-fn of_findings(findings: &[Finding]) -> String {
-    let lines = findings.iter().map(|finding| match finding.path.as_str() {
-        "haproxy_cfg" => finding.message.clone(),
-        _ => finding.to_string(),
+/// Formats validation errors. The `haproxy_cfg` path is omitted: HAProxy's messages refer to lines of the posted file,
+/// and the caller does not know the spec that wraps it.
+fn of_findings(diagnostics: &[Finding]) -> String {
+    let lines = diagnostics.iter().map(|diagnostic| match diagnostic.path.as_str() {
+        "haproxy_cfg" => diagnostic.message.clone(),
+        _ => diagnostic.to_string(),
     });
     let lines: Vec<_> = lines.collect();
     format!("the configuration is not valid: {}", lines.join("\n"))
 }
 
-/// The status of HTTP that says the same (google.rpc.Code names them).
+/// Maps a gRPC code to an HTTP status, based on the mapping in `google.rpc.Code`.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -207,7 +208,7 @@ fn http_status(code: Code) -> StatusCode {
         Code::Aborted | Code::AlreadyExists => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        // Too few nodes, no leader: it may be done later.
+        // No quorum or no leader, so a retry may succeed.
         Code::FailedPrecondition | Code::Unavailable | Code::Cancelled => {
             StatusCode::SERVICE_UNAVAILABLE
         }

@@ -1,8 +1,8 @@
-//! The state of a backend's servers, of one load balancer or as all of a fleet agree on it: in HAProxy's words, as lb-agent
-//! told it, or in those of ELB (Elastic Load Balancing API, `InstanceState`).
+//! `/getBackends`: the states of a backend's servers, on one node or across the fleet. States use HAProxy's names, as
+//! lb-agent did, or ELB's (Elastic Load Balancing API, `InstanceState`).
 //!
-//! A server is in service where HAProxy sends it new traffic. It is so for a fleet where it is on every load balancer; a
-//! load balancer that does not answer leaves no answer at all.
+//! A server is in service if HAProxy sends it new traffic. For the fleet, that must hold on every node, and the request
+//! fails if any node does not respond.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::Refusal;
 
-/// What is needed of each load balancer: its statistics of `backends` and of the servers in them.
+/// Returns the request for the statistics of `backends` and their servers, which each node must supply.
 pub fn wanted(backends: BTreeSet<String>) -> Wanted {
     let mut columns = Columns::default();
-    let columns_of_checks = ["check_desc", "last_chk"];
-    for column in ServerState::COLUMNS.into_iter().chain(columns_of_checks) {
+    let check_columns = ["check_desc", "last_chk"];
+    for column in ServerState::COLUMNS.into_iter().chain(check_columns) {
         columns.want(column);
     }
     Wanted {
@@ -30,36 +30,34 @@ pub fn wanted(backends: BTreeSet<String>) -> Wanted {
     }
 }
 
-/// A server, as lb-agent told of it.
+/// A server in lb-agent's response format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Instance {
-    /// The server's name.
+    /// The server name.
     pub(crate) instance_id: String,
-    /// Its state, in the words that were asked for.
+    /// The state, in the configured [`StateFormat`].
     pub(crate) state: String,
-    /// What its check says; where load balancers differ, what each says.
+    /// The last health check result, or each node's view if the nodes disagree.
     pub(crate) description: String,
 }
 
-/// In whose words states are told.
+/// The names used to report server states.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StateWords {
-    /// HAProxy's, such as `UP` and `DOWN 1/2`.
+    /// HAProxy's status, such as `UP` or `DOWN 1/2`.
     #[default]
     Haproxy,
-    /// ELB's: `InService`, `OutOfService`. HAProxy's begin the description.
+    /// ELB's states, such as `InService` or `OutOfService`. The description starts with HAProxy's status.
     Elb,
 }
 
-/// ELB's words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// It takes new traffic.
+    /// The server receives new traffic.
     InService,
-    /// It does not.
     OutOfService,
-    /// HAProxy says something that is not known here.
+    /// HAProxy reported an unrecognized status.
     Unknown,
 }
 
@@ -88,26 +86,26 @@ impl From<ServerState> for State {
     }
 }
 
-/// The servers of `backend`, as all that were asked agree on them; in HAProxy's order.
+/// Returns the servers of `backend` in HAProxy's order, merged across all queried nodes.
 pub(crate) fn instances(
     backend: &str,
-    asked: &Asked,
-    words: StateWords,
+    gathered: &Asked,
+    state_format: StateWords,
 ) -> Result<Vec<Instance>, Refusal> {
-    let unknown = |words: String| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, words);
-    if !asked.missing.is_empty() {
-        let missing: Vec<_> = asked.missing.iter().map(of_missing).collect();
-        return Err(unknown(format!("no answer without {}", missing.join("; "))));
+    let unavailable = |message: String| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message);
+    if !gathered.missing.is_empty() {
+        let missing: Vec<_> = gathered.missing.iter().map(of_missing).collect();
+        return Err(unavailable(format!("no answer without {}", missing.join("; "))));
     }
-    let seen: Vec<_> = asked
+    let nodes: Vec<_> = gathered
         .parts
         .iter()
         .map(|part| Seen::of(backend, part))
         .collect();
-    if seen.is_empty() {
-        return Err(unknown("no load balancer runs an HAProxy".to_owned()));
+    if nodes.is_empty() {
+        return Err(unavailable("no load balancer runs an HAProxy".to_owned()));
     }
-    if seen.iter().all(|seen| !seen.has_backend) {
+    if nodes.iter().all(|node| !node.has_backend) {
         return Err(Refusal::new(
             StatusCode::NOT_FOUND,
             format!(
@@ -116,26 +114,26 @@ pub(crate) fn instances(
         ));
     }
     let mut names: Vec<&str> = Vec::new();
-    for name in seen.iter().flat_map(|seen| seen.order.iter().copied()) {
+    for name in nodes.iter().flat_map(|node| node.order.iter().copied()) {
         if !names.contains(&name) {
             names.push(name);
         }
     }
     let names = names.into_iter();
-    Ok(names.map(|name| agreed(name, &seen, words)).collect())
+    Ok(names.map(|name| agreed(name, &nodes, state_format)).collect())
 }
 
 fn of_missing(missing: &Missing) -> String {
     format!("{}: {}", missing.node_id, missing.reason)
 }
 
-/// What is said of a server.
+/// One node's view of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Said {
     state: State,
-    /// HAProxy's word.
+    /// HAProxy's status, such as `UP`.
     status: String,
-    /// What its check says.
+    /// The last health check result.
     check: String,
 }
 
@@ -143,20 +141,20 @@ impl Said {
     fn of(row: Row<'_>) -> Self {
         let status = row.field("status").unwrap_or_default();
         let state = ServerState::of(row);
-        let mut words = status.to_owned();
+        let mut status_text = status.to_owned();
         if state == ServerState::Draining && !status.starts_with("DRAIN") {
-            words.push_str(" with weight 0");
+            status_text.push_str(" with weight 0");
         }
         let check = ["check_desc", "last_chk"];
         let check: Vec<_> = check.iter().filter_map(|name| row.field(name)).collect();
         Self {
             state: state.into(),
-            status: words,
+            status: status_text,
             check: check.join(", "),
         }
     }
 
-    /// Of a server that a load balancer does not have.
+    /// Returns the report for a node that does not have the server.
     fn absent() -> Self {
         Self {
             state: State::OutOfService,
@@ -173,7 +171,7 @@ impl Said {
     }
 }
 
-/// What one load balancer says.
+/// One node's view of the backend.
 struct Seen<'a> {
     lb: &'a str,
     has_backend: bool,
@@ -201,37 +199,37 @@ impl<'a> Seen<'a> {
     }
 }
 
-/// What all say of the server `name` together.
-fn agreed(name: &str, seen: &[Seen<'_>], words: StateWords) -> Instance {
-    let mut all: Vec<(Said, Vec<&str>)> = Vec::new();
-    for one in seen {
-        let said = one.servers.get(name).cloned().unwrap_or_else(Said::absent);
-        match all.iter_mut().find(|(known, _)| *known == said) {
-            Some((_, lbs)) => lbs.push(one.lb),
-            None => all.push((said, vec![one.lb])),
+/// Merges all nodes' views of the server `name`.
+fn agreed(name: &str, nodes: &[Seen<'_>], state_format: StateWords) -> Instance {
+    let mut groups: Vec<(Said, Vec<&str>)> = Vec::new();
+    for node in nodes {
+        let report = node.servers.get(name).cloned().unwrap_or_else(Said::absent);
+        match groups.iter_mut().find(|(existing, _)| *existing == report) {
+            Some((_, node_ids)) => node_ids.push(node.lb),
+            None => groups.push((report, vec![node.lb])),
         }
     }
-    // What keeps it out comes first, and is what is said of the whole.
-    all.sort_by_key(|(said, _)| match said.state {
+    // The worst state sorts first and becomes the overall state.
+    groups.sort_by_key(|(report, _)| match report.state {
         State::OutOfService => 0,
         State::Unknown => 1,
         State::InService => 2,
     });
-    let (state, status) = all.first().map_or((State::Unknown, ""), |(said, _)| {
-        (said.state, said.status.as_str())
+    let (state, status) = groups.first().map_or((State::Unknown, ""), |(report, _)| {
+        (report.state, report.status.as_str())
     });
-    let description = match (all.as_slice(), words) {
-        ([(said, _)], StateWords::Haproxy) => said.check.clone(),
-        ([(said, _)], StateWords::Elb) => said.whole(),
-        (all, _) => {
-            let parts = all.iter();
-            let parts = parts.map(|(said, lbs)| format!("{}: {}", lbs.join(", "), said.whole()));
+    let description = match (groups.as_slice(), state_format) {
+        ([(report, _)], StateWords::Haproxy) => report.check.clone(),
+        ([(report, _)], StateWords::Elb) => report.whole(),
+        (groups, _) => {
+            let parts = groups.iter();
+            let parts = parts.map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.whole()));
             parts.collect::<Vec<_>>().join("; ")
         }
     };
     Instance {
         instance_id: name.to_owned(),
-        state: match words {
+        state: match state_format {
             StateWords::Haproxy => status.to_owned(),
             StateWords::Elb => state.as_str().to_owned(),
         },

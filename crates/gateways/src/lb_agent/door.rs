@@ -1,9 +1,8 @@
-//! Who calls: the holder of a certificate or of a token, or whoever is on this machine. Of the latter, only root and users whom the
-//! agent's file names may change anything.
+//! Authentication by client certificate, bearer token or loopback connection. Of the loopback callers, only root and
+//! the users in `lb_agent.users` may make changes.
 //!
-//! A token stands for a person of the fleet, whose certificate it names: what it may is what that certificate says, for as
-//! long as that counts. So no role is believed that the authority has not written, and what is handed on to the leader is
-//! handed on in a person's name.
+//! Each token is tied to a user certificate and has that certificate's role for as long as it is valid. Roles therefore
+//! always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -19,45 +18,42 @@ use serde::Deserialize;
 use super::answer::Refusal;
 use super::users::LocalUsers;
 
-/// Shorter tokens can be guessed.
+/// Shorter tokens could be guessed.
 const MIN_TOKEN_LEN: usize = 20;
 
-/// By what callers are known.
+/// The accepted ways to authenticate, other than client certificates.
 #[derive(Debug, Clone)]
 pub struct Keys {
-    /// Those that are taken.
     pub tokens: Vec<TokenFiles>,
-    /// What callers are that show nothing.
     pub local: Local,
-    /// Which of those may change something.
+    /// The loopback callers that may make changes.
     pub users: LocalUsers,
 }
 
-/// A token and whose it is.
+/// A bearer token and the user it represents. Both files are reread on each use.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenFiles {
-    /// The file with the token. Read at each use.
     pub file: PathBuf,
-    /// The certificate of the person for whom it stands. Read at each use.
     pub certificate: PathBuf,
 }
 
-/// What callers are that show neither token nor certificate.
+/// The identity of callers that present neither a token nor a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Local {
-    /// Nobody, and refused.
+    /// Such callers are rejected.
     Refused,
-    /// On loopback, and taken for this node itself.
+    /// Loopback callers act as this node.
     Node,
-    /// On loopback, and taken for the person of this certificate. Read at each use.
+    /// Loopback callers act as the user in this certificate file, which is reread on each use.
     Person(PathBuf),
 }
 
-/// Reads a token from its file.
+/// Reads a token file and returns the token's digest.
 ///
 /// # Errors
-/// Why it is none, with the file's name.
+/// Fails if the file is unreadable or accessible to all users, or if the token is malformed. The message includes the
+/// path.
 pub fn read_token(file: &Path) -> Result<Digest, String> {
     let name = file.display();
     let unreadable = |error: std::io::Error| format!("{name}: {error}");
@@ -69,8 +65,8 @@ pub fn read_token(file: &Path) -> Result<Digest, String> {
     }
     let text = std::fs::read_to_string(file).map_err(unreadable)?;
     let token = text.trim();
-    let is_plain = token.bytes().all(|byte| byte.is_ascii_graphic());
-    if token.len() < MIN_TOKEN_LEN || !is_plain {
+    let is_printable = token.bytes().all(|byte| byte.is_ascii_graphic());
+    if token.len() < MIN_TOKEN_LEN || !is_printable {
         return Err(format!(
             "{name}: a token must be one line of at least {MIN_TOKEN_LEN} printable ASCII \
              characters without spaces; generate one with `openssl rand -hex 32`"
@@ -79,56 +75,55 @@ pub fn read_token(file: &Path) -> Result<Digest, String> {
     Ok(Digest::of(token.as_bytes()))
 }
 
-/// Knows callers.
 pub(super) struct Door {
     keys: Keys,
     credentials: Arc<Credentials>,
 }
 
 impl Door {
-    pub(super) fn new(keys: Keys, credentials: Arc<Credentials>) -> Self {
-        Self { keys, credentials }
+    pub(super) fn new(config: Keys, credentials: Arc<Credentials>) -> Self {
+        Self { keys: config, credentials }
     }
 
-    /// The user of this machine for whose sake a caller who was let in may change something, in words; none where that is a token or a
-    /// certificate.
+    /// Checks that an authenticated caller may make changes. Returns the local user's label, or `None` if the caller
+    /// presented a token or certificate.
     pub(super) fn changing_user(
         &self,
-        visitor: &Visitor,
+        peer: &Visitor,
         headers: &HeaderMap,
     ) -> Result<Option<&str>, Refusal> {
-        if visitor.caller.is_some() || headers.contains_key(header::AUTHORIZATION) {
+        if peer.caller.is_some() || headers.contains_key(header::AUTHORIZATION) {
             return Ok(None);
         }
-        let may = visitor.user.and_then(|uid| self.keys.users.get(uid));
-        may.map(Some)
-            .ok_or_else(|| Refusal::not_by_place(visitor.user))
+        let label = peer.user.and_then(|uid| self.keys.users.get(uid));
+        label.map(Some)
+            .ok_or_else(|| Refusal::not_by_place(peer.user))
     }
 
-    /// Who calls.
-    pub(super) fn caller(&self, visitor: &Visitor, headers: &HeaderMap) -> Result<Caller, Refusal> {
-        if let Some(shown) = headers.get(header::AUTHORIZATION) {
-            let token = shown.to_str().ok().and_then(bearer);
+    /// Identifies the caller by token, client certificate or loopback address, in that order.
+    pub(super) fn caller(&self, peer: &Visitor, headers: &HeaderMap) -> Result<Caller, Refusal> {
+        if let Some(authorization) = headers.get(header::AUTHORIZATION) {
+            let token = authorization.to_str().ok().and_then(bearer);
             let token = token.ok_or_else(|| {
                 Refusal::unauthenticated("the header Authorization is to be: Bearer TOKEN")
             })?;
-            return self.by_token(visitor, token);
+            return self.by_token(peer, token);
         }
-        match &visitor.caller {
+        match &peer.caller {
             Some(caller) if matches!(caller.identity.principal, Principal::Node(_)) => Err(
                 Refusal::forbidden("the certificate is a node's, and a person's is needed here"),
             ),
             Some(caller) => Ok(caller.clone()),
-            None => self.by_place(visitor, headers),
+            None => self.by_place(peer, headers),
         }
     }
 
-    fn by_token(&self, visitor: &Visitor, token: &str) -> Result<Caller, Refusal> {
-        // Digests are compared, so that how long it takes says nothing about the token.
-        let shown = Digest::of(token.as_bytes());
-        for known in &self.keys.tokens {
-            match read_token(&known.file) {
-                Ok(digest) if digest == shown => return self.person(visitor, &known.certificate),
+    fn by_token(&self, peer: &Visitor, token: &str) -> Result<Caller, Refusal> {
+        // Compare digests, so that timing reveals nothing about the token.
+        let presented = Digest::of(token.as_bytes());
+        for files in &self.keys.tokens {
+            match read_token(&files.file) {
+                Ok(digest) if digest == presented => return self.person(peer, &files.certificate),
                 Ok(_) => {}
                 Err(error) => tracing::warn!(error, "cannot read a file in lb_agent.tokens"),
             }
@@ -136,8 +131,8 @@ impl Door {
         Err(Refusal::unauthenticated("the token is not known here"))
     }
 
-    fn by_place(&self, visitor: &Visitor, headers: &HeaderMap) -> Result<Caller, Refusal> {
-        if self.keys.local == Local::Refused || !visitor.remote.ip().is_loopback() {
+    fn by_place(&self, peer: &Visitor, headers: &HeaderMap) -> Result<Caller, Refusal> {
+        if self.keys.local == Local::Refused || !peer.remote.ip().is_loopback() {
             return Err(Refusal::unauthenticated(
                 "show a token, in the header Authorization: Bearer TOKEN, or the certificate of a person of the fleet",
             ));
@@ -148,26 +143,26 @@ impl Door {
             ));
         }
         match &self.keys.local {
-            Local::Person(certificate) => self.person(visitor, certificate),
+            Local::Person(certificate) => self.person(peer, certificate),
             Local::Node | Local::Refused => Ok(Caller {
                 identity: self.credentials.identity().clone(),
-                remote: visitor.remote,
+                remote: peer.remote,
                 addresses: Vec::new(),
-                // It is shown to nobody: only people are vouched for.
+                // This empty certificate is never presented: only user certificates are forwarded.
                 certificate: Arc::new(CertificateDer::from(Vec::new())),
                 via: None,
             }),
         }
     }
 
-    fn person(&self, visitor: &Visitor, certificate: &Path) -> Result<Caller, Refusal> {
-        let vouched = self.credentials.vouch_for_holder_in(certificate);
-        let (identity, certificate) = vouched.map_err(|problem| {
+    fn person(&self, peer: &Visitor, certificate: &Path) -> Result<Caller, Refusal> {
+        let verified = self.credentials.vouch_for_holder_in(certificate);
+        let (identity, certificate) = verified.map_err(|problem| {
             Refusal::forbidden(format!(
                 "in whose name this would be done counts no more: {problem}"
             ))
         })?;
-        Ok(Caller::vouched(identity, certificate, visitor.remote))
+        Ok(Caller::vouched(identity, certificate, peer.remote))
     }
 }
 

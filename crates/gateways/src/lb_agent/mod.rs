@@ -1,12 +1,12 @@
-//! The HTTP listener for callers of lb-agent, an older program that gave one HAProxy a new haproxy.cfg and told the state
-//! of one backend's servers. What it was asked is asked here in the same words, and answered for a whole fleet.
+//! The HTTP API of lb-agent, a sidecar that replaced the haproxy.cfg of one HAProxy and reported the server states of
+//! one backend. This listener accepts the same requests and serves them for the whole fleet.
 //!
-//! - `door`: who calls, by a token, a certificate, or being on this machine. `users`: who of those may change something.
-//! - `backends`: how HAProxy's words for servers become ELB's, and what a fleet agrees on.
-//! - `answer`: the forms of answers, and the HTTP status of each failure.
+//! - `auth` authenticates callers, and `users` lists the local users who may make changes.
+//! - `backends` maps server states and merges them across nodes.
+//! - `response` defines the JSON responses and the HTTP status of each error.
 //!
-//! What a caller may is decided by the same table as for all other calls ([`hafleet_api::access`]), and noted in the same
-//! audit log.
+//! Requests are authorized by the same table as gRPC calls ([`hafleet_api::access`]) and recorded in the same audit
+//! log.
 
 mod answer;
 mod backends;
@@ -44,46 +44,46 @@ pub use door::{Keys, Local, TokenFiles, read_token};
 pub use settings::Settings;
 pub use users::LocalUsers;
 
-/// How many configurations may be on their way in or being applied at once.
+/// Maximum number of configurations being uploaded or applied concurrently.
 const MAX_RELOADS: usize = 4;
-/// What the listener needs of an agent.
+/// The operations that the agent provides to the lb-agent listener.
 #[async_trait]
 pub trait LbAgent: Send + Sync + 'static {
-    /// Makes what was sent what the fleet or this node has, and returns when this node's HAProxy runs it: the fleet's revision
-    /// with it, if it is the fleet's.
+    /// Applies a posted configuration to the fleet or to this node, and waits until the local HAProxy runs it. Returns
+    /// the new spec revision, or `None` for a node-local configuration.
     ///
     /// # Errors
-    /// Why it is not so. Nothing was changed, unless the words say otherwise.
-    async fn configure(&self, sent: Sent) -> Result<Option<Revision>, Failure>;
+    /// Fails if the configuration is rejected or cannot be applied. Nothing was changed unless the message says
+    /// otherwise.
+    async fn configure(&self, posted: Sent) -> Result<Option<Revision>, Failure>;
 
-    /// What is [`wanted`] of `backend`: of all load balancers, or of this node alone.
+    /// Gathers the statistics that [`stats_request`] selects for `backend` from the nodes in `scope`.
     async fn servers(&self, backend: &str, scope: Scope) -> Asked;
 }
 
-/// A configuration that somebody has sent.
+/// A configuration posted to `/reloadHaproxy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sent {
-    /// A whole haproxy.cfg.
+    /// A complete haproxy.cfg.
     pub configuration: String,
-    /// In whose name it is done.
+    /// The authenticated caller.
     pub author: String,
-    /// For the history.
+    /// The comment for the spec history.
     pub comment: String,
 }
 
-/// Which load balancers a caller is about.
+/// The nodes to which a request applies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 pub enum Scope {
-    /// All of the fleet.
     #[default]
     #[serde(rename = "fleet")]
     Fleet,
-    /// The one that was asked.
+    /// Only the node that received the request.
     #[serde(rename = "node")]
     ThisNode,
 }
 
-/// The listener's part that is the same for all connections.
+/// The state shared by all connections.
 struct Shared {
     agent: Arc<dyn LbAgent>,
     gate: Gate,
@@ -101,32 +101,32 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Serves `visitors` until `stop`. A body may take `body_deadline` to arrive.
+/// Serves the lb-agent API until `stop` is cancelled. `body_timeout` limits the time to receive a request body.
 pub async fn serve(
-    visitors: Visitors,
+    incoming: Visitors,
     agent: Arc<dyn LbAgent>,
     gate: Gate,
     settings: Settings,
-    body_deadline: Duration,
+    body_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let router = router(agent, gate, settings.keys(), settings, body_deadline);
-    hafleet_api::http::serve(visitors, router, stop).await;
+    let router = router(agent, gate, settings.keys(), settings, body_timeout);
+    hafleet_api::http::serve(incoming, router, stop).await;
 }
 
 fn router(
     agent: Arc<dyn LbAgent>,
     gate: Gate,
-    keys: Keys,
+    auth_config: Keys,
     settings: Settings,
-    body_deadline: Duration,
+    body_timeout: Duration,
 ) -> Router {
     let shared = Arc::new(Shared {
         agent,
-        door: Door::new(keys, gate.credentials()),
+        door: Door::new(auth_config, gate.credentials()),
         gate,
         settings,
-        body_deadline,
+        body_deadline: body_timeout,
         reloads: Semaphore::new(MAX_RELOADS),
     });
     let reload = || post(reload).fallback(|method: Method| wrong_method(method, "POST"));
@@ -149,33 +149,33 @@ async fn wrong_method(method: Method, allowed: &'static str) -> Answer {
 
 async fn reload(
     State(shared): State<Arc<Shared>>,
-    Extension(visitor): Extension<Visitor>,
+    Extension(peer): Extension<Visitor>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Answer {
-    let done = shared.reload(&visitor, &uri, &headers, body).await;
-    done.map_or_else(Refusal::answer, |()| {
+    let result = shared.reload(&peer, &uri, &headers, body).await;
+    result.map_or_else(Refusal::answer, |()| {
         Answer::success("Haproxy up to date".into())
     })
 }
 
 async fn get_backends(
     State(shared): State<Arc<Shared>>,
-    Extension(visitor): Extension<Visitor>,
+    Extension(peer): Extension<Visitor>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Answer {
-    match shared.backends(&visitor, &uri, &headers).await {
+    match shared.backends(&peer, &uri, &headers).await {
         Ok(message) => Answer::success(message),
-        Err(refusal) => refusal.answer(),
+        Err(error) => error.answer(),
     }
 }
 
 impl Shared {
     async fn reload(
         &self,
-        visitor: &Visitor,
+        peer: &Visitor,
         uri: &Uri,
         headers: &HeaderMap,
         body: Body,
@@ -184,15 +184,15 @@ impl Shared {
             Scope::Fleet => access::RELOAD_FLEET,
             Scope::ThisNode => access::RELOAD_NODE,
         };
-        let caller = self.caller(visitor, uri, headers)?;
-        // Before the body is read: nobody is to send megabytes for nothing.
+        let caller = self.caller(peer, uri, headers)?;
+        // Authorize first, so that a rejected caller does not upload megabytes.
         self.gate.admit_to(&caller, method)?;
-        let user = self.door.changing_user(visitor, headers);
-        let user = self.noting(visitor, uri, user)?;
-        let Ok(_place) = self.reloads.try_acquire() else {
+        let user = self.door.changing_user(peer, headers);
+        let user = self.noting(peer, uri, user)?;
+        let Ok(_permit) = self.reloads.try_acquire() else {
             return Err(Refusal::busy(MAX_RELOADS));
         };
-        let sent = Sent {
+        let posted = Sent {
             configuration: self.text(headers, body).await?,
             author: caller.identity.principal.to_string(),
             comment: match user {
@@ -200,66 +200,66 @@ impl Shared {
                 None => format!("POST {} from {}", uri.path(), caller.remote),
             },
         };
-        let note = Note::default();
-        note.asked_by(user.unwrap_or_default());
-        note.about(match self.settings.scope {
+        let audit = Note::default();
+        audit.asked_by(user.unwrap_or_default());
+        audit.about(match self.settings.scope {
             Scope::Fleet => "the fleet",
             Scope::ThisNode => "this node",
         });
-        let configured = async {
-            let revision = self.agent.configure(sent).await?;
-            note.made(revision);
+        let apply = async {
+            let revision = self.agent.configure(posted).await?;
+            audit.made(revision);
             Ok(())
         };
-        Ok(self.gate.note(caller, method, &note, configured).await?)
+        Ok(self.gate.note(caller, method, &audit, apply).await?)
     }
 
     async fn backends(
         &self,
-        visitor: &Visitor,
+        peer: &Visitor,
         uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<serde_json::Value, Refusal> {
-        let caller = self.caller(visitor, uri, headers)?;
+        let caller = self.caller(peer, uri, headers)?;
         self.gate.admit_to(&caller, access::GET_BACKENDS)?;
         let scope = scope(uri)?;
         let backend = &self.settings.default_backend;
-        let asked = async { Ok(self.agent.servers(backend, scope).await) };
-        let note = Note::default();
-        let asked = self.gate.note(caller, access::GET_BACKENDS, &note, asked);
-        let mut instances = backends::instances(backend, &asked.await?, self.settings.states)?;
+        let gathered = async { Ok(self.agent.servers(backend, scope).await) };
+        let audit = Note::default();
+        let gathered = self.gate.note(caller, access::GET_BACKENDS, &audit, gathered);
+        let mut instances = backends::instances(backend, &gathered.await?, self.settings.states)?;
         instances.retain(|instance| instance.instance_id.starts_with(&self.settings.only_prefix));
         serde_json::to_value(instances)
             .map_err(|error| Refusal::from(Failure::Internal(error.to_string())))
     }
 
-    fn caller(&self, visitor: &Visitor, uri: &Uri, headers: &HeaderMap) -> Result<Caller, Refusal> {
-        self.noting(visitor, uri, self.door.caller(visitor, headers))
+    fn caller(&self, peer: &Visitor, uri: &Uri, headers: &HeaderMap) -> Result<Caller, Refusal> {
+        self.noting(peer, uri, self.door.caller(peer, headers))
     }
 
-    /// `found`, after a note in the audit log if that is a refusal.
+    /// Returns `result`, after recording it in the audit log if it is an error.
     fn noting<T>(
         &self,
-        visitor: &Visitor,
+        peer: &Visitor,
         uri: &Uri,
-        found: Result<T, Refusal>,
+        result: Result<T, Refusal>,
     ) -> Result<T, Refusal> {
-        found.inspect_err(|refusal| {
-            let words = refusal.words();
-            self.gate.turned_away(visitor.remote, uri.path(), words);
+        result.inspect_err(|error| {
+            let message = error.words();
+            self.gate.turned_away(peer.remote, uri.path(), message);
         })
     }
 
-    /// The body as text, whole and in time.
+    /// Reads the posted configuration, enforcing the size limit and the timeout.
     async fn text(&self, headers: &HeaderMap, body: Body) -> Result<String, Refusal> {
         if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
             && encoding != "identity"
         {
             return Err(Refusal::encoded(encoding));
         }
-        let deadline = self.body_deadline;
-        let bytes = tokio::time::timeout(deadline, whole(body)).await;
-        let bytes = bytes.map_err(|_| Refusal::slow(deadline))??;
+        let timeout = self.body_deadline;
+        let bytes = tokio::time::timeout(timeout, whole(body)).await;
+        let bytes = bytes.map_err(|_| Refusal::slow(timeout))??;
         let text = String::from_utf8(bytes).map_err(|error| {
             Refusal::bad_body(&format!("it is not UTF-8: {}", error.utf8_error()))
         })?;
@@ -277,24 +277,24 @@ impl Shared {
     }
 }
 
-/// All of a body that is not too long.
+/// Reads a body of at most `MAX_SPEC_BYTES`.
 async fn whole(body: Body) -> Result<Vec<u8>, Refusal> {
-    let mut whole = Vec::new();
-    let mut parts = body.into_data_stream();
-    while let Some(part) = parts.next().await {
-        let part: Bytes = part.map_err(|error| Refusal::bad_body(&error.to_string()))?;
-        if whole.len() + part.len() > MAX_SPEC_BYTES {
+    let mut bytes = Vec::new();
+    let mut chunks = body.into_data_stream();
+    while let Some(chunk) = chunks.next().await {
+        let chunk: Bytes = chunk.map_err(|error| Refusal::bad_body(&error.to_string()))?;
+        if bytes.len() + chunk.len() > MAX_SPEC_BYTES {
             return Err(Refusal::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format!("the body is too long: at most {MAX_SPEC_BYTES} bytes are taken"),
             ));
         }
-        whole.extend_from_slice(&part);
+        bytes.extend_from_slice(&chunk);
     }
-    Ok(whole)
+    Ok(bytes)
 }
 
-/// The load balancers that a question is about, by its `scope`.
+/// Parses the `scope` query parameter, which defaults to this node.
 fn scope(uri: &Uri) -> Result<Scope, Refusal> {
     let mut scope = Scope::ThisNode;
     let query = uri.query().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Every way to ask, before an agent that does what it is told.
+//! Tests of the HTTP API against a mock agent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
@@ -40,7 +40,7 @@ impl Recorder for Notes {
     }
 }
 
-/// Takes every configuration but those that say `bad`.
+/// An agent that accepts every configuration that does not contain `bad`.
 #[derive(Default)]
 struct Obliging {
     configured: Mutex<Vec<Sent>>,
@@ -50,26 +50,26 @@ struct Obliging {
 
 #[async_trait]
 impl LbAgent for Obliging {
-    async fn configure(&self, sent: Sent) -> Result<Option<Revision>, Failure> {
-        if sent.configuration.contains("bad") {
-            let finding = Finding {
+    async fn configure(&self, posted: Sent) -> Result<Option<Revision>, Failure> {
+        if posted.configuration.contains("bad") {
+            let diagnostic = Finding {
                 line: Some(2),
                 ..Finding::new("haproxy_cfg", "unknown keyword 'bad'")
             };
-            return Err(Failure::InvalidSpec(Findings(vec![finding])));
+            return Err(Failure::InvalidSpec(Findings(vec![diagnostic])));
         }
         let mut configured = self.configured.lock().unwrap();
-        configured.push(sent);
+        configured.push(posted);
         Ok(Some(Revision::new(Term(3), 17)))
     }
 
     async fn servers(&self, _: &str, scope: Scope) -> Asked {
         let count = if scope == Scope::Fleet { usize::MAX } else { 1 };
-        let part = |(lb, rows): &(&str, &str)| {
+        let part = |(node_id, rows): &(&str, &str)| {
             let page = format!("# pxname,svname,type,status,weight,check_desc,last_chk\n{rows}");
             Part {
                 message: NodePart {
-                    node_id: (*lb).to_owned(),
+                    node_id: (*node_id).to_owned(),
                     ..NodePart::default()
                 },
                 table: Some(Statistics::parse(&page).unwrap()),
@@ -91,29 +91,29 @@ struct Scene {
     gate: Gate,
     settings: Settings,
     files: tempfile::TempDir,
-    /// Who calls on loopback.
+    /// The UID of the loopback caller.
     user: Option<u32>,
 }
 
 impl Scene {
     fn new(agent: Obliging) -> Self {
-        let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+        let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
         let node = IssueRequest::new(Principal::Node(NodeId::new("lb1").unwrap()));
         let now = SystemTime::now();
-        let issued = authority.issue_at(&node, now).unwrap();
+        let issued = root_ca.issue_at(&node, now).unwrap();
         let pem = [
-            authority.certificate_pem().as_bytes(),
+            root_ca.certificate_pem().as_bytes(),
             issued.certificate_pem.as_bytes(),
             issued.key_pem.as_bytes(),
         ];
         let files = IdentityFiles::from_directory("/nowhere".as_ref());
         let credentials = hafleet_identity::Credentials::from_pem(pem, &files, now).unwrap();
-        let notes = Arc::new(Notes::default());
+        let audit = Arc::new(Notes::default());
         Self {
-            gate: Gate::new(Arc::new(credentials), Arc::clone(&notes) as _),
-            authority,
+            gate: Gate::new(Arc::new(credentials), Arc::clone(&audit) as _),
+            authority: root_ca,
             agent: Arc::new(agent),
-            notes,
+            notes: audit,
             settings: serde_json::from_str(r#"{"default_backend": "app"}"#).unwrap(),
             files: tempfile::tempdir().unwrap(),
             user: Some(0),
@@ -122,8 +122,8 @@ impl Scene {
 
     fn certificate(&self, role: Role) -> String {
         let name = PersonName::new(format!("a-{role}")).unwrap();
-        let person = IssueRequest::new(Principal::Person { name, role });
-        let issued = self.authority.issue_at(&person, SystemTime::now());
+        let request = IssueRequest::new(Principal::Person { name, role });
+        let issued = self.authority.issue_at(&request, SystemTime::now());
         issued.unwrap().certificate_pem
     }
 
@@ -134,7 +134,7 @@ impl Scene {
         path
     }
 
-    /// Callers on loopback count as the person with `role`.
+    /// Returns a configuration in which loopback callers act as a user with `role`.
     fn local(&self, role: Role) -> Keys {
         let certificate = self.file("local.pem", &self.certificate(role));
         Keys {
@@ -144,7 +144,7 @@ impl Scene {
         }
     }
 
-    /// Callers with [`TOKEN`] do.
+    /// Returns a configuration in which [`TOKEN`] represents a user with `role`.
     fn token(&self, role: Role) -> Keys {
         let token = TokenFiles {
             file: self.file("token", &format!("{TOKEN}\n")),
@@ -157,28 +157,28 @@ impl Scene {
         }
     }
 
-    async fn ask(&self, keys: Keys, request: Request<Body>) -> (StatusCode, serde_json::Value) {
-        self.ask_as(None, keys, request).await
+    async fn ask(&self, auth_config: Keys, request: Request<Body>) -> (StatusCode, serde_json::Value) {
+        self.ask_as(None, auth_config, request).await
     }
 
     async fn ask_as(
         &self,
-        shown: Option<Caller>,
-        keys: Keys,
+        caller: Option<Caller>,
+        auth_config: Keys,
         request: Request<Body>,
     ) -> (StatusCode, serde_json::Value) {
-        let visitor = Visitor {
+        let peer = Visitor {
             remote: remote(),
-            caller: shown,
+            caller: caller,
             user: self.user,
         };
         let agent = Arc::clone(&self.agent) as _;
-        let (gate, deadline) = (self.gate.clone(), Duration::from_secs(30));
-        let router = router(agent, gate, keys, self.settings.clone(), deadline);
-        let answer = router.layer(Extension(visitor)).oneshot(request).await;
-        let answer = answer.unwrap();
-        let status = answer.status();
-        let body = axum::body::to_bytes(answer.into_body(), usize::MAX).await;
+        let (gate, timeout) = (self.gate.clone(), Duration::from_secs(30));
+        let router = router(agent, gate, auth_config, self.settings.clone(), timeout);
+        let response = router.layer(Extension(peer)).oneshot(request).await;
+        let response = response.unwrap();
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
         (status, serde_json::from_slice(&body.unwrap()).unwrap())
     }
 
@@ -187,9 +187,9 @@ impl Scene {
     }
 
     fn noted(&self) -> Vec<(String, String, Outcome)> {
-        let notes = self.notes.0.lock().unwrap();
-        let note = |note: &AuditRecord| (note.caller.clone(), note.method.clone(), note.outcome());
-        notes.iter().map(note).collect()
+        let audit = self.notes.0.lock().unwrap();
+        let summarize = |summarize: &AuditRecord| (summarize.caller.clone(), summarize.method.clone(), summarize.outcome());
+        audit.iter().map(summarize).collect()
     }
 }
 
@@ -213,30 +213,30 @@ fn up_to_date() -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn a_configuration_is_taken_in_the_name_of_whoever_local_callers_are() {
-    let scene = Scene::new(Obliging::default());
+async fn loopback_caller_acts_as_configured_user() {
+    let fixture = Scene::new(Obliging::default());
     for path in ["/reloadHaproxy", "/reload"] {
-        let keys = scene.local(Role::Admin);
-        let answer = scene.ask(keys, post(path, "global\n")).await;
-        assert_eq!(answer, (StatusCode::OK, up_to_date()));
+        let auth_config = fixture.local(Role::Admin);
+        let response = fixture.ask(auth_config, post(path, "global\n")).await;
+        assert_eq!(response, (StatusCode::OK, up_to_date()));
     }
     let expected = ["/reloadHaproxy", "/reload"].map(|path| Sent {
         configuration: "global\n".to_owned(),
         author: "a-admin (admin)".to_owned(),
         comment: format!("POST {path} from 127.0.0.1:4242 by root, uid 0"),
     });
-    assert_eq!(scene.configured(), expected);
-    let note = (
+    assert_eq!(fixture.configured(), expected);
+    let record = (
         "a-admin (admin)".into(),
         "POST /reloadHaproxy".into(),
         Outcome::Done,
     );
-    assert_eq!(scene.noted(), [note.clone(), note]);
+    assert_eq!(fixture.noted(), [record.clone(), record]);
 }
 
 #[tokio::test]
-async fn a_body_that_is_no_configuration_changes_nothing_and_is_told_why() {
-    let scene = Scene::new(Obliging::default());
+async fn invalid_body_is_rejected_with_reason() {
+    let fixture = Scene::new(Obliging::default());
     let form = |body: &'static str| {
         let request = Request::post("/reload");
         request
@@ -277,48 +277,48 @@ async fn a_body_that_is_no_configuration_changes_nothing_and_is_told_why() {
             "gzip",
         ),
     ];
-    for (request, status, words) in cases {
-        let (found, answer) = scene.ask(scene.local(Role::Admin), request).await;
-        let error = answer["error"].as_str().unwrap_or_default();
+    for (request, status, expected) in cases {
+        let (actual, response) = fixture.ask(fixture.local(Role::Admin), request).await;
+        let error = response["error"].as_str().unwrap_or_default();
         assert!(
-            found == status && error.contains(words),
-            "{found}: {answer}"
+            actual == status && error.contains(expected),
+            "{actual}: {response}"
         );
-        assert_eq!(answer["success"], false);
+        assert_eq!(response["success"], false);
     }
-    assert_eq!(scene.configured(), []);
+    assert_eq!(fixture.configured(), []);
     let body = form("global\n  maxconn 5\n").unwrap();
     assert_eq!(
-        scene.ask(scene.local(Role::Admin), body).await.0,
+        fixture.ask(fixture.local(Role::Admin), body).await.0,
         StatusCode::OK
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_does_not_come_to_its_end_is_given_up() {
-    let scene = Scene::new(Obliging::default());
+async fn incomplete_body_times_out() {
+    let fixture = Scene::new(Obliging::default());
     let endless = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
     let request = post("/reload", Body::from_stream(endless));
-    let (status, answer) = scene.ask(scene.local(Role::Admin), request).await;
-    assert_eq!(status, StatusCode::REQUEST_TIMEOUT, "{answer}");
+    let (status, response) = fixture.ask(fixture.local(Role::Admin), request).await;
+    assert_eq!(status, StatusCode::REQUEST_TIMEOUT, "{response}");
 }
 
 #[tokio::test]
-async fn a_token_may_what_the_person_for_whom_it_stands_may() {
-    let scene = Scene::new(Obliging::default());
-    let answer = scene.ask(scene.token(Role::Admin), with_token(TOKEN)).await;
-    assert_eq!(answer, (StatusCode::OK, up_to_date()));
-    let (status, answer) = scene
-        .ask(scene.token(Role::Operator), with_token(TOKEN))
+async fn token_has_role_of_its_user() {
+    let fixture = Scene::new(Obliging::default());
+    let response = fixture.ask(fixture.token(Role::Admin), with_token(TOKEN)).await;
+    assert_eq!(response, (StatusCode::OK, up_to_date()));
+    let (status, response) = fixture
+        .ask(fixture.token(Role::Operator), with_token(TOKEN))
         .await;
-    let error = answer["error"].as_str().unwrap();
+    let error = response["error"].as_str().unwrap();
     assert!(
         status == StatusCode::FORBIDDEN && error.contains("the role admin"),
-        "{answer}"
+        "{response}"
     );
-    let look = Request::get("/getBackends").header("authorization", format!("bearer {TOKEN}"));
-    let (status, _) = scene
-        .ask(scene.token(Role::Viewer), look.body(Body::empty()).unwrap())
+    let get_backends = Request::get("/getBackends").header("authorization", format!("bearer {TOKEN}"));
+    let (status, _) = fixture
+        .ask(fixture.token(Role::Viewer), get_backends.body(Body::empty()).unwrap())
         .await;
     assert_eq!(
         status,
@@ -332,49 +332,49 @@ async fn a_token_may_what_the_person_for_whom_it_stands_may() {
         with_token(""),
         post("/reload", "global\n"),
     ] {
-        let (status, answer) = scene.ask(scene.token(Role::Admin), request).await;
-        assert_eq!(status, StatusCode::UNAUTHORIZED, "{answer}");
+        let (status, response) = fixture.ask(fixture.token(Role::Admin), request).await;
+        assert_eq!(status, StatusCode::UNAUTHORIZED, "{response}");
     }
-    let configured = scene.configured();
+    let configured = fixture.configured();
     assert_eq!(configured.len(), 1);
     assert_eq!(configured[0].comment, "POST /reload from 127.0.0.1:4242");
-    let denied = scene
+    let denied = fixture
         .noted()
         .into_iter()
-        .filter(|note| note.2 == Outcome::Denied);
-    let denied: Vec<_> = denied.map(|note| note.0).collect();
+        .filter(|record| record.2 == Outcome::Denied);
+    let denied: Vec<_> = denied.map(|record| record.0).collect();
     assert_eq!(denied[..2], ["a-operator (operator)", "nobody known"]);
 }
 
 #[tokio::test]
-async fn a_token_whose_certificate_does_not_count_is_worth_nothing() {
-    let scene = Scene::new(Obliging::default());
-    let keys = scene.token(Role::Admin);
-    let other = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+async fn token_with_invalid_certificate_is_rejected() {
+    let fixture = Scene::new(Obliging::default());
+    let auth_config = fixture.token(Role::Admin);
+    let foreign_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let name = PersonName::new("mallory").unwrap();
     let mallory = IssueRequest::new(Principal::Person {
         name,
         role: Role::Admin,
     });
-    let issued = other.issue_at(&mallory, SystemTime::now()).unwrap();
-    scene.file("token.pem", &issued.certificate_pem);
-    let (status, answer) = scene.ask(keys.clone(), with_token(TOKEN)).await;
-    assert_eq!(status, StatusCode::FORBIDDEN, "{answer}");
-    std::fs::remove_file(scene.files.path().join("token.pem")).unwrap();
-    let (status, answer) = scene.ask(keys, with_token(TOKEN)).await;
-    assert_eq!(status, StatusCode::FORBIDDEN, "{answer}");
+    let issued = foreign_ca.issue_at(&mallory, SystemTime::now()).unwrap();
+    fixture.file("token.pem", &issued.certificate_pem);
+    let (status, response) = fixture.ask(auth_config.clone(), with_token(TOKEN)).await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
+    std::fs::remove_file(fixture.files.path().join("token.pem")).unwrap();
+    let (status, response) = fixture.ask(auth_config, with_token(TOKEN)).await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
 }
 
 #[tokio::test]
-async fn a_shown_certificate_counts_for_itself_and_a_nodes_for_nothing() {
-    let scene = Scene::new(Obliging::default());
-    let keys = || Keys {
+async fn user_cert_is_accepted_and_node_cert_is_rejected() {
+    let fixture = Scene::new(Obliging::default());
+    let auth_config = || Keys {
         tokens: Vec::new(),
         local: Local::Refused,
         users: LocalUsers::default(),
     };
     let caller = |principal: Principal| {
-        let issued = scene
+        let issued = fixture
             .authority
             .issue_at(&IssueRequest::new(principal.clone()), SystemTime::now());
         let pem = issued.unwrap().certificate_pem;
@@ -395,45 +395,45 @@ async fn a_shown_certificate_counts_for_itself_and_a_nodes_for_nothing() {
         name,
         role: Role::Admin,
     });
-    let (status, _) = scene
-        .ask_as(admin, keys(), post("/reload", "global\n"))
+    let (status, _) = fixture
+        .ask_as(admin, auth_config(), post("/reload", "global\n"))
         .await;
     assert_eq!(status, StatusCode::OK);
     let node = caller(Principal::Node(NodeId::new("lb2").unwrap()));
-    let (status, answer) = scene
-        .ask_as(node, keys(), post("/reload", "global\n"))
+    let (status, response) = fixture
+        .ask_as(node, auth_config(), post("/reload", "global\n"))
         .await;
-    assert_eq!(status, StatusCode::FORBIDDEN, "{answer}");
+    assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
 }
 
 #[tokio::test]
-async fn without_a_person_only_this_nodes_own_configuration_changes() {
-    let mut scene = Scene::new(Obliging::default());
-    let keys = || Keys {
+async fn node_identity_can_only_change_local_config() {
+    let mut fixture = Scene::new(Obliging::default());
+    let auth_config = || Keys {
         tokens: Vec::new(),
         local: Local::Node,
         users: LocalUsers::default(),
     };
-    let (status, answer) = scene.ask(keys(), post("/reload", "global\n")).await;
-    assert_eq!(status, StatusCode::FORBIDDEN, "{answer}");
-    scene.settings.scope = Scope::ThisNode;
-    let (status, _) = scene.ask(keys(), post("/reload", "global\n")).await;
+    let (status, response) = fixture.ask(auth_config(), post("/reload", "global\n")).await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
+    fixture.settings.scope = Scope::ThisNode;
+    let (status, _) = fixture.ask(auth_config(), post("/reload", "global\n")).await;
     assert_eq!(status, StatusCode::OK);
-    assert_eq!(scene.configured()[0].author, "node lb1");
+    assert_eq!(fixture.configured()[0].author, "node lb1");
 }
 
 #[tokio::test]
-async fn of_those_without_a_key_only_root_and_named_users_change_anything() {
-    let mut scene = Scene::new(Obliging {
+async fn only_root_and_listed_users_can_reload_without_token() {
+    let mut fixture = Scene::new(Obliging {
         pages: vec![("lb1", "app,BACKEND,1,UP,1,,\napp,i-1,2,UP,1,,\n")],
         ..Obliging::default()
     });
     let account = Account::read("deploy:x:1001:1001::/:/bin/sh\n");
-    let keys = |scene: &Scene| Keys {
+    let auth_config = |fixture: &Scene| Keys {
         users: LocalUsers::named(&["deploy".to_owned()], &account).0,
-        ..scene.local(Role::Admin)
+        ..fixture.local(Role::Admin)
     };
-    for (user, words) in [
+    for (user, expected) in [
         (
             Some(1002),
             "and this is uid 1002: write `users = [\"1002\"]` below [lb_agent]",
@@ -447,28 +447,28 @@ async fn of_those_without_a_key_only_root_and_named_users_change_anything() {
             "all that comes through HAProxy: name one in lb_agent.tokens",
         ),
     ] {
-        scene.user = user;
-        let (status, answer) = scene.ask(keys(&scene), post("/reload", "global\n")).await;
-        let error = answer["error"].as_str().unwrap_or_default();
+        fixture.user = user;
+        let (status, response) = fixture.ask(auth_config(&fixture), post("/reload", "global\n")).await;
+        let error = response["error"].as_str().unwrap_or_default();
         assert!(
-            status == StatusCode::FORBIDDEN && error.contains(words),
-            "{answer}"
+            status == StatusCode::FORBIDDEN && error.contains(expected),
+            "{response}"
         );
         let read = Request::get("/getBackends").body(Body::empty()).unwrap();
-        assert_eq!(scene.ask(keys(&scene), read).await.0, StatusCode::OK);
+        assert_eq!(fixture.ask(auth_config(&fixture), read).await.0, StatusCode::OK);
     }
-    assert_eq!(scene.configured(), []);
-    scene.user = Some(1001);
-    let answer = scene.ask(keys(&scene), post("/reload", "global\n")).await;
-    assert_eq!(answer, (StatusCode::OK, up_to_date()));
-    let notes = scene.notes.0.lock().unwrap();
-    let noted: Vec<_> = notes.iter().map(|note| note.user.as_str()).collect();
-    assert_eq!(noted, ["", "", "", "deploy, uid 1001"]);
+    assert_eq!(fixture.configured(), []);
+    fixture.user = Some(1001);
+    let response = fixture.ask(auth_config(&fixture), post("/reload", "global\n")).await;
+    assert_eq!(response, (StatusCode::OK, up_to_date()));
+    let audit = fixture.notes.0.lock().unwrap();
+    let audited_users: Vec<_> = audit.iter().map(|record| record.user.as_str()).collect();
+    assert_eq!(audited_users, ["", "", "", "deploy, uid 1001"]);
 }
 
 #[tokio::test]
 async fn web_pages_cannot_call_loopback() {
-    let scene = Scene::new(Obliging::default());
+    let fixture = Scene::new(Obliging::default());
     let request = || Request::post("/reload");
     let cases = [
         (
@@ -485,15 +485,15 @@ async fn web_pages_cannot_call_loopback() {
     ];
     for (request, expected) in cases {
         let request = request.body("global\n".into()).unwrap();
-        let words = format!("{:?}", request.headers());
-        let (status, _) = scene.ask(scene.local(Role::Admin), request).await;
-        assert_eq!(status, expected, "{words}");
+        let headers = format!("{:?}", request.headers());
+        let (status, _) = fixture.ask(fixture.local(Role::Admin), request).await;
+        assert_eq!(status, expected, "{headers}");
     }
 }
 
 #[tokio::test]
-async fn what_is_not_there_says_what_is() {
-    let scene = Scene::new(Obliging::default());
+async fn unknown_path_method_or_scope_lists_alternatives() {
+    let fixture = Scene::new(Obliging::default());
     let request = |method: Method, path: &str| {
         Request::builder()
             .method(method)
@@ -501,7 +501,7 @@ async fn what_is_not_there_says_what_is() {
             .body(Body::empty())
             .unwrap()
     };
-    for (method, path, status, words) in [
+    for (method, path, status, expected) in [
         (
             Method::GET,
             "/reloadHaproxy",
@@ -528,19 +528,19 @@ async fn what_is_not_there_says_what_is() {
             "scope=fleet",
         ),
     ] {
-        let (found, answer) = scene
-            .ask(scene.local(Role::Admin), request(method, path))
+        let (actual, response) = fixture
+            .ask(fixture.local(Role::Admin), request(method, path))
             .await;
-        let error = answer["error"].as_str().unwrap_or_default();
+        let error = response["error"].as_str().unwrap_or_default();
         assert!(
-            found == status && error.contains(words),
-            "{path}: {found}: {answer}"
+            actual == status && error.contains(expected),
+            "{path}: {actual}: {response}"
         );
     }
 }
 
 #[test]
-fn a_token_is_long_and_not_for_everybody_to_read() {
+fn token_must_be_long_and_private() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");
     let read = |text: &str, mode: u32| {
@@ -549,12 +549,12 @@ fn a_token_is_long_and_not_for_everybody_to_read() {
         read_token(&file)
     };
     assert!(read(&format!(" {TOKEN}\n"), 0o640).is_ok());
-    for (text, mode, words) in [
+    for (text, mode, expected) in [
         (TOKEN, 0o644, "accessible to all users"),
         ("short", 0o600, "openssl rand"),
         ("two words of some length here", 0o600, "one line"),
     ] {
         let error = read(text, mode).unwrap_err();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
