@@ -234,7 +234,7 @@ mod tests {
         let own = std::process::id();
         fs::write(&pid_file, format!("{own}\n{}\nnone\n", u32::MAX)).unwrap();
         let found = in_pid_file(&pid_file, binary).unwrap();
-        assert!(found.is_empty(), "others' ids");
+        assert!(found.is_empty(), "PIDs of other programs are ignored");
         let named_as_we_are = dir.path().join(name_of(own));
         let found = in_pid_file(&pid_file, &named_as_we_are).unwrap();
         assert_eq!(found.len(), 1);

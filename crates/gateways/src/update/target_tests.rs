@@ -12,13 +12,13 @@ fn a_replaced_file_is_not_loaded_until_it_is_said_to_be() {
     assert!(!target.is_loaded());
     drop(target);
     let target = Target::lock(&path).unwrap();
-    assert!(!target.is_loaded(), "the next update knows");
+    assert!(!target.is_loaded(), "the marker survives until the next update");
     target.loaded().unwrap();
     assert!(target.is_loaded());
     assert_eq!(
         fs::read_dir(dir.path()).unwrap().count(),
         1,
-        "only the file is left"
+        "no marker or temporary file remains"
     );
 }
 
