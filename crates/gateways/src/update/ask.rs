@@ -1,4 +1,4 @@
-//! The instances of the security groups.
+//! Queries EC2 for the instances in the configured security groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,19 +14,20 @@ use jiff::{Timestamp, ToSpan as _, Zoned};
 
 use super::{Kind, Settings, UpdateError};
 
-/// Who answers where no region is known. All regions of a partition know the others.
+/// The region to query for the list of regions. Every region of a partition can list the others.
 const FIRST_REGION: &str = "us-east-1";
 
-/// What was found, always in the same order.
+/// The instances found in EC2, in a deterministic order.
 #[derive(Debug)]
 pub(super) struct Found {
-    /// All instances by id.
+    /// All instances, sorted by ID.
     pub(super) instances: Vec<Instance>,
-    /// Those of each group, by its id or name as it was asked for. An instance may be in several.
+    /// The members of each group, keyed by the ID or name given on the command line. An instance may be in several
+    /// groups.
     pub(super) groups: BTreeMap<String, Vec<Instance>>,
     /// Whether the regions were discovered, because neither `--region` nor the environment names one.
     pub(super) is_all_regions: bool,
-    /// What people should know of how it was found.
+    /// A warning about regions that were not queried.
     pub(super) note: Option<String>,
 }
 
@@ -40,9 +41,9 @@ impl Found {
         regions.collect()
     }
 
-    /// The groups in which nothing runs.
+    /// Returns the groups that have no running instance.
     pub(super) fn empty_groups(&self) -> Vec<&str> {
-        let empty = self.groups.iter().filter(|(_, found)| found.is_empty());
+        let empty = self.groups.iter().filter(|(_, members)| members.is_empty());
         empty.map(|(group, _)| group.as_str()).collect()
     }
 }
@@ -58,19 +59,19 @@ pub(super) async fn instances(
         regions: settings.regions.iter().cloned().collect(),
         ..InstanceQuery::default()
     };
-    let is_named = !settings.regions.is_empty() || is_region_named().await;
-    let (mut found, note) = match is_named {
+    let has_region = !settings.regions.is_empty() || is_region_named().await;
+    let (mut found, warning) = match has_region {
         true => (ec2.instances(&query).await, None),
         false => everywhere(ec2, &mut query, previous).await?,
     };
     if !settings.delay.is_zero()
         && let Ok(found) = &mut found
     {
-        let launched = launched_since(Timestamp::now(), settings.delay);
-        query.filters = [("launch-time".to_owned(), launched)].into();
-        let young = ec2.instances(&query).await;
-        let young = young.map_err(|error| failed(&error))?;
-        found.retain(|instance| young.iter().all(|young| young.id != instance.id));
+        let launch_times = launched_since(Timestamp::now(), settings.delay);
+        query.filters = [("launch-time".to_owned(), launch_times)].into();
+        let recent = ec2.instances(&query).await;
+        let recent = recent.map_err(|error| failed(&error))?;
+        found.retain(|instance| recent.iter().all(|recent| recent.id != instance.id));
     }
     let found = found.map_err(|error| failed(&error))?;
     let instances: Vec<_> = found.into_iter().filter(Instance::is_in_service).collect();
@@ -82,62 +83,63 @@ pub(super) async fn instances(
     Ok(Found {
         instances,
         groups,
-        is_all_regions: !is_named,
-        note,
+        is_all_regions: !has_region,
+        note: warning,
     })
 }
 
-/// Whether the environment or a profile names a region.
+/// Returns whether the environment or an AWS profile specifies a region.
 async fn is_region_named() -> bool {
-    let of_environment = EnvironmentVariableRegionProvider::new().region().await;
-    of_environment.is_some() || ProfileFileRegionProvider::new().region().await.is_some()
+    let from_environment = EnvironmentVariableRegionProvider::new().region().await;
+    from_environment.is_some() || ProfileFileRegionProvider::new().region().await.is_some()
 }
 
-/// What [`AskEc2::instances`] gives, and what people should know of it.
+/// The result of [`AskEc2::instances`], with a warning about skipped regions.
 type Told = (Result<Vec<Instance>, SourceError>, Option<String>);
 
-/// Asks all regions, and notes in `query` which. Organizations close regions that they do not use (AWS Organizations User
-/// Guide, "Service control policies"): a region that rejects the request is skipped, unless all do or it is in `previous`.
+/// Queries all regions, and adds those that responded to `query`. A region that rejects the request is skipped, because
+/// organizations block unused regions (AWS Organizations User Guide, "Service control policies"). The query fails if
+/// all regions reject it, or if one in `previous` does.
 async fn everywhere(
     ec2: &dyn AskEc2,
     query: &mut InstanceQuery,
     previous: &BTreeSet<String>,
 ) -> Result<Told, UpdateError> {
-    let in_one = |region: &str| InstanceQuery {
+    let query_for = |region: &str| InstanceQuery {
         regions: [region.to_owned()].into(),
         ..query.clone()
     };
-    let all = match ec2.regions(FIRST_REGION).await {
+    let regions = match ec2.regions(FIRST_REGION).await {
         Ok(Some(regions)) => regions,
         Ok(None) => {
-            let note = "only the region of this instance is asked, since ec2:DescribeRegions is not allowed: allow it, or \
+            let warning = "only the region of this instance is asked, since ec2:DescribeRegions is not allowed: allow it, or \
                         name the regions with --region";
             let found = ec2.instances(query).await.map_err(|error| failed(&error))?;
-            let is_missed =
+            let is_missing =
                 |region: &&String| found.iter().all(|instance| instance.region != **region);
-            if let Some(region) = previous.iter().find(is_missed) {
+            if let Some(region) = previous.iter().find(is_missing) {
                 return Err(region_lost(region, &"ec2:DescribeRegions is denied"));
             }
-            return Ok((Ok(found), Some(note.to_owned())));
+            return Ok((Ok(found), Some(warning.to_owned())));
         }
-        Err(why) => {
-            // What is wrong with the credentials or the way is told best by who asks for instances.
-            let asked = ec2.instances(&in_one(FIRST_REGION)).await;
-            asked.map_err(|error| failed(&error))?;
-            let words = format!(
-                "EC2 does not say which regions there are: {why}; nothing was changed (--region names some)"
+        Err(cause) => {
+            // An instance query gives the most useful error for credential and network problems.
+            let probe = ec2.instances(&query_for(FIRST_REGION)).await;
+            probe.map_err(|error| failed(&error))?;
+            let message = format!(
+                "EC2 does not say which regions there are: {cause}; nothing was changed (--region names some)"
             );
-            return Err(UpdateError::new(Kind::Unreachable, words));
+            return Err(UpdateError::new(Kind::Unreachable, message));
         }
     };
-    let asked = all.iter().map(|region| {
-        let query = in_one(region);
+    let requests = regions.iter().map(|region| {
+        let query = query_for(region);
         async move { (region.clone(), ec2.instances(&query).await) }
     });
-    let answers = join_all(asked).await;
-    let (mut found, mut refused) = (Vec::new(), Vec::new());
-    for (region, told) in answers {
-        match told {
+    let results = join_all(requests).await;
+    let (mut found, mut rejected) = (Vec::new(), Vec::new());
+    for (region, result) in results {
+        match result {
             Ok(instances) => {
                 query.regions.insert(region);
                 found.extend(instances);
@@ -145,41 +147,41 @@ async fn everywhere(
             Err(error @ SourceError::Refused { .. }) if previous.contains(&region) => {
                 return Err(region_lost(&region, &error));
             }
-            Err(error @ SourceError::Refused { .. }) => refused.push((region, error)),
+            Err(error @ SourceError::Refused { .. }) => rejected.push((region, error)),
             Err(error) => return Ok((Err(error), None)),
         }
     }
     if query.regions.is_empty()
-        && let Some((_, error)) = refused.pop()
+        && let Some((_, error)) = rejected.pop()
     {
         return Ok((Err(error), None));
     }
-    found.sort_by(|one, other| one.id.cmp(&other.id));
-    let names: Vec<_> = refused.into_iter().map(|(region, _)| region).collect();
-    let note = (!names.is_empty()).then(|| {
+    found.sort_by(|a, b| a.id.cmp(&b.id));
+    let names: Vec<_> = rejected.into_iter().map(|(region, _)| region).collect();
+    let warning = (!names.is_empty()).then(|| {
         format!(
             "these regions refuse to tell their instances, and are left out: {}",
             names.join(", ")
         )
     });
-    Ok((Ok(found), note))
+    Ok((Ok(found), warning))
 }
 
-/// The times since `delay` ago as values of EC2's filter `launch-time`, in which `*` is any text: single seconds, then whole
-/// minutes, hours and days. Those that begin within a day from `now` are among them, for clocks that differ.
+/// Returns wildcard values for EC2's `launch-time` filter that match every time since `delay` ago: single seconds, then
+/// whole minutes, hours and days. The range extends to a day after `now`, to allow for clock skew.
 fn launched_since(now: Timestamp, delay: Duration) -> BTreeSet<String> {
     let end = now.to_zoned(TimeZone::UTC).saturating_add(1.day());
-    let mut at: Zoned = now.to_zoned(TimeZone::UTC).saturating_sub(delay);
+    let mut time: Zoned = now.to_zoned(TimeZone::UTC).saturating_sub(delay);
     let mut values = BTreeSet::new();
-    while at <= end {
-        let (form, step) = match (at.hour(), at.minute(), at.second()) {
+    while time <= end {
+        let (pattern, step) = match (time.hour(), time.minute(), time.second()) {
             (0, 0, 0) => ("%Y-%m-%dT*", 1.day()),
             (_, 0, 0) => ("%Y-%m-%dT%H:*", 1.hour()),
             (_, _, 0) => ("%Y-%m-%dT%H:%M:*", 1.minute()),
             _ => ("%Y-%m-%dT%H:%M:%S*", 1.second()),
         };
-        values.insert(at.strftime(form).to_string());
-        at = at.saturating_add(step);
+        values.insert(time.strftime(pattern).to_string());
+        time = time.saturating_add(step);
     }
     values
 }
@@ -187,27 +189,27 @@ fn launched_since(now: Timestamp, delay: Duration) -> BTreeSet<String> {
 fn members(instances: &[Instance], group: &str) -> Vec<Instance> {
     let is_member = |instance: &&Instance| {
         let mut groups = instance.security_groups.iter();
-        groups.any(|own| own.id == group || matches(&own.name, group))
+        groups.any(|candidate| candidate.id == group || matches(&candidate.name, group))
     };
     instances.iter().filter(is_member).cloned().collect()
 }
 
-/// Whether `name` is what EC2 finds for `pattern`, in which `*` is any text and `?` any character.
+/// Matches `name` against an EC2 filter pattern, in which `*` is any string and `?` is any character.
 fn matches(name: &str, pattern: &str) -> bool {
     let mut rest = pattern.chars();
     match rest.next() {
         None => name.is_empty(),
         Some('*') => {
-            let ends = name.char_indices().map(|(at, _)| at).chain([name.len()]);
-            let mut tails = ends.map(|at| &name[at..]);
+            let ends = name.char_indices().map(|(index, _)| index).chain([name.len()]);
+            let mut tails = ends.map(|index| &name[index..]);
             tails.any(|tail| matches(tail, rest.as_str()))
         }
-        Some(wanted) => {
+        Some(expected) => {
             let mut name = name.chars();
-            let is_it = name
+            let is_match = name
                 .next()
-                .is_some_and(|own| wanted == '?' || own == wanted);
-            is_it && matches(name.as_str(), rest.as_str())
+                .is_some_and(|actual| expected == '?' || actual == expected);
+            is_match && matches(name.as_str(), rest.as_str())
         }
     }
 }
@@ -237,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_said_in_few_values() {
+    fn launch_time_filter_uses_few_values() {
         let now: Timestamp = "2026-03-01T00:00:30.5Z".parse().unwrap();
         let values = |seconds| launched_since(now, Duration::from_secs(seconds));
         let last = values(32);
@@ -250,13 +252,13 @@ mod tests {
         ] {
             assert!(last.contains(value), "{last:?}");
         }
-        // The most that the option takes, and the most values that EC2 takes.
+        // The longest allowed delay stays within EC2's limit on filter values.
         assert!(values(30 * 24 * 3600 - 86_399).len() <= 200);
         assert!(values(90).contains("2026-02-28T23:59:*"));
     }
 
     #[test]
-    fn groups_are_told_apart_as_ec2_does() {
+    fn group_wildcards_match_like_ec2() {
         for (name, pattern, expected) in [
             ("web", "web", true),
             ("web", "we", false),

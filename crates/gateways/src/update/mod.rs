@@ -1,8 +1,8 @@
-//! One HAProxy after EC2's security groups, without a fleet. It is what a cron script would do: ask, render, compare, check,
-//! write, reload; and nothing at all when any of it fails.
+//! `hafleet compat update`: configures a standalone HAProxy from EC2 security groups, without a fleet.
 //!
-//! [`ask`] finds the instances, [`template`] makes the text, [`target`] is the file and what is known of its being
-//! loaded, [`running`] finds the process that has to load it, and [`reload`] has it do that.
+//! An update queries EC2 ([`inventory`]), renders a template ([`template`]), validates and writes the file if it
+//! changed ([`target`]), finds the HAProxy process ([`running`]) and reloads it ([`reload`]). A failure before the
+//! write leaves everything unchanged.
 
 mod ask;
 mod mako;
@@ -29,135 +29,131 @@ use target::Target;
 pub use reload::Process;
 pub use template::Template;
 
-/// What is updated, and from what.
+/// The options of an update.
 #[derive(Debug)]
 pub struct Settings {
-    /// Security groups, by id or name, whose running instances are wanted.
+    /// The security groups, by ID or name, whose running instances become servers.
     pub security_groups: Vec<String>,
-    /// Regions to ask; if empty that of the environment, or else all.
+    /// The regions to query. If empty, the environment's region is used, or else all regions.
     pub regions: Vec<String>,
-    /// The file that is written.
+    /// The HAProxy configuration file to write.
     pub config: PathBuf,
-    /// HAProxy's program; looked for if absent.
+    /// The HAProxy binary. Located automatically if unset.
     pub haproxy: Option<PathBuf>,
-    /// Where HAProxy's process id is, and is written.
+    /// The PID file of the running HAProxy, which a newly started daemon also writes.
     pub pid_file: PathBuf,
-    /// The service that runs HAProxy; found by the process if absent.
+    /// The service that runs HAProxy. Detected from the process if unset.
     pub service: Option<String>,
-    /// Go on though a group has no instance.
+    /// Whether to continue if a group has no instances.
     pub allow_empty: bool,
-    /// Leave out instances that were launched so recently.
+    /// The minimum age of an instance. Instances launched more recently are omitted.
     pub delay: Duration,
-    /// Who is asked. Instances of which it says that they are not in service are left out.
+    /// The EC2 client. Instances that it reports as not in service are omitted.
     pub ec2: Arc<dyn AskEc2>,
-    /// How long EC2 may take.
+    /// The timeout for all EC2 queries together.
     pub timeout: Duration,
-    /// Hears warnings, a line each.
+    /// The callback for warnings, called once per line.
     pub warn: fn(&str),
 }
 
-/// What one update found and did.
+/// The result of a successful update.
 #[derive(Debug, Serialize)]
 pub struct Outcome {
-    /// How many instances there are.
+    /// The total number of instances.
     pub instances: usize,
-    /// How many there are in each group, by its name or id as it was asked for.
+    /// The number of instances per group, keyed by the ID or name given on the command line.
     pub groups: BTreeMap<String, usize>,
-    /// The file.
     pub config: PathBuf,
-    /// Whether its text is another one now.
+    /// Whether the contents of the file changed.
     pub changed: bool,
-    /// What became of the process.
     #[serde(flatten)]
     pub process: Process,
 }
 
-/// What kind of failure it was.
+/// The category of an [`UpdateError`], which determines the exit status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The settings or a file are wrong.
+    /// A setting or an input file is invalid.
     Invalid,
-    /// It was refused.
+    /// EC2 rejected the request, or a safety check stopped the update.
     Refused,
-    /// Nobody answered, or not in time.
+    /// EC2 did not respond in time.
     Unreachable,
-    /// It was tried and failed.
+    /// An operation failed.
     Failed,
 }
 
-/// Why an update did not come to its end.
+/// An error that stopped an update.
 #[derive(Debug, thiserror::Error)]
 #[error("{words}")]
 pub struct UpdateError {
-    /// What kind it is.
     pub kind: Kind,
     words: String,
 }
 
 impl UpdateError {
-    fn new(kind: Kind, words: impl fmt::Display) -> Self {
+    fn new(kind: Kind, message: impl fmt::Display) -> Self {
         Self {
             kind,
-            words: words.to_string(),
+            words: message.to_string(),
         }
     }
 
-    fn invalid(words: impl fmt::Display) -> Self {
-        Self::new(Kind::Invalid, words)
+    fn invalid(message: impl fmt::Display) -> Self {
+        Self::new(Kind::Invalid, message)
     }
 }
 
-/// Updates one HAProxy.
+/// The updater of a standalone HAProxy.
 #[derive(Debug)]
 pub struct Update {
     settings: Settings,
 }
 
 impl Update {
-    /// Asks nobody yet.
     pub fn new(settings: Settings) -> Self {
         Self { settings }
     }
 
-    /// Brings HAProxy to what EC2 has now, by `template`.
+    /// Renders `template` with the current EC2 instances, and reloads HAProxy if needed.
     ///
     /// # Errors
-    /// Why not; the words say what was changed all the same.
+    /// Fails if any step fails. The message says whether the file was already changed.
     pub async fn once(&self, template: &Template) -> Result<Outcome, UpdateError> {
         let settings = &self.settings;
-        // Everything that can be wrong here is found before anything is asked or changed.
+        // Detect local problems before querying EC2 or changing anything.
         let binary = Binary::find(settings.haproxy.as_deref()).await;
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config)?;
 
         let recorded = target.regions()?;
         let previous = recorded.clone().unwrap_or_default();
-        let found = tokio::time::timeout(settings.timeout, ask::instances(settings, &previous));
-        let found = found.await.map_err(|_| {
-            let words = format!(
+        let inventory = tokio::time::timeout(settings.timeout, ask::instances(settings, &previous));
+        let inventory = inventory.await.map_err(|_| {
+            let message = format!(
                 "EC2 gave no whole answer within {:?} (--timeout)",
                 settings.timeout
             );
-            UpdateError::new(Kind::Unreachable, words)
+            UpdateError::new(Kind::Unreachable, message)
         })??;
-        let empty = found.empty_groups();
+        let empty = inventory.empty_groups();
         if !empty.is_empty() && !settings.allow_empty {
-            let words = format!(
+            let message = format!(
                 "no running instance was found in {}: nothing was changed (--allow-empty permits it)",
                 empty.join(", ")
             );
-            return Err(UpdateError::new(Kind::Refused, words));
+            return Err(UpdateError::new(Kind::Refused, message));
         }
-        if template.would_have_no_servers(&found) && !settings.allow_empty {
+        if template.would_have_no_servers(&inventory) && !settings.allow_empty {
             let message = "no instance has a private IPv4 address, which the built-in template needs: nothing was changed \
                            (use --template, or --allow-empty)";
             return Err(UpdateError::new(Kind::Refused, message));
         }
         let record_regions = || {
-            let regions = found.regions();
+            let regions = inventory.regions();
             let is_outdated = match &recorded {
                 Some(recorded) => !recorded.iter().eq(&regions),
-                None => found.is_all_regions,
+                None => inventory.is_all_regions,
             };
             if is_outdated {
                 target.record_regions(&regions)
@@ -165,15 +161,15 @@ impl Update {
                 Ok(())
             }
         };
-        let text = template.render(&found, &Sandbox::of_this_program(), settings.warn)?;
+        let text = template.render(&inventory, &Sandbox::of_this_program(), settings.warn)?;
         let changed = target.text()?.as_deref() != Some(text.as_str());
-        // Said only when there is something to do: cron sends by mail what its commands print.
-        if let Some(note) = found.note.as_ref().filter(|_| changed) {
-            (settings.warn)(note);
+        // Warn only when the file changes, because cron mails all output.
+        if let Some(warning) = inventory.note.as_ref().filter(|_| changed) {
+            (settings.warn)(warning);
         }
         if !changed && target.is_loaded() {
             record_regions()?;
-            return Ok(outcome(found, &target, changed, Process::Kept));
+            return Ok(outcome(inventory, &target, changed, Process::Kept));
         }
         let candidate = match changed {
             true => Some(target.candidate(&text)?),
@@ -190,14 +186,14 @@ impl Update {
         let process = reload::reload(&running, &binary.path, target.path(), &settings.pid_file);
         let process = process.await?;
         target.loaded()?;
-        Ok(outcome(found, &target, changed, process))
+        Ok(outcome(inventory, &target, changed, process))
     }
 }
 
-fn outcome(found: Found, target: &Target, changed: bool, process: Process) -> Outcome {
-    let groups = found.groups.into_iter();
+fn outcome(inventory: Found, target: &Target, changed: bool, process: Process) -> Outcome {
+    let groups = inventory.groups.into_iter();
     Outcome {
-        instances: found.instances.len(),
+        instances: inventory.instances.len(),
         groups: groups
             .map(|(group, instances)| (group, instances.len()))
             .collect(),

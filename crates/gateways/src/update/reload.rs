@@ -1,5 +1,5 @@
-//! Has HAProxy load the file: a new process takes over from daemons, a master starts a new worker, a service does what it
-//! does. It is done when a new process serves and those before it have let go.
+//! Reloads HAProxy by starting a new daemon, signalling a master process or calling the service manager. A reload is
+//! complete when a new process is serving and the old ones have released their listening sockets.
 
 use std::fs;
 use std::path::Path;
@@ -17,39 +17,36 @@ use super::running::{self, Running};
 use super::target::said;
 use super::{Kind, UpdateError};
 
-/// How long HAProxy may take until it listens.
+/// How long HAProxy may take to start listening.
 const START_DEADLINE: Duration = Duration::from_secs(60);
-/// Between two looks at its processes.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// A worker that cannot load its configuration ends sooner than that.
+/// How long a new worker must survive. A worker that cannot load its configuration exits sooner.
 const PROBATION: Duration = Duration::from_millis(500);
 
-/// What became of the process.
+/// The effect of an update on the HAProxy process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(tag = "process", rename_all = "lowercase")]
 pub enum Process {
-    /// It was left alone.
+    /// No reload was needed.
     Kept,
-    /// There was none, and now there is.
+    /// HAProxy was not running and has been started.
     Started {
-        /// Its id.
         pid: u32,
     },
-    /// A new one serves, and the one before ends when its connections have.
+    /// The new process `pid` is serving, and the old one exits when its connections have closed.
     Reloaded {
-        /// The new one's id.
         pid: u32,
     },
 }
 
-/// Has what runs load `config`.
+/// Makes the running HAProxy load `config`, or starts HAProxy if it is not running.
 pub(super) async fn reload(
     running: &Running,
     binary: &Path,
     config: &Path,
     pid_file: &Path,
 ) -> Result<Process, UpdateError> {
-    let done = match running {
+    let result = match running {
         Running::Nothing => take_over(&[], binary, config, pid_file).await,
         Running::Daemons(before) => take_over(before, binary, config, pid_file).await,
         Running::Master(master) => {
@@ -66,8 +63,8 @@ pub(super) async fn reload(
                     running::workers(main, binary)
                 }
                 _ => {
-                    let found = running::with_config(config, binary);
-                    let all = found.iter().flat_map(|process| {
+                    let processes = running::with_config(config, binary);
+                    let serving = processes.iter().flat_map(|process| {
                         let workers = running::workers(process.id, binary);
                         if workers.is_empty() {
                             vec![process.id]
@@ -75,27 +72,27 @@ pub(super) async fn reload(
                             workers
                         }
                     });
-                    all.collect()
+                    serving.collect()
                 }
             });
             match service.reload().await {
                 Ok(()) => before.succeeded(service.main).await,
-                Err(words) => Err(words),
+                Err(message) => Err(message),
             }
         }
     };
-    done.map_err(|why| {
-        let words = format!(
-            "{} is written, and HAProxy did not load it; the next update tries again: {why}",
+    result.map_err(|cause| {
+        let message = format!(
+            "{} is written, and HAProxy did not load it; the next update tries again: {cause}",
             config.display()
         );
-        UpdateError::new(Kind::Failed, words)
+        UpdateError::new(Kind::Failed, message)
     })
 }
 
-/// Starts a process, which tells those `before` to end when their connections have.
+/// Starts a daemon with `-sf`, which stops the `previous` processes gracefully.
 async fn take_over(
-    before: &[ProcessId],
+    previous: &[ProcessId],
     binary: &Path,
     config: &Path,
     pid_file: &Path,
@@ -107,9 +104,9 @@ async fn take_over(
         .arg(config)
         .arg("-p")
         .arg(pid_file);
-    if !before.is_empty() {
+    if !previous.is_empty() {
         command.arg("-sf");
-        command.args(before.iter().map(|process| process.pid.to_string()));
+        command.args(previous.iter().map(|process| process.pid.to_string()));
     }
     let output = command
         .stdin(Stdio::null())
@@ -125,18 +122,18 @@ async fn take_over(
         return Err(said(&output));
     }
     let after = running::in_pid_file(pid_file, binary).map_err(|error| error.to_string())?;
-    let new = after.iter().find(|process| !before.contains(&process.id));
+    let new = after.iter().find(|process| !previous.contains(&process.id));
     match new.map(|process| process.id.pid) {
-        Some(pid) if before.is_empty() => Ok(Process::Started { pid }),
+        Some(pid) if previous.is_empty() => Ok(Process::Started { pid }),
         Some(pid) => Ok(Process::Reloaded { pid }),
         None => Err(format!("{} names no new process", pid_file.display())),
     }
 }
 
-/// The processes that serve, before somebody else replaces them.
+/// The workers that were serving before a reload by a master process or service manager.
 struct Workers<F> {
     find: F,
-    /// Each with the sockets that it listened on.
+    /// Each old worker with its listening sockets.
     before: Vec<(ProcessId, Vec<ListeningSocket>)>,
 }
 
@@ -147,33 +144,33 @@ impl<F: Fn() -> Vec<ProcessId>> Workers<F> {
         Self { find, before }
     }
 
-    /// Waits until another one serves, and those before have ended or listen no more. Fails when a new one has come and
-    /// gone, or `master` says that it failed.
+    /// Waits until a new worker is serving and the old ones have exited or released their sockets. Fails if a new
+    /// worker exits, or if `master` reports a failed reload.
     async fn succeeded(self, master: Option<ProcessId>) -> Result<Process, String> {
         let failed_before = master.map(failures);
         let deadline = Instant::now() + START_DEADLINE;
         let mut new: Option<(ProcessId, Instant)> = None;
-        let refused = "the new process could not load it; HAProxy's log says why, and the one before serves on";
+        let load_failed = "the new process could not load it; HAProxy's log says why, and the one before serves on";
         while Instant::now() < deadline {
             tokio::time::sleep(LOOK_AGAIN).await;
             let is_old = |process: &ProcessId| self.before.iter().any(|(old, _)| old == process);
             let found = (self.find)().into_iter().find(|process| !is_old(process));
             new = match (found, new) {
-                (Some(found), Some((known, since))) if found == known => Some((known, since)),
+                (Some(found), Some((tracked, since))) if found == tracked => Some((tracked, since)),
                 (Some(found), _) => Some((found, Instant::now())),
-                (None, Some(_)) => return Err(refused.to_owned()),
+                (None, Some(_)) => return Err(load_failed.to_owned()),
                 (None, None) => None,
             };
             if master.map(failures) > failed_before {
-                return Err(refused.to_owned());
+                return Err(load_failed.to_owned());
             }
-            // While a port is taken, the new one tries again and the old one pauses, but lets go of nothing.
-            let has_let_go = |(old, listeners): &(ProcessId, Vec<ListeningSocket>)| {
+            // While a port is in use, the new worker retries and the old one pauses but keeps its sockets.
+            let has_released = |(old, listeners): &(ProcessId, Vec<ListeningSocket>)| {
                 !old.is_alive() || !old.holds(listeners)
             };
             if let Some((process, since)) = new
                 && since.elapsed() >= PROBATION
-                && self.before.iter().all(has_let_go)
+                && self.before.iter().all(has_released)
             {
                 let pid = process.pid;
                 return Ok(match self.before.is_empty() {
@@ -186,19 +183,19 @@ impl<F: Fn() -> Vec<ProcessId>> Workers<F> {
     }
 }
 
-/// How many reloads failed, as a master of HAProxy 3.0 and older notes in its environment when it starts itself anew to
-/// wait. Later ones never do that, and note a failure only at the next reload.
+/// Returns the number of failed reloads. Up to HAProxy 3.0, the master records it in its environment when it
+/// re-executes itself in wait mode. Later versions never do that, and record a failure only at the next reload.
 fn failures(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     if !text.contains("HAPROXY_MWORKER_WAIT_ONLY=1") {
         return 0;
     }
-    let own = text
+    let master_entry = text
         .split('|')
         .find(|process| process.starts_with("type=m;"));
-    let count = own.and_then(|own| {
-        own.split(';')
+    let count = master_entry.and_then(|master_entry| {
+        master_entry.split(';')
             .find_map(|field| field.strip_prefix("failedreloads="))
     });
     count

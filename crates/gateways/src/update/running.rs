@@ -1,5 +1,5 @@
-//! Which HAProxy has to load the file, found before anything is written. One that somebody watches over, and would start
-//! again when it ends, is reloaded by whoever that is, or not at all.
+//! Finds the HAProxy that must load the file, before anything is written. A supervised process would be restarted when
+//! it exits, so it is reloaded through its supervisor or not at all.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,24 +13,24 @@ use hafleet_haproxy::ProcessId;
 use super::service::Service;
 use super::{Kind, Settings, UpdateError};
 
-/// The longest name of a program in `/proc/PID/comm` (proc(5)).
+/// Maximum length of a process name in `/proc/PID/comm` (proc(5)).
 const MAX_COMM: usize = 15;
 
-/// What runs now.
+/// How HAProxy is running, which determines the reload method.
 #[derive(Debug)]
 pub(super) enum Running {
-    /// Nothing that has anything to do with the file.
+    /// No HAProxy process uses the file.
     Nothing,
-    /// Processes of nobody's, which a new one takes over from.
+    /// Unsupervised processes, which a new daemon replaces.
     Daemons(Vec<ProcessId>),
-    /// A master, which starts a new worker when it is told to.
+    /// A master process, which starts a new worker on SIGUSR2.
     Master(ProcessId),
-    /// A service.
+    /// A systemd or init.d service.
     Service(Service),
 }
 
 impl Running {
-    /// Finds it by the service that was named, by the pid file, or by the file that processes were started with.
+    /// Detects HAProxy by the configured service, by the PID file, or by the configuration file on its command line.
     pub(super) async fn find(
         settings: &Settings,
         binary: &Path,
@@ -43,11 +43,11 @@ impl Running {
             }
             return Ok(Self::Service(service));
         }
-        let mut found = in_pid_file(&settings.pid_file, binary)?;
-        if found.is_empty() {
-            found = with_config(config, binary);
+        let mut processes = in_pid_file(&settings.pid_file, binary)?;
+        if processes.is_empty() {
+            processes = with_config(config, binary);
         }
-        let Some(first) = found.first() else {
+        let Some(first) = processes.first() else {
             return Ok(Self::Nothing);
         };
         if let Some(service) = Service::of(first.id).await {
@@ -59,22 +59,22 @@ impl Running {
             first.expect_config(config, &name)?;
             return Ok(Self::Master(first.id));
         }
-        if let Some(watched) = found.iter().find(|process| process.is_watched_over()) {
-            let (pid, parent) = (watched.id.pid, watched.parent);
-            let words = format!(
+        if let Some(supervised) = processes.iter().find(|process| process.is_watched_over()) {
+            let (pid, parent) = (supervised.id.pid, supervised.parent);
+            let message = format!(
                 "HAProxy runs as process {pid} in the foreground, and process {parent} ({}) may start another one when it \
                  ends: nothing was changed. Run it as a master (haproxy -W), or name its service with --servicename",
                 name_of(parent)
             );
-            return Err(UpdateError::new(Kind::Refused, words));
+            return Err(UpdateError::new(Kind::Refused, message));
         }
         Ok(Self::Daemons(
-            found.iter().map(|process| process.id).collect(),
+            processes.iter().map(|process| process.id).collect(),
         ))
     }
 }
 
-/// A process of HAProxy's.
+/// An HAProxy process, as described by `/proc`.
 #[derive(Debug)]
 pub(super) struct Haproxy {
     pub(super) id: ProcessId,
@@ -90,102 +90,102 @@ impl Haproxy {
         let mut fields = fields.split_whitespace().skip(1);
         let parent = fields.next()?.parse().ok()?;
         let session = fields.nth(1)?.parse().ok()?;
-        let words = id.command_line();
-        let words = words.iter().map(|word| word.to_string_lossy().into_owned());
+        let args = id.command_line();
+        let args = args.iter().map(|arg| arg.to_string_lossy().into_owned());
         Some(Self {
             id,
             parent,
             session,
-            words: words.collect(),
+            words: args.collect(),
         })
     }
 
     fn has(&self, flags: &[&str]) -> bool {
-        self.words.iter().any(|word| flags.contains(&word.as_str()))
+        self.words.iter().any(|arg| flags.contains(&arg.as_str()))
     }
 
     fn is_master(&self, binary: &Path) -> bool {
         self.has(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
     }
 
-    /// Whether it is in the foreground of somebody who is there. HAProxy's daemons lead a session of their own, and what a
-    /// shell left behind has nobody.
+    /// Returns whether the process runs in the foreground of a live parent. A daemon leads its own session, and a
+    /// process orphaned by a shell has no supervisor.
     fn is_watched_over(&self) -> bool {
         let is_daemon =
             self.has(&["-D"]) || (!self.has(&["-db", "-d"]) && self.session == self.id.pid);
-        let is_left_behind = self.parent == 1 && ![1, self.id.pid].contains(&self.session);
-        !is_daemon && !is_left_behind
+        let is_orphaned = self.parent == 1 && ![1, self.id.pid].contains(&self.session);
+        !is_daemon && !is_orphaned
     }
 
-    /// The files and directories that it was started with, as it sees them.
+    /// Returns the files and directories passed with `-f`, as paths in the process's own file system view.
     fn configs(&self) -> impl Iterator<Item = PathBuf> {
-        let named = self.words.windows(2).filter(|pair| pair[0] == "-f");
+        let file_options = self.words.windows(2).filter(|pair| pair[0] == "-f");
         let cwd = fs::read_link(format!("/proc/{}/cwd", self.id.pid)).unwrap_or_default();
-        named.map(move |pair| cwd.join(&pair[1]))
+        file_options.map(move |pair| cwd.join(&pair[1]))
     }
 
     fn runs(&self, config: &Path) -> bool {
         let root = PathBuf::from(format!("/proc/{}/root", self.id.pid));
-        let is_same = |own: &Path| {
-            let seen = root.join(own.strip_prefix("/").unwrap_or(own));
-            let (own, other) = (fs::metadata(seen), fs::metadata(config));
-            own.ok()
-                .zip(other.ok())
-                .is_some_and(|(own, other)| (own.dev(), own.ino()) == (other.dev(), other.ino()))
+        let is_same_file = |path: &Path| {
+            let host_path = root.join(path.strip_prefix("/").unwrap_or(path));
+            let (actual, expected) = (fs::metadata(host_path), fs::metadata(config));
+            actual.ok()
+                .zip(expected.ok())
+                .is_some_and(|(actual, expected)| (actual.dev(), actual.ino()) == (expected.dev(), expected.ino()))
         };
         self.configs()
-            .any(|own| own == config || Some(own.as_path()) == config.parent() || is_same(&own))
+            .any(|path| path == config || Some(path.as_path()) == config.parent() || is_same_file(&path))
     }
 
-    /// Whoever starts itself anew loads the file that it was started with, and no other.
+    /// Fails unless the process was started with `config`. A master or service reloads only the files that it was
+    /// started with.
     fn expect_config(&self, config: &Path, name: &str) -> Result<(), UpdateError> {
         if self.runs(config) {
             return Ok(());
         }
-        let own: Vec<_> = self
+        let paths: Vec<_> = self
             .configs()
-            .map(|own| own.display().to_string())
+            .map(|path| path.display().to_string())
             .collect();
-        let words = format!(
+        let message = format!(
             "the HAProxy of {name} has its configuration from {}, and not from {}: nothing was changed. Give --output the file \
              that it has, or --pid the process that is meant",
-            own.join(", "),
+            paths.join(", "),
             config.display()
         );
-        Err(UpdateError::new(Kind::Refused, words))
+        Err(UpdateError::new(Kind::Refused, message))
     }
 }
 
-/// The HAProxies in the pid file, each as its master if it has one. An id of a process that ended may be another program's
-/// by now, and that must not get HAProxy's signals.
+/// Returns the HAProxy processes in the PID file, with each worker replaced by its master. Other programs are skipped,
+/// because a stale PID may have been reused and must not be signalled.
 pub(super) fn in_pid_file(pid_file: &Path, binary: &Path) -> Result<Vec<Haproxy>, UpdateError> {
     let text = match fs::read_to_string(pid_file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => {
-            let words = format!("{}: {error}", pid_file.display());
-            return Err(UpdateError::new(Kind::Failed, words));
+            let message = format!("{}: {error}", pid_file.display());
+            return Err(UpdateError::new(Kind::Failed, message));
         }
     };
     let pids = text.split_whitespace().filter_map(|pid| pid.parse().ok());
-    let found = pids.filter_map(|pid| haproxy(pid, binary));
-    let mut found: Vec<_> = found
+    let processes = pids.filter_map(|pid| haproxy(pid, binary));
+    let mut processes: Vec<_> = processes
         .map(|process| haproxy(process.parent, binary).unwrap_or(process))
         .collect();
-    found.sort_by_key(|process| process.id);
-    found.dedup_by_key(|process| process.id);
-    Ok(found)
+    processes.sort_by_key(|process| process.id);
+    processes.dedup_by_key(|process| process.id);
+    Ok(processes)
 }
 
-/// The HAProxies that were started with `config`, without workers.
+/// Returns the HAProxy processes that were started with `config`, excluding workers.
 pub(super) fn with_config(config: &Path, binary: &Path) -> Vec<Haproxy> {
-    let is_meant = |process: &Haproxy| {
+    let is_match = |process: &Haproxy| {
         process.runs(config) && !process.has(&["-c"]) && haproxy(process.parent, binary).is_none()
     };
-    all(binary).filter(is_meant).collect()
+    all(binary).filter(is_match).collect()
 }
 
-/// The workers of a master.
 pub(super) fn workers(master: ProcessId, binary: &Path) -> Vec<ProcessId> {
     let workers = all(binary).filter(|process| process.parent == master.pid);
     workers.map(|process| process.id).collect()
@@ -202,23 +202,23 @@ fn name_of(pid: u32) -> String {
     comm.trim_end().to_owned()
 }
 
-/// The process that has that id, if it is HAProxy.
+/// Returns the process `pid` if it is HAProxy.
 fn haproxy(pid: u32, binary: &Path) -> Option<Haproxy> {
     let id = ProcessId::of(pid)?;
     let comm = name_of(pid);
-    // A wrapper has one name and starts a program of another.
+    // The binary may be a wrapper that executes a program with a different name.
     let real = fs::canonicalize(binary).unwrap_or_default();
     let names = [
         binary.file_name(),
         real.file_name(),
         Some(OsStr::new("haproxy")),
     ];
-    let is_it = |name: &OsStr| {
+    let matches_comm = |name: &OsStr| {
         let end = name.len().min(MAX_COMM);
         name.as_bytes()[..end] == *comm.as_bytes()
     };
-    let is_it = names.into_iter().flatten().any(is_it);
-    is_it.then(|| Haproxy::of(id)).flatten()
+    let is_haproxy = names.into_iter().flatten().any(matches_comm);
+    is_haproxy.then(|| Haproxy::of(id)).flatten()
 }
 
 #[cfg(test)]
@@ -226,18 +226,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_haproxy_is_told_to_end() {
+    fn pid_file_entries_of_other_programs_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let pid_file = dir.path().join("haproxy.pid");
         let binary = Path::new("/usr/sbin/haproxy");
         assert!(in_pid_file(&pid_file, binary).unwrap().is_empty());
-        let own = std::process::id();
-        fs::write(&pid_file, format!("{own}\n{}\nnone\n", u32::MAX)).unwrap();
-        let found = in_pid_file(&pid_file, binary).unwrap();
-        assert!(found.is_empty(), "PIDs of other programs are ignored");
-        let named_as_we_are = dir.path().join(name_of(own));
-        let found = in_pid_file(&pid_file, &named_as_we_are).unwrap();
-        assert_eq!(found.len(), 1);
-        assert_eq!(found[0].id.pid, own);
+        let own_pid = std::process::id();
+        fs::write(&pid_file, format!("{own_pid}\n{}\nnone\n", u32::MAX)).unwrap();
+        let processes = in_pid_file(&pid_file, binary).unwrap();
+        assert!(processes.is_empty(), "PIDs of other programs are ignored");
+        let binary_with_own_name = dir.path().join(name_of(own_pid));
+        let processes = in_pid_file(&pid_file, &binary_with_own_name).unwrap();
+        assert_eq!(processes.len(), 1);
+        assert_eq!(processes[0].id.pid, own_pid);
     }
 }

@@ -1,4 +1,4 @@
-//! A service that runs HAProxy, and the program that manages it: systemd's, or the scripts of `/etc/init.d`.
+//! Reloads HAProxy through its service manager: systemd or an `/etc/init.d` script.
 
 use std::fs;
 use std::path::Path;
@@ -11,31 +11,31 @@ use tokio::process::Command;
 use super::target::said;
 use super::{Kind, UpdateError};
 
-/// How long a manager may take to do what it is told.
+/// Timeout for a `systemctl` or `service` command.
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// A service that can be reloaded.
+/// A system service that runs HAProxy.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) name: String,
-    /// Its first process, as far as its manager knows one.
+    /// The service's main process, if the service manager reports one.
     pub(super) main: Option<ProcessId>,
     is_systemds: bool,
 }
 
 impl Service {
-    /// The service of that name.
+    /// Looks up a service by name and checks that it can be reloaded.
     pub(super) async fn named(name: &str) -> Result<Self, UpdateError> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@:".contains(c);
-        if name.is_empty() || name.starts_with(['-', '.']) || !name.chars().all(is_plain) {
-            let words = format!("{name:?} is no name of a service: write one such as haproxy");
-            return Err(UpdateError::invalid(words));
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@:".contains(c);
+        if name.is_empty() || name.starts_with(['-', '.']) || !name.chars().all(is_allowed) {
+            let message = format!("{name:?} is no name of a service: write one such as haproxy");
+            return Err(UpdateError::invalid(message));
         }
-        let refused = |words: String| UpdateError::new(Kind::Refused, words);
+        let rejected = |message: String| UpdateError::new(Kind::Refused, message);
         if !has_systemd() {
             let script = Path::new("/etc/init.d").join(name);
             if !script.exists() {
-                return Err(refused(format!(
+                return Err(rejected(format!(
                     "there is no service {name}: systemd does not run here, and there is no {}; nothing was changed",
                     script.display()
                 )));
@@ -46,16 +46,16 @@ impl Service {
                 is_systemds: false,
             });
         }
-        let unit = Unit::show(name).await.map_err(|words| {
-            UpdateError::new(Kind::Failed, format!("{words}; nothing was changed"))
+        let unit = Unit::show(name).await.map_err(|message| {
+            UpdateError::new(Kind::Failed, format!("{message}; nothing was changed"))
         })?;
         if !unit.is_loaded {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "systemd knows no service {name}; nothing was changed"
             )));
         }
         if unit.main.is_some() && !unit.can_reload {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "the service {name} cannot be reloaded (it has no ExecReload); nothing was changed"
             )));
         }
@@ -66,13 +66,14 @@ impl Service {
         })
     }
 
-    /// The service whose first process this is. Whatever cron starts is in cron's service, and not its first process.
+    /// Returns the service whose main process is `process`. Cgroup membership is not enough: a process started by cron
+    /// is in cron's service.
     pub(super) async fn of(process: ProcessId) -> Option<Self> {
         if !has_systemd() {
             return None;
         }
-        let groups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
-        let mut names = groups.lines().filter_map(|line| line.rsplit('/').next());
+        let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
+        let mut names = cgroups.lines().filter_map(|line| line.rsplit('/').next());
         let name = names.find(|name| name.ends_with(".service"))?;
         let unit = Unit::show(name).await.ok()?;
         (unit.main == Some(process)).then(|| Self {
@@ -82,7 +83,7 @@ impl Service {
         })
     }
 
-    /// Has its manager reload it, or start it where it does not run.
+    /// Reloads the service, or starts it if systemd reports that it is not running.
     pub(super) async fn reload(&self) -> Result<(), String> {
         let action = match self.is_systemds && self.main.is_none() {
             true => "start",
@@ -96,7 +97,7 @@ impl Service {
     }
 }
 
-/// What systemd says of a unit.
+/// The properties of a systemd unit.
 struct Unit {
     is_loaded: bool,
     can_reload: bool,
@@ -105,12 +106,12 @@ struct Unit {
 
 impl Unit {
     async fn show(name: &str) -> Result<Self, String> {
-        let words = ["show", "--property=LoadState,CanReload,MainPID", name];
-        let text = run("systemctl", &words).await?;
+        let args = ["show", "--property=LoadState,CanReload,MainPID", name];
+        let text = run("systemctl", &args).await?;
         let value = |name: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
             pairs
-                .find(|(known, _)| *known == name)
+                .find(|(key, _)| *key == name)
                 .map(|(_, value)| value)
         };
         let main = value("MainPID").and_then(|pid| pid.parse().ok());
@@ -122,25 +123,25 @@ impl Unit {
     }
 }
 
-/// Whether systemd manages this machine (sd_booted(3)).
+/// Returns whether the system was booted with systemd (sd_booted(3)).
 fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// What a program said that ended well.
-async fn run(program: &str, words: &[&str]) -> Result<String, String> {
-    let shown = format!("{program} {}", words.join(" "));
+/// Runs a command and returns its standard output if it succeeds.
+async fn run(program: &str, args: &[&str]) -> Result<String, String> {
+    let command_line = format!("{program} {}", args.join(" "));
     let output = Command::new(program)
-        .args(words)
+        .args(args)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
     let output = tokio::time::timeout(DEADLINE, output)
         .await
-        .map_err(|_| format!("{shown} did not end within {DEADLINE:?}"))?
+        .map_err(|_| format!("{command_line} did not end within {DEADLINE:?}"))?
         .map_err(|error| format!("{program} cannot be run: {error}"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(format!("{shown}: {}", said(&output))),
+        false => Err(format!("{command_line}: {}", said(&output))),
     }
 }

@@ -1,7 +1,7 @@
-//! The file that is written, and whether HAProxy has loaded what is in it.
+//! The configuration file that an update writes, and the state files beside it.
 //!
-//! Beside `haproxy.cfg`, `haproxy.cfg.not-loaded` is there from before a new text takes its place until HAProxy runs it. Whatever
-//! happens between, the next update sees that the reload is still to come.
+//! `haproxy.cfg.not-loaded` exists from just before the file is replaced until HAProxy has loaded it. After a crash or
+//! a failed reload, it tells the next update that a reload is still pending.
 //!
 //! `haproxy.cfg.regions` lists the regions that supplied the servers, once an update has queried all regions.
 
@@ -19,10 +19,10 @@ use tokio::process::Command;
 
 use super::{Kind, UpdateError};
 
-/// How long `haproxy -c` may take. It resolves host names.
+/// Timeout for `haproxy -c`, which may have to resolve hostnames.
 const CHECK_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The configuration file. While this is held no other update changes it.
+/// The configuration file, locked against other updates while this value exists.
 #[derive(Debug)]
 pub(super) struct Target {
     path: PathBuf,
@@ -30,30 +30,30 @@ pub(super) struct Target {
     _lock: File,
 }
 
-/// A text that may take the file's place.
+/// A new configuration, staged in a temporary file.
 #[derive(Debug)]
 pub(super) struct Candidate {
     staged: Staged,
     text: String,
-    /// Whether it has the owner and the group that the file has.
+    /// Whether the staged file has the same owner and group as the target.
     has_owner: bool,
 }
 
 fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> UpdateError {
-    let words = format!("{action} {}", path.display());
-    move |error| UpdateError::new(Kind::Failed, format!("{words}: {error}"))
+    let context = format!("{action} {}", path.display());
+    move |error| UpdateError::new(Kind::Failed, format!("{context}: {error}"))
 }
 
 impl Target {
-    /// Takes hold of the file at `output`, or where that link leads to; it need not be there, its directory must.
+    /// Locks the file at `output`, following symlinks. The file need not exist, but its directory must.
     pub(super) fn lock(output: &Path) -> Result<Self, UpdateError> {
         let path = file::resolve(output).map_err(failed("finding", output))?;
         let dir = path.parent().unwrap_or(Path::new("/")).to_owned();
-        // The directory itself is the lock: nothing is left behind, and nobody else has a use for its being locked.
+        // Lock the directory itself, which leaves no lock file behind and affects no other program.
         let lock = File::open(&dir).map_err(failed("opening", &dir))?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            let words = format!("another update of a file in {} is at work", dir.display());
-            UpdateError::new(Kind::Refused, words)
+            let message = format!("another update of a file in {} is at work", dir.display());
+            UpdateError::new(Kind::Refused, message)
         })?;
         Ok(Self {
             path,
@@ -62,28 +62,27 @@ impl Target {
         })
     }
 
-    /// Where it is.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What is in it; none if there is none.
+    /// Returns the file's contents, or `None` if it does not exist.
     pub(super) fn text(&self) -> Result<Option<String>, UpdateError> {
         match fs::read(&self.path) {
-            // Bytes that are no text are another text than any.
+            // Invalid UTF-8 only has to compare as different from the rendered text.
             Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed("reading", &self.path)(error)),
         }
     }
 
-    /// Writes `text` beside the file, where relative paths and permissions are the same.
+    /// Stages `text` in the target's directory, where relative paths and permissions are the same.
     pub(super) fn candidate(&self, text: &str) -> Result<Candidate, UpdateError> {
-        let before = fs::metadata(&self.path).ok();
+        let existing = fs::metadata(&self.path).ok();
         let write = || -> io::Result<Candidate> {
             let staged = Staged::in_directory(&self.dir, text.as_bytes(), file::PRIVATE)?;
-            let has_owner = match &before {
-                Some(before) => staged.make_like(before).is_ok(),
+            let has_same_owner = match &existing {
+                Some(existing) => staged.make_like(existing).is_ok(),
                 None => {
                     let public = Permissions::from_mode(file::PUBLIC);
                     staged.file().set_permissions(public)?;
@@ -93,25 +92,25 @@ impl Target {
             Ok(Candidate {
                 staged,
                 text: text.to_owned(),
-                has_owner,
+                has_owner: has_same_owner,
             })
         };
         write().map_err(failed("writing in", &self.dir))
     }
 
-    /// Puts the candidate in the file's place, durably and in one step, and notes that it is not loaded. Where the file
-    /// itself has to stay, since it is mounted or would get another owner, its content is replaced.
+    /// Marks a reload as pending, then replaces the file atomically and durably. The file is overwritten in place if it
+    /// is a mount point, or if a rename would change its owner.
     pub(super) fn replace(&self, candidate: Candidate) -> Result<(), UpdateError> {
-        let mark = self.mark();
+        let marker = self.mark();
         let Candidate {
             staged,
             text,
-            has_owner,
+            has_owner: has_same_owner,
         } = candidate;
         let replace = || -> io::Result<()> {
             let note = "hafleet update: HAProxy has not loaded the file beside this one yet\n";
-            file::write(&mark, note.as_bytes(), file::PUBLIC)?;
-            if !has_owner {
+            file::write(&marker, note.as_bytes(), file::PUBLIC)?;
+            if !has_same_owner {
                 return overwrite(&self.path, &text);
             }
             match staged.replace(&self.path) {
@@ -124,15 +123,15 @@ impl Target {
         replace().map_err(failed("writing", &self.path))
     }
 
-    /// Whether no reload is left to be done.
+    /// Returns whether no reload is pending.
     pub(super) fn is_loaded(&self) -> bool {
         !self.mark().exists()
     }
 
-    /// Notes that HAProxy runs it.
+    /// Records that HAProxy has loaded the file.
     pub(super) fn loaded(&self) -> Result<(), UpdateError> {
-        let mark = self.mark();
-        file::remove(&mark).map_err(failed("removing", &mark))
+        let marker = self.mark();
+        file::remove(&marker).map_err(failed("removing", &marker))
     }
 
     /// Returns the regions that supplied the servers in the file, if they were recorded.
@@ -163,8 +162,8 @@ impl Target {
     }
 }
 
-/// Writes `text` into the file that is there. After a crash in the middle the next update finds another text, and writes it
-/// anew.
+/// Overwrites the file in place. After a crash during the write, the next update sees different contents and writes
+/// them again.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     let mut file = file::open(path)?;
     file.write_all(text.as_bytes())?;
@@ -173,7 +172,7 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
 }
 
 impl Candidate {
-    /// Asks HAProxy whether it would take it in place of the file at `path`.
+    /// Validates the candidate with `haproxy -c`. Errors refer to it as `path`.
     pub(super) async fn check(&self, binary: &Path, path: &Path) -> Result<(), UpdateError> {
         let output = Command::new(binary)
             .arg("-c")
@@ -184,11 +183,11 @@ impl Candidate {
             .output();
         let output = tokio::time::timeout(CHECK_DEADLINE, output).await;
         let output = output.map_err(|_| {
-            let words = format!(
+            let message = format!(
                 "{} -c did not end within {CHECK_DEADLINE:?}",
                 binary.display()
             );
-            UpdateError::new(Kind::Failed, words)
+            UpdateError::new(Kind::Failed, message)
         })?;
         let output = output.map_err(failed("running", binary))?;
         if output.status.success() {
@@ -200,12 +199,12 @@ impl Candidate {
         )))
     }
 
-    /// `words` about this text, as words about the file at `path`, which it would become. That has other lines now, so those that
-    /// are named are told.
-    fn named(&self, words: &str, path: &Path) -> String {
-        let own = self.staged.path().display().to_string();
-        let mut numbers: Vec<usize> = words
-            .split(&format!("{own}:"))
+    /// Replaces the staged file's path with `path` in HAProxy's `output`, and appends the lines that the output refers
+    /// to, because the file at `path` still has the old contents.
+    fn named(&self, output: &str, path: &Path) -> String {
+        let staged_path = self.staged.path().display().to_string();
+        let mut numbers: Vec<usize> = output
+            .split(&format!("{staged_path}:"))
             .skip(1)
             .filter_map(|rest| {
                 rest.split(|c: char| !c.is_ascii_digit())
@@ -221,17 +220,17 @@ impl Candidate {
             Some(format!("\nline {number} would be: {line}"))
         });
         let lines: String = lines.collect();
-        words.replace(&own, &path.display().to_string()) + &lines
+        output.replace(&staged_path, &path.display().to_string()) + &lines
     }
 }
 
-/// All that a program said. HAProxy tells some reasons on its standard output.
+/// Returns a command's standard error and standard output. HAProxy prints some errors to standard output.
 pub(super) fn said(output: &Output) -> String {
     let streams = [&output.stderr, &output.stdout].map(|stream| String::from_utf8_lossy(stream));
-    let words: Vec<_> = streams.iter().map(|words| words.trim()).collect();
-    match words.concat().is_empty() {
+    let texts: Vec<_> = streams.iter().map(|texts| texts.trim()).collect();
+    match texts.concat().is_empty() {
         true => format!("it said nothing, and ended with {}", output.status),
-        false => words.join("\n").trim().to_owned(),
+        false => texts.join("\n").trim().to_owned(),
     }
 }
 

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_replaced_file_is_not_loaded_until_it_is_said_to_be() {
+fn replaced_file_is_pending_until_marked_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("haproxy.cfg");
     let target = Target::lock(&path).unwrap();
@@ -23,7 +23,7 @@ fn a_replaced_file_is_not_loaded_until_it_is_said_to_be() {
 }
 
 #[test]
-fn one_update_at_a_time() {
+fn lock_excludes_concurrent_updates() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("haproxy.cfg");
     let first = Target::lock(&path).unwrap();
@@ -33,7 +33,7 @@ fn one_update_at_a_time() {
 }
 
 #[test]
-fn permissions_stay_and_links_are_followed() {
+fn replace_keeps_permissions_and_follows_symlinks() {
     let dir = tempfile::tempdir().unwrap();
     let (file, link) = (dir.path().join("real.cfg"), dir.path().join("haproxy.cfg"));
     fs::write(&file, "one\n").unwrap();

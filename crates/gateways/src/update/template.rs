@@ -1,4 +1,4 @@
-//! From instances to the text of a configuration.
+//! Renders an HAProxy configuration from a template and the EC2 instances.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,21 +13,21 @@ use super::{Kind, UpdateError, mako};
 
 const BUILT_IN: &str = include_str!("default.cfg.j2");
 
-/// A template and the name that errors call it by.
+/// A configuration template, with the name used in error messages.
 #[derive(Debug)]
 pub struct Template {
     name: String,
     text: String,
 }
 
-/// What templates see.
+/// The variables available to templates.
 #[derive(Debug, Serialize)]
 struct Context<'a> {
     instances: Vec<Shown<'a>>,
     groups: BTreeMap<&'a str, Vec<Shown<'a>>>,
 }
 
-/// An instance as templates see it.
+/// The fields of an instance that are available to templates.
 #[derive(Debug, Serialize)]
 struct Shown<'a> {
     id: &'a str,
@@ -43,7 +43,7 @@ struct Shown<'a> {
 }
 
 impl Template {
-    /// What `file` holds.
+    /// Creates a template from the contents of `file`, removing a byte order mark if present.
     pub fn new(file: &Path, text: String) -> Self {
         Self {
             name: file.display().to_string(),
@@ -54,7 +54,7 @@ impl Template {
         }
     }
 
-    /// One frontend, one backend, HTTP on port 80.
+    /// Returns the default template: one HTTP frontend and one backend on port 80.
     pub fn built_in() -> Self {
         Self {
             name: "the template that is built in".to_owned(),
@@ -63,33 +63,33 @@ impl Template {
     }
 
     /// Returns whether this is the built-in template and can use none of the instances.
-    pub(super) fn would_have_no_servers(&self, found: &Found) -> bool {
-        let mut instances = found.instances.iter();
+    pub(super) fn would_have_no_servers(&self, inventory: &Found) -> bool {
+        let mut instances = inventory.instances.iter();
         self.text == BUILT_IN && instances.all(|instance| instance.private_ip.is_none())
     }
 
-    /// The configuration. The same instances give the same bytes. Templates are those of specs, with other variables, or
-    /// Mako's.
+    /// Renders the configuration deterministically. The template uses either the syntax of spec templates, with
+    /// different variables, or Mako.
     pub(super) fn render(
         &self,
-        found: &Found,
+        inventory: &Found,
         sandbox: &Sandbox,
         warn: fn(&str),
     ) -> Result<String, UpdateError> {
-        warn_of_tags(&found.instances, warn);
+        warn_of_tags(&inventory.instances, warn);
         let source = match mako::is_mako(&self.text) {
             false => self.text.clone(),
             true => {
-                let groups: Vec<_> = found.groups.keys().map(String::as_str).collect();
-                mako::translate(&self.text, &groups).map_err(|fault| {
-                    let mako::Fault { line, message } = fault;
+                let groups: Vec<_> = inventory.groups.keys().map(String::as_str).collect();
+                mako::translate(&self.text, &groups).map_err(|error| {
+                    let mako::Fault { line, message } = error;
                     UpdateError::invalid(format_args!("{}:{line}: {message}", self.name))
                 })?
             }
         };
         let template = engine::Template {
             source,
-            variables: serde_json::to_value(Context::of(found))
+            variables: serde_json::to_value(Context::of(inventory))
                 .map_err(|error| UpdateError::new(Kind::Failed, error))?,
             certificates: None,
         };
@@ -102,10 +102,10 @@ impl Template {
 }
 
 impl<'a> Context<'a> {
-    fn of(found: &'a Found) -> Self {
-        let groups = found.groups.iter();
+    fn of(inventory: &'a Found) -> Self {
+        let groups = inventory.groups.iter();
         Self {
-            instances: found.instances.iter().map(show).collect(),
+            instances: inventory.instances.iter().map(show).collect(),
             groups: groups
                 .map(|(group, instances)| (group.as_str(), instances.iter().map(show).collect()))
                 .collect(),
@@ -132,8 +132,8 @@ fn show(instance: &Instance) -> Shown<'_> {
     }
 }
 
-/// The tags, without those that would be more than one line of a configuration: whoever may tag instances may not write
-/// HAProxy's configuration.
+/// Returns the tags that have no control characters, so that permission to tag instances cannot be used to inject
+/// configuration lines.
 fn tags(instance: &Instance) -> BTreeMap<&str, &str> {
     let tags = instance.tags.iter().filter(is_one_line);
     tags.map(|(tag, value)| (tag.as_str(), value.as_str()))

@@ -42,7 +42,7 @@ fn render(text: &str, instances: Vec<Instance>) -> Result<String, UpdateError> {
 }
 
 #[test]
-fn instances_and_groups_are_there() {
+fn instances_and_groups_are_available() {
     let template = "\
 {% for instance in instances %}
 server {{ instance.id }} {{ instance.private_ip }}:{{ instance.tags.port | default(80) }}
@@ -64,7 +64,7 @@ server {{ instance.id }} {{ instance.private_ip }}:{{ instance.tags.port | defau
 }
 
 #[test]
-fn templates_of_mako_work_as_they_stand() {
+fn mako_templates_render_unmodified() {
     let template = "\
 ## the first line
 global
@@ -113,9 +113,9 @@ ${HOME} X_Y
 ";
     let instances = || vec![instance(1, &[("port", "81")]), instance(2, &[])];
     assert_eq!(render(template, instances()).unwrap(), expected);
-    let saved = format!("\u{feff}{}", template.replace('\n', "\r\n"));
-    assert_eq!(render(&saved, instances()).unwrap(), expected);
-    // The engine finds the same lines.
+    let with_bom_and_crlf = format!("\u{feff}{}", template.replace('\n', "\r\n"));
+    assert_eq!(render(&with_bom_and_crlf, instances()).unwrap(), expected);
+    // The engine's errors refer to the original line numbers.
     let missing = format!("{template}\n${{instances['web'][0].tags['none']}}");
     let line = missing.lines().count();
     let error = render(&missing, instances()).unwrap_err().to_string();
@@ -123,7 +123,7 @@ ${HOME} X_Y
 }
 
 #[test]
-fn what_is_misspelt_is_an_error_with_its_place() {
+fn template_errors_include_file_and_line() {
     for template in ["\n{{ instance.id }}", "\n{{ instances[0].ip }}", "\n{% for"] {
         let error = render(template, vec![instance(1, &[])]).unwrap_err();
         assert!(error.to_string().contains("x.j2:2"), "{error}");
@@ -131,13 +131,13 @@ fn what_is_misspelt_is_an_error_with_its_place() {
 }
 
 #[test]
-fn an_endless_template_ends() {
+fn runaway_template_is_aborted() {
     let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}{% endfor %}{% endfor %}{% endfor %}";
     assert!(render(endless, Vec::new()).is_err());
 }
 
 #[test]
-fn no_tag_writes_a_line() {
+fn tags_cannot_inject_lines() {
     let tags = [("a", "x\n  server evil 192.0.2.66:80"), ("b", "it's two")];
     let text = render(
         "{{ instances[0].tags.a is defined }} {{ instances[0].tags.b | quote }}",
@@ -147,10 +147,10 @@ fn no_tag_writes_a_line() {
 }
 
 #[test]
-fn the_built_in_template_has_a_server_for_each_address() {
-    let mut without = instance(3, &[]);
-    without.private_ip = None;
-    let instances = found(vec![instance(1, &[]), instance(2, &[]), without]);
+fn built_in_template_has_one_server_per_address() {
+    let mut without_address = instance(3, &[]);
+    without_address.private_ip = None;
+    let instances = found(vec![instance(1, &[]), instance(2, &[]), without_address]);
     let text = Template::built_in()
         .render(&instances, &Sandbox::none(), |_| {})
         .unwrap();
@@ -165,14 +165,14 @@ fn the_built_in_template_has_a_server_for_each_address() {
             "    server i-2 10.0.0.2:80 check"
         ]
     );
-    // HAProxy goes by the limit of open files of the machine.
+    // Without `maxconn`, HAProxy derives the limit from the open file limit.
     assert!(!text.contains("maxconn"), "{text}");
 }
 
 #[test]
-fn the_templates_of_the_book_render() {
-    let book = include_str!("../../../../docs/src/compatible.md");
-    let blocks = book.split("```jinja\n").skip(1);
+fn documented_templates_render() {
+    let manual = include_str!("../../../../docs/src/compatible.md");
+    let blocks = manual.split("```jinja\n").skip(1);
     let templates: Vec<_> = blocks
         .filter_map(|block| block.split("```").next())
         .collect();
@@ -192,6 +192,6 @@ fn built_in_template_needs_a_private_ipv4_address() {
     let built_in = Template::built_in();
     assert!(built_in.would_have_no_servers(&found(vec![ipv6_only.clone()])));
     assert!(!built_in.would_have_no_servers(&found(vec![ipv6_only.clone(), instance(2, &[])])));
-    let own = Template::new(Path::new("x.j2"), String::new());
-    assert!(!own.would_have_no_servers(&found(vec![ipv6_only])));
+    let custom = Template::new(Path::new("x.j2"), String::new());
+    assert!(!custom.would_have_no_servers(&found(vec![ipv6_only])));
 }

@@ -1,20 +1,20 @@
-//! Expressions: what Python would compute, written for the template engine. Whatever is not known here is refused; nothing of
-//! it is ever run as Python.
+//! A recursive-descent parser that translates a subset of Python expressions to the template engine's syntax. Anything
+//! outside the subset is rejected, and no Python is ever executed.
 
 use super::names;
 use super::words::Word;
 
-/// An expression for the template engine, and what its value is.
+/// A translated expression and its inferred type.
 #[derive(Debug, Clone)]
 pub(super) struct Code {
     pub(super) text: String,
     pub(super) kind: Kind,
 }
 
-/// What a value is, as far as it matters for what can be done with it.
+/// The inferred type of a value, which determines the attributes and methods that it supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The instances of each security group, by the group's name.
+    /// The map from security group names to their instances.
     Groups,
     GroupName,
     Instances,
@@ -23,7 +23,7 @@ pub(super) enum Kind {
     Tags,
     Text,
     Loop,
-    /// Pairs of a group's name and its instances.
+    /// A sequence of (group name, instances) pairs.
     Pairs,
     Other,
 }
@@ -35,7 +35,7 @@ impl Code {
 }
 
 impl Kind {
-    /// What `for` takes out of it.
+    /// Returns the type of the items that a `for` loop yields.
     pub(super) fn element(self) -> Self {
         match self {
             Self::Groups => Self::GroupName,
@@ -45,49 +45,48 @@ impl Kind {
     }
 }
 
-/// What is known where an expression stands.
+/// The names that are visible to an expression.
 pub(super) struct Known<'a> {
-    /// Variables of the template, the latest last.
+    /// The template's variables, in order of definition.
     pub(super) variables: &'a [(String, Kind)],
-    /// Whether it is within a `for`.
     pub(super) is_in_loop: bool,
-    /// The security groups that were asked for.
+    /// The security groups given on the command line.
     pub(super) groups: &'a [&'a str],
 }
 
-/// Before the names of variables, so that none is one of the engine's own.
+/// The prefix of translated variable names, which prevents collisions with the engine's own names.
 pub(super) const PREFIX: &str = "m_";
 
-/// Reads one whole expression.
-pub(super) fn read(words: &[Word], known: &Known<'_>) -> Result<Code, String> {
-    let has = |name: &str| {
-        words
+/// Translates `tokens`, which must form exactly one expression.
+pub(super) fn read(tokens: &[Word], scope: &Known<'_>) -> Result<Code, String> {
+    let has_keyword = |name: &str| {
+        tokens
             .iter()
-            .any(|word| matches!(word, Word::Name(found) if found == name))
+            .any(|token| matches!(token, Word::Name(found) if found == name))
     };
-    if has("for") {
+    if has_keyword("for") {
         return Err(
             "lists are not made of others here: write `% for … :` and `% if … :` around the lines"
                 .to_owned(),
         );
     }
-    if has("lambda") {
+    if has_keyword("lambda") {
         return Err("`lambda` is not known here: instances come in the order of their ids, as sorted(…) gives them".to_owned());
     }
-    let mut reader = Reader {
-        words,
+    let mut parser = Reader {
+        words: tokens,
         at: 0,
-        known,
+        known: scope,
         depth: 0,
     };
-    let code = reader.expression()?;
-    match reader.next() {
-        None => Ok(code),
-        Some(word) => Err(format!("{} is not expected here", shown(word))),
+    let expr = parser.expression()?;
+    match parser.next() {
+        None => Ok(expr),
+        Some(token) => Err(format!("{} is not expected here", shown(token))),
     }
 }
 
-/// So deep may brackets be nested.
+/// Maximum nesting depth of an expression.
 const MAX_DEPTH: usize = 32;
 
 struct Reader<'a> {
@@ -97,15 +96,15 @@ struct Reader<'a> {
     depth: usize,
 }
 
-fn shown(word: &Word) -> String {
-    match word {
+fn shown(token: &Word) -> String {
+    match token {
         Word::Name(text) | Word::Number(text) => text.clone(),
         Word::Text(text) => format!("{text:?}"),
-        Word::Sign(sign) => (*sign).to_owned(),
+        Word::Sign(punct) => (*punct).to_owned(),
     }
 }
 
-/// A string for the engine, which reads them as JSON's.
+/// Quotes a string literal for the engine, which accepts JSON escapes.
 pub(super) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -120,36 +119,36 @@ impl Reader<'_> {
         self.words.get(self.at - 1)
     }
 
-    fn takes_sign(&mut self, sign: &str) -> bool {
-        let is_it = matches!(self.peek(), Some(Word::Sign(found)) if *found == sign);
-        self.at += usize::from(is_it);
-        is_it
+    fn takes_sign(&mut self, punct: &str) -> bool {
+        let is_match = matches!(self.peek(), Some(Word::Sign(found)) if *found == punct);
+        self.at += usize::from(is_match);
+        is_match
     }
 
     fn takes_name(&mut self, name: &str) -> bool {
-        let is_it = matches!(self.peek(), Some(Word::Name(found)) if found == name);
-        self.at += usize::from(is_it);
-        is_it
+        let is_match = matches!(self.peek(), Some(Word::Name(found)) if found == name);
+        self.at += usize::from(is_match);
+        is_match
     }
 
-    fn expect(&mut self, sign: &str) -> Result<(), String> {
-        if self.takes_sign(sign) {
+    fn expect(&mut self, punct: &str) -> Result<(), String> {
+        if self.takes_sign(punct) {
             return Ok(());
         }
         Err(match self.peek() {
-            Some(word) => format!("{sign} is expected before {}", shown(word)),
-            None => format!("{sign} is missing at the end"),
+            Some(token) => format!("{punct} is expected before {}", shown(token)),
+            None => format!("{punct} is missing at the end"),
         })
     }
 
-    /// `a if b else c`, or less.
+    /// Parses a full expression, including the conditional `a if b else c`.
     fn expression(&mut self) -> Result<Code, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err("brackets are nested too deeply".to_owned());
         }
         let value = self.either()?;
-        let code = if self.takes_name("if") {
+        let expr = if self.takes_name("if") {
             let condition = self.either()?;
             if !self.takes_name("else") {
                 return Err("an `if` within an expression needs an `else`".to_owned());
@@ -166,7 +165,7 @@ impl Reader<'_> {
             value
         };
         self.depth -= 1;
-        Ok(code)
+        Ok(expr)
     }
 
     fn either(&mut self) -> Result<Code, String> {
@@ -192,11 +191,11 @@ impl Reader<'_> {
         while self.takes_name("not") {
             count += 1;
         }
-        let code = self.comparison()?;
+        let expr = self.comparison()?;
         Ok(match count {
-            0 => code,
-            count if count % 2 == 1 => Code::new(format!("(not {})", code.text), Kind::Other),
-            _ => Code::new(format!("(not (not {}))", code.text), Kind::Other),
+            0 => expr,
+            count if count % 2 == 1 => Code::new(format!("(not {})", expr.text), Kind::Other),
+            _ => Code::new(format!("(not (not {}))", expr.text), Kind::Other),
         })
     }
 
@@ -213,9 +212,9 @@ impl Reader<'_> {
     }
 
     fn comparator(&mut self) -> Option<&'static str> {
-        for sign in ["==", "!=", "<=", ">=", "<", ">"] {
-            if self.takes_sign(sign) {
-                return Some(sign);
+        for punct in ["==", "!=", "<=", ">=", "<", ">"] {
+            if self.takes_sign(punct) {
+                return Some(punct);
             }
         }
         if self.takes_sign("<>") {
@@ -280,7 +279,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The values of `'…' % (a, b)` or `'…' % a`.
+    /// Parses the operands of string formatting: `'…' % (a, b)` or `'…' % a`.
     fn formatted(&mut self) -> Result<String, String> {
         if !self.takes_sign("(") {
             return Ok(self.unary()?.text);
@@ -290,24 +289,24 @@ impl Reader<'_> {
 
     fn unary(&mut self) -> Result<Code, String> {
         if self.takes_sign("-") {
-            let code = self.postfix()?;
-            return Ok(Code::new(format!("(-{})", code.text), Kind::Other));
+            let expr = self.postfix()?;
+            return Ok(Code::new(format!("(-{})", expr.text), Kind::Other));
         }
         self.postfix()
     }
 
     fn postfix(&mut self) -> Result<Code, String> {
-        let mut code = self.atom()?;
+        let mut expr = self.atom()?;
         loop {
             if self.takes_sign(".") {
                 let Some(Word::Name(name)) = self.next().cloned() else {
                     return Err("a name is missing after the dot".to_owned());
                 };
-                code = if self.takes_sign("(") {
+                expr = if self.takes_sign("(") {
                     let arguments = self.list(")")?;
-                    method(&code, &name, &arguments)?
+                    method(&expr, &name, &arguments)?
                 } else {
-                    names::attribute(&code, &name)?
+                    names::attribute(&expr, &name)?
                 };
             } else if self.takes_sign("[") {
                 let index = self.expression()?;
@@ -315,15 +314,15 @@ impl Reader<'_> {
                     return Err("parts of lists and texts ([a:b]) are not known here: use `% if loop.index < …:`".to_owned());
                 }
                 self.expect("]")?;
-                code = self.indexed(&code, &index)?;
+                expr = self.indexed(&expr, &index)?;
             } else {
-                return Ok(code);
+                return Ok(expr);
             }
         }
     }
 
-    fn indexed(&self, of: &Code, index: &Code) -> Result<Code, String> {
-        let kind = match of.kind {
+    fn indexed(&self, base: &Code, index: &Code) -> Result<Code, String> {
+        let kind = match base.kind {
             Kind::Groups => {
                 self.expect_group(&index.text)?;
                 Kind::Instances
@@ -332,10 +331,10 @@ impl Reader<'_> {
             Kind::Tags | Kind::Text => Kind::Text,
             _ => Kind::Other,
         };
-        Ok(Code::new(format!("{}[{}]", of.text, index.text), kind))
+        Ok(Code::new(format!("{}[{}]", base.text, index.text), kind))
     }
 
-    /// A name that is written out has to be one of those that were asked for.
+    /// Checks that a literal group name was given on the command line. Computed names are not checked.
     fn expect_group(&self, index: &str) -> Result<(), String> {
         let Ok(name) = serde_json::from_str::<String>(index) else {
             return Ok(());
@@ -366,9 +365,9 @@ impl Reader<'_> {
                 Ok(Code::new(quoted(&text), Kind::Text))
             }
             Some(Word::Sign("(")) => {
-                let code = self.expression()?;
+                let expr = self.expression()?;
                 self.expect(")")?;
-                Ok(Code::new(format!("({})", code.text), code.kind))
+                Ok(Code::new(format!("({})", expr.text), expr.kind))
             }
             Some(Word::Sign("[")) => {
                 let items = self.list("]")?;
@@ -380,7 +379,7 @@ impl Reader<'_> {
             ),
             Some(Word::Name(name)) if self.takes_sign("(") => self.function(&name),
             Some(Word::Name(name)) => self.name(&name),
-            Some(Word::Sign(sign)) => Err(format!("a value is expected before {sign}")),
+            Some(Word::Sign(punct)) => Err(format!("a value is expected before {punct}")),
             None => Err("a value is missing at the end".to_owned()),
         }
     }
@@ -396,18 +395,18 @@ impl Reader<'_> {
             return Ok(Code::new(constant.to_owned(), Kind::Other));
         }
         let variables = self.known.variables.iter().rev();
-        if let Some((_, kind)) = variables.clone().find(|(known, _)| known == name) {
+        if let Some((_, kind)) = variables.clone().find(|(variable, _)| variable == name) {
             return Ok(Code::new(format!("{PREFIX}{name}"), *kind));
         }
         match name {
             "instances" => Ok(Code::new("groups".to_owned(), Kind::Groups)),
             "loop" if self.known.is_in_loop => Ok(Code::new("loop".to_owned(), Kind::Loop)),
             _ => {
-                let mut known: Vec<_> = variables.map(|(known, _)| known.as_str()).collect();
-                known.push("instances");
+                let mut available: Vec<_> = variables.map(|(available, _)| available.as_str()).collect();
+                available.push("instances");
                 Err(format!(
                     "there is no {name} here, but {}; HAProxy's own ${{{name}}} is written <%text>${{{name}}}</%text>",
-                    known.join(", ")
+                    available.join(", ")
                 ))
             }
         }
@@ -416,10 +415,10 @@ impl Reader<'_> {
     fn function(&mut self, name: &str) -> Result<Code, String> {
         let arguments = self.list(")")?;
         let filtered = |filter: &str, kind| match arguments.as_slice() {
-            [of] => Ok(Code::new(format!("({} | {filter})", of.text), kind)),
+            [argument] => Ok(Code::new(format!("({} | {filter})", argument.text), kind)),
             _ => Err(format!("{name}() takes one value here")),
         };
-        let kind = arguments.first().map_or(Kind::Other, |of| of.kind);
+        let kind = arguments.first().map_or(Kind::Other, |argument| argument.kind);
         match name {
             "len" => filtered("length", Kind::Other),
             "str" | "unicode" => filtered("string", Kind::Text),
@@ -444,7 +443,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Expressions up to `end`.
+    /// Parses comma-separated expressions up to and including the delimiter `end`.
     fn list(&mut self, end: &str) -> Result<Vec<Code>, String> {
         let mut items = Vec::new();
         while !self.takes_sign(end) {
@@ -470,34 +469,34 @@ fn joined(left: &Code, operator: &str, right: &Code) -> Code {
     )
 }
 
-fn texts(codes: &[Code]) -> String {
-    let texts: Vec<_> = codes.iter().map(|code| code.text.as_str()).collect();
+fn texts(exprs: &[Code]) -> String {
+    let texts: Vec<_> = exprs.iter().map(|expr| expr.text.as_str()).collect();
     texts.join(", ")
 }
 
-/// `of.name(arguments)`.
-fn method(of: &Code, name: &str, arguments: &[Code]) -> Result<Code, String> {
-    let text = &of.text;
-    let is_of_names = matches!(of.kind, Kind::Groups | Kind::Tags | Kind::Other);
-    let code = match (name, arguments) {
-        ("get", [key]) if is_of_names => (
+/// Translates the method call `base.name(arguments)`.
+fn method(base: &Code, name: &str, arguments: &[Code]) -> Result<Code, String> {
+    let text = &base.text;
+    let is_mapping = matches!(base.kind, Kind::Groups | Kind::Tags | Kind::Other);
+    let expr = match (name, arguments) {
+        ("get", [key]) if is_mapping => (
             format!("({text}[{0}] if {0} in {text} else none)", key.text),
             Kind::Other,
         ),
-        ("get", [key, other]) if is_of_names => (
+        ("get", [key, other]) if is_mapping => (
             format!(
                 "({text}[{0}] if {0} in {text} else {1})",
                 key.text, other.text
             ),
             other.kind,
         ),
-        ("has_key", [key]) if is_of_names => (format!("({} in {text})", key.text), Kind::Other),
-        ("items" | "iteritems", []) if of.kind == Kind::Groups => {
+        ("has_key", [key]) if is_mapping => (format!("({} in {text})", key.text), Kind::Other),
+        ("items" | "iteritems", []) if base.kind == Kind::Groups => {
             (format!("({text} | items)"), Kind::Pairs)
         }
-        ("items" | "iteritems", []) if is_of_names => (format!("({text} | items)"), Kind::Other),
-        ("keys" | "iterkeys", []) if of.kind == Kind::Groups => (text.clone(), Kind::Groups),
-        ("keys" | "iterkeys", []) if is_of_names => (text.clone(), Kind::Other),
+        ("items" | "iteritems", []) if is_mapping => (format!("({text} | items)"), Kind::Other),
+        ("keys" | "iterkeys", []) if base.kind == Kind::Groups => (text.clone(), Kind::Groups),
+        ("keys" | "iterkeys", []) if is_mapping => (text.clone(), Kind::Other),
         ("replace", [from, to]) => (
             format!("({text} | replace({}, {}))", from.text, to.text),
             Kind::Text,
@@ -525,5 +524,5 @@ fn method(of: &Code, name: &str, arguments: &[Code]) -> Result<Code, String> {
             ));
         }
     };
-    Ok(Code::new(code.0, code.1))
+    Ok(Code::new(expr.0, expr.1))
 }

@@ -7,7 +7,7 @@ fn refused(text: &str) -> Fault {
 }
 
 #[test]
-fn templates_of_both_kinds_are_told_apart() {
+fn detects_mako_syntax() {
     for mako in [
         "backend a\n    % for instance in instances['web']:\n    server ${ instance.id } x\n    % endfor\n",
         "\t%for i in x:\n",
@@ -29,8 +29,8 @@ fn templates_of_both_kinds_are_told_apart() {
 }
 
 #[test]
-fn what_is_not_known_is_refused_with_its_line_and_what_to_write() {
-    for (text, line, word) in [
+fn unsupported_syntax_reports_line_and_alternative() {
+    for (text, line, expected) in [
         (
             "<%\nfrom haproxy_autoscale import Backends\n%>\n",
             1,
@@ -70,17 +70,17 @@ fn what_is_not_known_is_refused_with_its_line_and_what_to_write() {
             "loop.index",
         ),
     ] {
-        let fault = refused(text);
-        assert!(fault.message.contains(word), "{text}: {fault:?}");
-        assert_eq!(fault.line, line, "{text}: {fault:?}");
+        let error = refused(text);
+        assert!(error.message.contains(expected), "{text}: {error:?}");
+        assert_eq!(error.line, line, "{text}: {error:?}");
     }
     let deep = format!("${{ {}1{} }}", "(".repeat(5000), ")".repeat(5000));
     assert!(refused(&deep).message.contains("deep"));
 }
 
-/// Pieces of templates in any order, and what nobody would write.
+/// Generates random sequences of template fragments, mixed with arbitrary characters.
 fn anything() -> impl Strategy<Value = String> {
-    let known = prop::sample::select(vec![
+    let fragments = prop::sample::select(vec![
         "${",
         "}",
         "<%",
@@ -125,13 +125,13 @@ fn anything() -> impl Strategy<Value = String> {
         ",",
         "not ",
     ]);
-    let piece = prop_oneof![9 => known.prop_map(str::to_owned), 1 => ".{0,3}"];
+    let piece = prop_oneof![9 => fragments.prop_map(str::to_owned), 1 => ".{0,3}"];
     prop::collection::vec(piece, 0..30).prop_map(|pieces| pieces.concat())
 }
 
 proptest! {
     #[test]
-    fn no_template_makes_it_panic_and_every_fault_has_a_line(text in anything()) {
+    fn translate_never_panics_and_errors_have_valid_lines(text in anything()) {
         is_mako(&text);
         if let Err(fault) = translate(&text, &["web"]) {
             let lines = text.matches('\n').count() + 1;

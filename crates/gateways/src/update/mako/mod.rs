@@ -1,8 +1,8 @@
-//! Templates in Mako, as the scripts that this command replaces have them, become templates of the engine that hafleet has.
+//! Translates the Mako templates of haproxy-autoscale to hafleet's template syntax.
 //!
-//! They are data: [`words`] and [`expression`] read the small part of Python that such templates are made of and write it
-//! down for the engine, which runs in a sandbox. What is not known is refused, with its line and what to write instead.
-//! Each line stays the line that it was, so that the engine's own errors name the right one.
+//! Templates are treated as data: [`lexer`] and [`expression`] parse the small subset of Python that they use, and the
+//! result runs in the sandboxed template engine. Unsupported syntax is rejected with its line number and a suggested
+//! replacement. The translation preserves line numbers, so that the engine's errors point at the original line.
 
 mod expression;
 mod names;
@@ -11,37 +11,37 @@ mod words;
 use expression::{Code, Kind, Known, PREFIX};
 use words::Word;
 
-/// What is wrong with a template, and in which of its lines, from 1.
+/// An error in a Mako template, with its 1-based line number.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub(super) line: usize,
     pub(super) message: String,
 }
 
-/// Words with which lines after `%` begin.
+/// The keywords that can follow `%` on a control line.
 const CONTROLS: [&str; 12] = [
     "for", "endfor", "if", "elif", "else", "endif", "while", "endwhile", "try", "endtry", "with",
     "endwith",
 ];
 
-/// Whether a template is one of Mako's. Neither the engine's own templates nor HAProxy have lines that begin with
-/// `% for`, or `${…}` around more than the name of a variable of the environment.
+/// Returns whether `text` is a Mako template. Neither native templates nor HAProxy configurations have control lines
+/// such as `% for`, or `${…}` around anything but an environment variable.
 pub(super) fn is_mako(text: &str) -> bool {
     let is_control = |line: &str| {
         let rest = line.trim_start().strip_prefix('%');
-        let word = rest.map(|rest| {
+        let keyword = rest.map(|rest| {
             rest.trim_start()
                 .split(|c: char| !c.is_alphanumeric())
                 .next()
         });
-        word.flatten().is_some_and(|word| CONTROLS.contains(&word))
+        keyword.flatten().is_some_and(|keyword| CONTROLS.contains(&keyword))
     };
     if text.lines().any(is_control) {
         return true;
     }
-    let is_own = ["{{", "{%", "{#"].iter().any(|mark| text.contains(mark));
+    let is_native = ["{{", "{%", "{#"].iter().any(|delimiter| text.contains(delimiter));
     let is_expression = |rest: &str| {
-        // HAProxy's own are ${NAME}, ${NAME-default} and ${NAME[*]} (Configuration Manual, section 2.3).
+        // HAProxy's own forms are ${NAME}, ${NAME-default} and ${NAME[*]} (Configuration Manual, section 2.3).
         let inner = rest.split('}').next().unwrap_or_default();
         let name = inner.split(['-', '[']).next().unwrap_or_default();
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -50,13 +50,13 @@ pub(super) fn is_mako(text: &str) -> bool {
             || inner.contains("['")
             || inner.contains("[\"")
     };
-    !is_own && (text.contains("<%") || text.split("${").skip(1).any(is_expression))
+    !is_native && (text.contains("<%") || text.split("${").skip(1).any(is_expression))
 }
 
-/// The same template for the engine. `groups` are the security groups that were asked for.
+/// Translates a Mako template. `groups` are the security groups given on the command line.
 pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Fault> {
     let text = text.replace("\r\n", "\n");
-    let mut writer = Writer {
+    let mut translator = Writer {
         rest: &text,
         line: 1,
         groups,
@@ -64,12 +64,12 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Fault> {
         blocks: Vec::new(),
         variables: Vec::new(),
     };
-    writer.write().map_err(|message| Fault {
-        line: writer.line,
+    translator.write().map_err(|message| Fault {
+        line: translator.line,
         message,
     })?;
-    match writer.blocks.last() {
-        None => Ok(writer.output),
+    match translator.blocks.last() {
+        None => Ok(translator.output),
         Some(open) => Err(Fault {
             line: open.line,
             message: format!("`% {}` has no `% end{}` after it", open.word, open.word),
@@ -77,18 +77,18 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Fault> {
     }
 }
 
-/// A `for` or an `if` that has not ended.
+/// An open `for` or `if` block.
 struct Block {
     word: &'static str,
     line: usize,
-    /// How many variables there were before it.
+    /// The number of variables defined before the block.
     variables: usize,
 }
 
 struct Writer<'a> {
-    /// What is not read yet.
+    /// The remaining input.
     rest: &'a str,
-    /// The line that it begins in.
+    /// The line number at which `rest` starts.
     line: usize,
     groups: &'a [&'a str],
     output: String,
@@ -96,34 +96,34 @@ struct Writer<'a> {
     variables: Vec<(String, Kind)>,
 }
 
-/// What text ends before.
+/// The delimiters that end a run of literal text.
 const MARKS: [&str; 4] = ["${", "<%", "</%", "\\\n"];
 
 impl<'a> Writer<'a> {
     fn write(&mut self) -> Result<(), String> {
-        let mut is_line_new = true;
+        let mut is_line_start = true;
         while !self.rest.is_empty() {
-            if is_line_new && self.line_of_its_own()? {
+            if is_line_start && self.line_of_its_own()? {
                 continue;
             }
-            is_line_new = false;
+            is_line_start = false;
             let rest = self.rest;
             if let Some(inner) = rest.strip_prefix("${") {
                 self.substitution(inner)?;
             } else if rest.starts_with("<%") || rest.starts_with("</%") {
                 self.tag()?;
             } else if rest.starts_with("\\\n") {
-                // The engine drops the end of a line after a block.
+                // The engine trims the newline after a block tag, so an empty block joins the two lines.
                 self.output.push_str("{%+ if true %}{% endif %}\n");
                 self.advance(2);
-                is_line_new = true;
+                is_line_start = true;
             } else {
-                let until = MARKS.iter().filter_map(|mark| rest.find(mark)).min();
+                let until = MARKS.iter().filter_map(|delimiter| rest.find(delimiter)).min();
                 let until = until.unwrap_or(rest.len());
                 let end = rest.find('\n').map_or(until, |end| until.min(end + 1));
                 self.text(&rest[..end]);
                 self.advance(end);
-                is_line_new = rest[..end].ends_with('\n');
+                is_line_start = rest[..end].ends_with('\n');
             }
         }
         Ok(())
@@ -135,7 +135,8 @@ impl<'a> Writer<'a> {
         self.rest = rest;
     }
 
-    /// Text that the engine must not take for its own marks. A brace at the end may come to stand before one.
+    /// Emits literal text, escaping the engine's delimiters. A trailing brace is also escaped, because a tag may follow
+    /// it.
     fn text(&mut self, text: &str) {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
@@ -146,7 +147,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A line that begins with `%` or `##`, with all that continues it.
+    /// Translates a control line (`%`) or comment line (`##`), including its continuation lines. Returns whether it
+    /// consumed a line.
     fn line_of_its_own(&mut self) -> Result<bool, String> {
         let trimmed = self.rest.trim_start_matches([' ', '\t']);
         if let Some(more) = trimmed.strip_prefix("%%") {
@@ -168,17 +170,18 @@ impl<'a> Writer<'a> {
                 break;
             }
         }
-        let whole = &inner[..length];
-        let code = match is_comment {
+        let logical_line = &inner[..length];
+        let tag = match is_comment {
             true => "{% if true %}{% endif %}".to_owned(),
-            false => self.control(&whole.replace("\\\n", " "))?,
+            false => self.control(&logical_line.replace("\\\n", " "))?,
         };
-        // The engine drops a line that has only blocks. Those that a line was continued with stay within its last one.
-        let ends = whole.matches('\n').count();
-        self.output.push_str(code.trim_end_matches(" %}"));
-        self.output.push_str(&"\n".repeat(ends.saturating_sub(1)));
+        // The engine drops a line that contains only block tags. The newlines of continuation lines go inside the last
+        // tag, to preserve line numbers.
+        let newlines = logical_line.matches('\n').count();
+        self.output.push_str(tag.trim_end_matches(" %}"));
+        self.output.push_str(&"\n".repeat(newlines.saturating_sub(1)));
         self.output.push_str(" %}");
-        self.output.push_str(&"\n".repeat(ends.min(1)));
+        self.output.push_str(&"\n".repeat(newlines.min(1)));
         self.advance(self.rest.len() - inner.len() + length);
         Ok(true)
     }
@@ -196,44 +199,44 @@ impl<'a> Writer<'a> {
         let end = text
             .find(|c: char| !c.is_alphanumeric())
             .unwrap_or(text.len());
-        let (word, rest) = text.split_at(end);
-        match word {
+        let (keyword, rest) = text.split_at(end);
+        match keyword {
             "for" => self.begin_for(rest),
             "if" | "elif" => {
-                let condition = self.condition(word, rest)?;
-                if word == "if" {
+                let condition = self.condition(keyword, rest)?;
+                if keyword == "if" {
                     self.begin("if");
                 } else {
-                    self.expect_open("if", word)?;
+                    self.expect_open("if", keyword)?;
                 }
-                Ok(format!("{{% {word} {condition} %}}"))
+                Ok(format!("{{% {keyword} {condition} %}}"))
             }
             "else" => {
-                self.expect_open("if", word)?;
+                self.expect_open("if", keyword)?;
                 Ok("{% else %}".to_owned())
             }
             "endif" => {
-                self.expect_open("if", word)?;
+                self.expect_open("if", keyword)?;
                 self.end();
                 Ok("{% endif %}".to_owned())
             }
             "endfor" => {
-                self.expect_open("for", word)?;
+                self.expect_open("for", keyword)?;
                 self.end();
                 Ok("{% endfor %}".to_owned())
             }
             "while" | "try" | "with" => Err(format!(
-                "`% {word}` is not known here: there are `% for … in …:` and `% if …:`"
+                "`% {keyword}` is not known here: there are `% for … in …:` and `% if …:`"
             )),
             _ => Err(format!(
-                "`% {word}` is not known here: there are for, if, elif, else and their ends; a line of HAProxy's that begins with % is written %%"
+                "`% {keyword}` is not known here: there are for, if, elif, else and their ends; a line of HAProxy's that begins with % is written %%"
             )),
         }
     }
 
-    fn begin(&mut self, word: &'static str) {
+    fn begin(&mut self, keyword: &'static str) {
         self.blocks.push(Block {
-            word,
+            word: keyword,
             line: self.line,
             variables: self.variables.len(),
         });
@@ -247,45 +250,45 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn expect_open(&self, wanted: &str, word: &str) -> Result<(), String> {
+    fn expect_open(&self, expected: &str, keyword: &str) -> Result<(), String> {
         match self.blocks.last() {
-            Some(block) if block.word == wanted => Ok(()),
+            Some(block) if block.word == expected => Ok(()),
             Some(block) => Err(format!(
-                "`% {word}` stands within `% {}` of line {}, which has not ended",
+                "`% {keyword}` stands within `% {}` of line {}, which has not ended",
                 block.word, block.line
             )),
-            None => Err(format!("`% {word}` has no `% {wanted} …:` before it")),
+            None => Err(format!("`% {keyword}` has no `% {expected} …:` before it")),
         }
     }
 
-    fn condition(&self, word: &str, text: &str) -> Result<String, String> {
-        let words = self.before_colon(word, text)?;
-        Ok(expression::read(&words, &self.known())?.text)
+    fn condition(&self, keyword: &str, text: &str) -> Result<String, String> {
+        let tokens = self.before_colon(keyword, text)?;
+        Ok(expression::read(&tokens, &self.known())?.text)
     }
 
-    fn before_colon(&self, word: &str, text: &str) -> Result<Vec<Word>, String> {
-        let (words, end, length) = words::read(text, &[":"])?;
+    fn before_colon(&self, keyword: &str, text: &str) -> Result<Vec<Word>, String> {
+        let (tokens, end, length) = words::read(text, &[":"])?;
         let after = text[length..].trim();
         match end {
-            Some(_) if after.is_empty() || after.starts_with('#') => Ok(words),
+            Some(_) if after.is_empty() || after.starts_with('#') => Ok(tokens),
             Some(_) => Err(format!(
                 "{after:?} stands after the colon: give it a line of its own"
             )),
-            None => Err(format!("`% {word} …` needs a colon at its end")),
+            None => Err(format!("`% {keyword} …` needs a colon at its end")),
         }
     }
 
     fn begin_for(&mut self, text: &str) -> Result<String, String> {
-        let words = self.before_colon("for", text)?;
-        let is_in = |word: &Word| matches!(word, Word::Name(name) if name == "in");
-        let Some(at) = words.iter().position(is_in) else {
+        let tokens = self.before_colon("for", text)?;
+        let is_in = |token: &Word| matches!(token, Word::Name(name) if name == "in");
+        let Some(in_index) = tokens.iter().position(is_in) else {
             return Err("write `% for instance in instances['GROUP']:`".to_owned());
         };
-        let is_bracket = |word: &&Word| !matches!(word, Word::Sign("(" | ")" | ","));
-        let names: Vec<_> = words[..at].iter().filter(is_bracket).collect();
+        let is_operand = |token: &&Word| !matches!(token, Word::Sign("(" | ")" | ","));
+        let names: Vec<_> = tokens[..in_index].iter().filter(is_operand).collect();
         let names: Option<Vec<_>> = names
             .iter()
-            .map(|word| match word {
+            .map(|token| match token {
                 Word::Name(name) => Some(name.clone()),
                 _ => None,
             })
@@ -294,48 +297,48 @@ impl<'a> Writer<'a> {
         let Some(names) = names else {
             return Err("one or two names are expected between `for` and `in`".to_owned());
         };
-        let range = &words[at + 1..];
+        let iterable = &tokens[in_index + 1..];
         let opening = [Word::Name("enumerate".to_owned()), Word::Sign("(")];
-        let numbered = range
+        let enumerated = iterable
             .strip_prefix(&opening)
             .and_then(|rest| rest.strip_suffix(&[Word::Sign(")")]));
-        let code = expression::read(numbered.unwrap_or(range), &self.known())?;
+        let expr = expression::read(enumerated.unwrap_or(iterable), &self.known())?;
         self.begin("for");
-        let shown = |name: &String| format!("{PREFIX}{name}");
-        match (names.as_slice(), numbered) {
+        let prefixed = |name: &String| format!("{PREFIX}{name}");
+        match (names.as_slice(), enumerated) {
             ([number, name], Some(_)) => {
                 self.variables.push((number.clone(), Kind::Other));
-                self.variables.push((name.clone(), code.kind.element()));
+                self.variables.push((name.clone(), expr.kind.element()));
                 Ok(format!(
                     "{{% for {} in {} %}}{{% set {} = loop.index0 %}}",
-                    shown(name),
-                    code.text,
-                    shown(number)
+                    prefixed(name),
+                    expr.text,
+                    prefixed(number)
                 ))
             }
             (_, Some(_)) => {
                 Err("enumerate(…) gives two values: `% for number, instance in …`".to_owned())
             }
             ([name], None) => {
-                self.variables.push((name.clone(), code.kind.element()));
-                Ok(format!("{{% for {} in {} %}}", shown(name), code.text))
+                self.variables.push((name.clone(), expr.kind.element()));
+                Ok(format!("{{% for {} in {} %}}", prefixed(name), expr.text))
             }
             (names, None) => {
-                let kinds = match code.kind {
+                let kinds = match expr.kind {
                     Kind::Pairs => [Kind::GroupName, Kind::Instances],
                     _ => [Kind::Other, Kind::Other],
                 };
                 self.variables.extend(names.iter().cloned().zip(kinds));
-                let names: Vec<_> = names.iter().map(shown).collect();
-                Ok(format!("{{% for {} in {} %}}", names.join(", "), code.text))
+                let names: Vec<_> = names.iter().map(prefixed).collect();
+                Ok(format!("{{% for {} in {} %}}", names.join(", "), expr.text))
             }
         }
     }
 
-    /// `${…}`, whose inner part begins `inner`.
+    /// Translates `${…}`. `inner` is the input after `${`.
     fn substitution(&mut self, inner: &'a str) -> Result<(), String> {
-        let (words, end, mut length) = words::read(inner, &["|", "}"])?;
-        let Code { text, .. } = expression::read(&words, &self.known())?;
+        let (tokens, end, mut length) = words::read(inner, &["|", "}"])?;
+        let Code { text, .. } = expression::read(&tokens, &self.known())?;
         match end {
             Some("}") => {}
             Some(_) => {
@@ -359,7 +362,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// `<%doc>`, `<%text>`, or `<% name = value %>`; all others are refused.
+    /// Translates `<%doc>`, `<%text>` or `<% name = value %>`, and rejects all other tags.
     fn tag(&mut self) -> Result<(), String> {
         let rest = self.rest;
         for (begin, end) in [("<%doc>", "</%doc>"), ("<%text>", "</%text>")] {
@@ -402,30 +405,30 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// `name = value`, the only statement that is known.
+    /// Translates `name = value`, the only supported Python statement.
     fn assignment(&mut self, statement: &str) -> Result<String, String> {
-        let refused = || {
+        let unsupported = || {
             format!(
                 "Python is not run here, so `{statement}` means nothing: there is `<% name = value %>`, and `% for` and `% if` for the rest"
             )
         };
-        let (words, _, _) = words::read(statement, &[]).map_err(|_| refused())?;
-        let Some(([Word::Name(name), Word::Sign("=")], value)) = words.split_at_checked(2) else {
-            return Err(refused());
+        let (tokens, _, _) = words::read(statement, &[]).map_err(|_| unsupported())?;
+        let Some(([Word::Name(name), Word::Sign("=")], value)) = tokens.split_at_checked(2) else {
+            return Err(unsupported());
         };
-        let of_loop = self.blocks.iter().rev().find(|block| block.word == "for");
-        let before = of_loop.map_or(0, |block| block.variables);
-        if self.variables[..before]
+        let enclosing_loop = self.blocks.iter().rev().find(|block| block.word == "for");
+        let outer_variables = enclosing_loop.map_or(0, |block| block.variables);
+        if self.variables[..outer_variables]
             .iter()
-            .any(|(known, _)| known == name)
+            .any(|(variable, _)| variable == name)
         {
             return Err(format!(
                 "{name} is from outside of `% for`, and does not keep a new value from round to round: loop.index counts them"
             ));
         }
-        let code = expression::read(value, &self.known())?;
-        self.variables.push((name.clone(), code.kind));
-        Ok(format!("{{%+ set {PREFIX}{name} = {} +%}}", code.text))
+        let expr = expression::read(value, &self.known())?;
+        self.variables.push((name.clone(), expr.kind));
+        Ok(format!("{{%+ set {PREFIX}{name} = {} +%}}", expr.text))
     }
 }
 

@@ -1,12 +1,12 @@
-//! What the names of a template stand for: what the script gave it, as this command knows it.
+//! Maps the attributes that haproxy-autoscale templates use to hafleet's template variables.
 
 use super::expression::{Code, Kind};
 
-/// A name as HAProxy's user writes it, and as the template engine is told.
+/// An attribute's name in Mako templates, its name in the engine, and its type.
 type Field = (&'static str, &'static str, Kind);
 
-/// The attributes of an instance (boto, `boto.ec2.instance.Instance`). Names in EC2's DNS stand for addresses, which HAProxy
-/// need not resolve.
+/// The attributes of an instance (`boto.ec2.instance.Instance`). EC2 DNS names map to IP addresses, so that HAProxy
+/// need not resolve them.
 const OF_INSTANCE: [Field; 14] = [
     ("id", "id", Kind::Text),
     ("private_dns_name", "private_ip", Kind::Text),
@@ -18,14 +18,14 @@ const OF_INSTANCE: [Field; 14] = [
     ("region", "region", Kind::Region),
     ("vpc_id", "vpc", Kind::Text),
     ("tags", "tags", Kind::Tags),
-    // Those of the engine's own templates.
+    // The names used in native templates are also accepted.
     ("private_ip", "private_ip", Kind::Text),
     ("public_ip", "public_ip", Kind::Text),
     ("zone", "zone", Kind::Text),
     ("auto_scaling_group", "auto_scaling_group", Kind::Text),
 ];
 
-/// The attributes of `loop`, which counts from 0 (Mako, "The Loop Context").
+/// The attributes of `loop`, whose index starts at 0 (Mako, "The Loop Context").
 const OF_LOOP: [(&str, &str); 6] = [
     ("index", "loop.index0"),
     ("reverse_index", "loop.revindex0"),
@@ -35,27 +35,27 @@ const OF_LOOP: [(&str, &str); 6] = [
     ("odd", "(loop.index0 % 2 == 1)"),
 ];
 
-/// `of.name`, where that is no call.
-pub(super) fn attribute(of: &Code, name: &str) -> Result<Code, String> {
-    let Code { text, kind } = of;
+/// Translates the attribute access `base.name`.
+pub(super) fn attribute(base: &Code, name: &str) -> Result<Code, String> {
+    let Code { text, kind } = base;
     match kind {
         Kind::Instance => {
-            let found = OF_INSTANCE.iter().find(|(known, ..)| *known == name);
-            let Some((_, field, kind)) = found else {
-                let known: Vec<_> = OF_INSTANCE
+            let entry = OF_INSTANCE.iter().find(|(candidate, ..)| *candidate == name);
+            let Some((_, field, kind)) = entry else {
+                let supported: Vec<_> = OF_INSTANCE
                     .iter()
-                    .map(|(known, ..)| *known)
+                    .map(|(candidate, ..)| *candidate)
                     .take(10)
                     .collect();
                 return Err(format!(
                     "nothing is known of an instance's {name}: there are {}; give the instances a tag that says it, and write instance.tags['…']",
-                    known.join(", ")
+                    supported.join(", ")
                 ));
             };
             Ok(Code::new(format!("{text}.{field}"), *kind))
         }
         Kind::Region if name == "name" => Ok(Code::new(text.clone(), Kind::Text)),
-        Kind::Loop => match OF_LOOP.iter().find(|(known, _)| *known == name) {
+        Kind::Loop => match OF_LOOP.iter().find(|(candidate, _)| *candidate == name) {
             Some((_, code)) => Ok(Code::new((*code).to_owned(), Kind::Other)),
             None => Err(format!(
                 "nothing is known of loop.{name}: there are index, reverse_index, first, last, even and odd"

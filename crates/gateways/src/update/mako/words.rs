@@ -1,71 +1,70 @@
-//! The words of an expression, up to where it ends.
+//! The lexer for Python expressions in Mako templates.
 
-/// A word.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Word {
     Name(String),
-    /// As it is written.
+    /// A number as written in the source.
     Number(String),
-    /// What a string holds.
+    /// The value of a string literal, with escapes resolved.
     Text(String),
     Sign(&'static str),
 }
 
-/// Longer signs first.
+/// Operators and delimiters, longest first so that the first match is the longest.
 const SIGNS: [&str; 27] = [
     "**", "//", "==", "!=", "<>", "<=", ">=", "<<", ">>", "(", ")", "[", "]", "{", "}", ",", ":",
     ".", "<", ">", "=", "+", "-", "*", "/", "%", "|",
 ];
 
-/// Reads words until one of `ends` stands outside of all brackets, or the text is over. Returns them, that end if there
-/// is one, and the bytes that were read, the end included.
+/// Tokenizes `text` up to its end, or up to the first of `terminators` outside brackets. Returns the tokens, the
+/// terminator if one was found, and the number of bytes consumed, including the terminator.
 pub(super) fn read(
     text: &str,
-    ends: &[&'static str],
+    terminators: &[&'static str],
 ) -> Result<(Vec<Word>, Option<&'static str>, usize), String> {
-    let (mut words, mut at, mut depth) = (Vec::new(), 0, 0_usize);
-    while let Some(first) = text[at..].chars().next() {
-        let rest = &text[at..];
+    let (mut tokens, mut offset, mut depth) = (Vec::new(), 0, 0_usize);
+    while let Some(first) = text[offset..].chars().next() {
+        let rest = &text[offset..];
         if first.is_whitespace() {
-            at += first.len_utf8();
+            offset += first.len_utf8();
         } else if let Some((value, length)) = string(rest)? {
-            words.push(Word::Text(value));
-            at += length;
+            tokens.push(Word::Text(value));
+            offset += length;
         } else if first.is_alphabetic() || first == '_' {
             let length = length_of(rest, |c| c.is_alphanumeric() || c == '_');
-            words.push(Word::Name(rest[..length].to_owned()));
-            at += length;
+            tokens.push(Word::Name(rest[..length].to_owned()));
+            offset += length;
         } else if first.is_ascii_digit() {
             let length = length_of(rest, |c| c.is_ascii_alphanumeric());
-            words.push(Word::Number(rest[..length].to_owned()));
-            at += length;
+            tokens.push(Word::Number(rest[..length].to_owned()));
+            offset += length;
         } else {
-            let found = SIGNS.iter().find(|sign| rest.starts_with(**sign));
-            let sign = *found.ok_or_else(|| format!("{first:?} has no meaning here"))?;
-            at += sign.len();
-            if depth == 0 && ends.contains(&sign) {
-                return Ok((words, Some(sign), at));
+            let matched = SIGNS.iter().find(|punct| rest.starts_with(**punct));
+            let punct = *matched.ok_or_else(|| format!("{first:?} has no meaning here"))?;
+            offset += punct.len();
+            if depth == 0 && terminators.contains(&punct) {
+                return Ok((tokens, Some(punct), offset));
             }
-            match sign {
+            match punct {
                 "(" | "[" | "{" => depth += 1,
                 ")" | "]" | "}" => {
                     depth = depth
                         .checked_sub(1)
-                        .ok_or_else(|| format!("{sign} closes nothing"))?;
+                        .ok_or_else(|| format!("{punct} closes nothing"))?;
                 }
                 _ => {}
             }
-            words.push(Word::Sign(sign));
+            tokens.push(Word::Sign(punct));
         }
     }
-    Ok((words, None, at))
+    Ok((tokens, None, offset))
 }
 
-fn length_of(text: &str, belongs: impl Fn(char) -> bool) -> usize {
-    text.find(|c| !belongs(c)).unwrap_or(text.len())
+fn length_of(text: &str, predicate: impl Fn(char) -> bool) -> usize {
+    text.find(|c| !predicate(c)).unwrap_or(text.len())
 }
 
-/// A string at the beginning of `text`, with its length there.
+/// Parses a string literal at the start of `text`, and returns its value and its length in the source.
 fn string(text: &str) -> Result<Option<(String, usize)>, String> {
     let is_prefix = |c: char| matches!(c, 'u' | 'U' | 'r' | 'R');
     let prefix = usize::from(text.starts_with(is_prefix));
@@ -78,9 +77,9 @@ fn string(text: &str) -> Result<Option<(String, usize)>, String> {
     }
     let mut value = String::new();
     let mut chars = text[prefix + 1..].char_indices();
-    while let Some((at, c)) = chars.next() {
+    while let Some((offset, c)) = chars.next() {
         match c {
-            c if c == quote => return Ok(Some((value, prefix + 1 + at + 1))),
+            c if c == quote => return Ok(Some((value, prefix + 1 + offset + 1))),
             '\\' if !is_raw => match chars.next().map(|(_, c)| c) {
                 Some('n') => value.push('\n'),
                 Some('t') => value.push('\t'),
@@ -99,17 +98,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_ends_outside_of_its_brackets_and_strings() {
-        let (words, end, length) = read(r#" a["}"] | n}"#, &["|", "}"]).unwrap();
-        assert_eq!((words.len(), end, length), (4, Some("|"), 9));
-        let (words, end, _) = read(r"u'it\'s' 10", &["}"]).unwrap();
+    fn terminators_in_brackets_and_strings_are_ignored() {
+        let (tokens, end, length) = read(r#" a["}"] | n}"#, &["|", "}"]).unwrap();
+        assert_eq!((tokens.len(), end, length), (4, Some("|"), 9));
+        let (tokens, end, _) = read(r"u'it\'s' 10", &["}"]).unwrap();
         assert_eq!(
-            words,
+            tokens,
             [Word::Text("it's".into()), Word::Number("10".into())]
         );
         assert_eq!(end, None);
-        for wrong in ["'open", "a ? b", "a)"] {
-            assert!(read(wrong, &["}"]).is_err(), "{wrong}");
+        for invalid in ["'open", "a ? b", "a)"] {
+            assert!(read(invalid, &["}"]).is_err(), "{invalid}");
         }
     }
 }
