@@ -37,7 +37,7 @@ pub struct Ownership {
 
 /// A text that says nothing about ownership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{found:?} is not an ownership record of hafleet")]
+#[error("{found:?} is not a hafleet ownership record")]
 pub struct OwnershipError {
     found: String,
 }

@@ -38,25 +38,29 @@ pub struct Staying {
 pub enum Refusal {
     /// Somebody made records there who left no ownership record.
     #[error(
-        "{name} has records that are not hafleet's ({found}): take them over with `hafleet dns adopt {name}`, or remove them"
+        "{name} has records that hafleet does not own ({found}); run `hafleet dns adopt {name}` to \
+         take them over, or delete them"
     )]
     Unowned { name: String, found: String },
     /// The ownership record is something else.
-    #[error("{name} has a TXT record that hafleet does not understand ({found}): remove it")]
+    #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
     Unreadable { name: String, found: String },
     /// Sets of others are beside ours.
     #[error(
-        "{name} has sets with identifiers that are not hafleet's ({found}), and they are not touched: remove them, or use another name"
+        "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
+         them, or use another name"
     )]
     Mixed { name: String, found: String },
     /// There are records that cannot be beside a CNAME.
     #[error(
-        "{name} cannot be a CNAME, since it has other records ({found}): remove those, or use an alias of type alias (Route53) or another name"
+        "{name} cannot be a CNAME because it has other records ({found}); delete them, use `type: \
+         alias` (Route 53), or use another name"
     )]
     Beside { name: String, found: String },
     /// More changes than a batch may have.
     #[error(
-        "{name} needs more changes than one batch may have: publish fewer nodes there, or give it to several names"
+        "{name} needs more changes than the provider allows in one batch; publish fewer nodes, or \
+         split them across several names"
     )]
     TooMany { name: String },
 }

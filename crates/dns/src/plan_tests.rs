@@ -89,10 +89,10 @@ fn records_of_others_are_never_touched() {
     let ours = ownership(1).record("www.test");
     for (sets, expected) in [
         (vec![a("192.0.2.1")], "adopt www.test"),
-        (vec![txt], "does not understand"),
+        (vec![txt], "not a valid ownership record"),
         (vec![ours.clone(), of("theirs")], "www.test A theirs"),
         (vec![ours.clone(), of("hafleet-shop2-a")], "hafleet-shop2-a"),
-        (vec![ours, other], "not touched"),
+        (vec![ours, other], "will not modify"),
     ] {
         let refusal =
             difference("www.test", &zone(&sets), &[a("192.0.2.2")], &fleet()).unwrap_err();

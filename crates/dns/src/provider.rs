@@ -58,20 +58,20 @@ pub struct Excerpt {
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ProviderError {
     /// The batch does not fit what is there, or a record of it is wrong. Nothing of it was done.
-    #[error("{what} takes none of the changes: {why}")]
+    #[error("{what} rejected the changes: {why}")]
     Rejected { what: String, why: String },
     /// It has too much to do, or the change before is not done yet. Nothing was done.
     #[error("{what} is throttled: {why}")]
     Throttled { what: String, why: String },
     /// No answer came. Whether the change was made has to be read.
-    #[error("{what} does not answer: {why}")]
+    #[error("{what} is unreachable: {why}")]
     Unknown { what: String, why: String },
     /// It answered that something of its own is broken. Whether the change was made has to be read. No other leader would hear
     /// anything else.
-    #[error("{what} fails: {why}")]
+    #[error("{what} failed: {why}")]
     Broken { what: String, why: String },
     /// Credentials are missing or do not allow it.
-    #[error("{what} refuses: {why}")]
+    #[error("{what} denied access: {why}")]
     Refused { what: String, why: String },
     /// There is no such zone, or several.
     #[error("zone {what}: {why}")]

@@ -58,18 +58,18 @@ impl NodeEvidence {
         }
         match (self.is_live, self.probe) {
             (false, Some(Probe::Fails)) => {
-                Standing::Out("its agent is silent, and its HAProxy does not answer either")
+                Standing::Out("agent and HAProxy are unreachable")
             }
             (false, Some(Probe::Answers)) => {
-                Standing::Doubtful("its agent is silent, but its HAProxy answers")
+                Standing::Doubtful("agent is unreachable, but HAProxy responds")
             }
-            (false, _) => Standing::Doubtful("its agent is silent to some nodes and not to others"),
-            (true, _) if !self.has_spec => Standing::Out("it has applied no spec yet"),
+            (false, _) => Standing::Doubtful("agent is unreachable from some nodes only"),
+            (true, _) if !self.has_spec => Standing::Out("no spec applied yet"),
             (true, None | Some(Probe::Fails)) if !self.is_serving => {
-                Standing::Out("its HAProxy does not answer")
+                Standing::Out("HAProxy is not responding")
             }
             (true, _) if !self.is_serving => {
-                Standing::Doubtful("its agent has just begun, and has not looked at HAProxy yet")
+                Standing::Doubtful("agent has just started and has not checked HAProxy yet")
             }
             (true, _) => Standing::InService,
         }
@@ -129,7 +129,7 @@ pub fn service(
         .map(ToString::to_string)
         .collect();
     let held_back = format!(
-        "{} would be left, and min_published is {enough}: {} stay published",
+        "too few nodes in service ({}, but min_published is {enough}); keeping {} published",
         published.len(),
         going.join(", ")
     );

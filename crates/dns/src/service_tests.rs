@@ -53,7 +53,7 @@ fn silence_alone_takes_nobody_out() {
         assert_eq!(
             service(&nodes, &ids("a"), 1).published,
             ids("a"),
-            "nor brings it in"
+            "an unpublished node must not be added either"
         );
     }
 }

@@ -41,7 +41,7 @@ impl Zones for Providers {
                 .cloned()
                 .ok_or_else(|| ProviderError::Refused {
                     what: zone.to_owned(),
-                    why: format!("the agent's file has no [dns_keys.{name}]"),
+                    why: format!("agent.toml has no [dns_keys.{name}] section"),
                 })
         });
         let opened = NameServer::new(server.server, zone, key.transpose()?)?;

@@ -67,8 +67,8 @@ pub enum ChallengeError {
     Provider(#[from] ProviderError),
     /// The texts would take a name off the air.
     #[error(
-        "a text at {name} would take {hidden} off the air, which has its address from {wildcard} alone: get a certificate for \
-         {wildcard}, or prove the name by `challenge: http`"
+        "a TXT record at {name} would stop {hidden} from resolving, because it resolves only \
+         through {wildcard}; request a certificate for {wildcard}, or use `challenge: http`"
     )]
     Hides {
         name: String,
@@ -77,15 +77,15 @@ pub enum ChallengeError {
     },
     /// Another zone has it, by a delegation or a CNAME.
     #[error(
-        "{name} is not in the zone {zone}: give as `zone` the one that has the names, without CNAMEs that lead out of it, or prove \
-         them by `challenge: http`"
+        "{name} is not in the zone {zone}; set `zone` to the zone that contains the names, with no \
+         CNAMEs that point outside it, or use `challenge: http`"
     )]
     Elsewhere { name: String, zone: String },
     /// Something else is there.
-    #[error("no text can be put at {name}: {why}")]
+    #[error("cannot create a TXT record at {name}: {why}")]
     Taken { name: String, why: &'static str },
     /// What an issuer wants to find is none.
-    #[error("{found:?} is no digest that an issuer could ask for")]
+    #[error("{found:?} is not a valid DNS-01 challenge digest")]
     NoDigest { found: String },
 }
 
@@ -140,7 +140,7 @@ impl ChallengeZone {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) if written.at.elapsed() < PATIENCE => {
-                    tracing::debug!(%error, "not all name servers can be asked");
+                    tracing::debug!(%error, "cannot query all name servers");
                     return false;
                 }
                 Err(_) => {}

@@ -64,7 +64,7 @@ impl Known {
         }
         Err(ChallengeError::Taken {
             name,
-            why: "too many names stand for each other",
+            why: "the CNAME chain is too long",
         })
     }
 
@@ -135,7 +135,7 @@ impl Known {
         match texts {
             Some(set) if !is_plain_text(set) => Err(ChallengeError::Taken {
                 name: name.to_owned(),
-                why: "its TXT records are chosen by a routing policy, or stand for others",
+                why: "the existing TXT records use a routing policy or are aliases",
             }),
             texts => Ok(texts.cloned()),
         }
