@@ -10,8 +10,8 @@ use crate::record::{RecordSet, RecordType};
 
 /// Checks that this node can read the zone of `record` and may write to it.
 ///
-/// No provider has a dry run, so this asks to delete an ownership record with a value that none ever has. The provider authorises
-/// the request before it rejects the change.
+/// No provider has a dry run, so this requests the deletion of an ownership record with a value that never exists. The
+/// provider authorises the request before it rejects the change.
 ///
 /// # Errors
 /// Fails if the zone cannot be read, or if the write fails for any reason other than its content.

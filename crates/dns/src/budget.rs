@@ -1,5 +1,7 @@
-//! The budget of requests. An account of Route53 takes ten in a second with up to 50 at once, whoever asks, and fewer
-//! of some kinds (Amazon Route 53 Developer Guide, "API request throttling").
+//! A client-side rate limit for provider requests.
+//!
+//! Route 53 allows ten requests per second with a burst of 50, shared by all clients of an account, and fewer for some
+//! actions (Amazon Route 53 Developer Guide, "API request throttling").
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,69 +10,68 @@ use hafleet_kit::Rate;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The first distance between two requests of an account that is asked too much.
+/// The minimum time between requests after the first throttling error. Each further error doubles it.
 const FIRST_DISTANCE: Duration = Duration::from_millis(250);
 
-/// The longest one; each throttling doubles it up to there.
 const LONGEST_DISTANCE: Duration = Duration::from_secs(2);
 
-/// So long after the last throttling all is as before.
+/// The time after the last throttling error at which requests are no longer spaced out.
 const RECOVERY: Duration = Duration::from_secs(30);
 
-/// A bucket of tokens that holds those of one second. Clones share it.
+/// A token bucket for requests. Clones share the bucket.
 ///
-/// Others spend of the same account. When it is asked too much, requests keep a distance to each other: a write that follows its
-/// read at once would be turned away each time, and so would the next pair.
+/// Other clients use the same account, so throttling can occur within this budget. Requests are then spaced out;
+/// otherwise a write that immediately follows its read would be throttled on every retry.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
     rate: Rate,
-    /// When the bucket is full again.
+    /// The time at which the bucket is full again.
     full_at: Option<Instant>,
-    /// When the last request may be or was made.
+    /// The time for which the latest request was scheduled.
     last: Option<Instant>,
-    /// How far requests are from each other, since when.
+    /// The minimum time between requests, and the time of the throttling error that set it.
     distance: Option<(Duration, Instant)>,
 }
 
 impl Budget {
-    /// So many requests in a second, at least one; as many may be made in one stroke.
+    /// Allows `per_second` requests per second (at least one), with a burst of the same size.
     pub fn new(per_second: u16) -> Self {
         let second = Duration::from_secs(1);
         Self::of(second / u32::from(per_second.max(1)), second)
     }
 
-    /// One request each `each`, and `at_once` in one stroke after a pause.
-    pub fn slow(each: Duration, at_once: u32) -> Self {
-        Self::of(each, each * at_once)
+    /// Allows one request per `interval`, with a burst of `burst` requests.
+    pub fn slow(interval: Duration, burst: u32) -> Self {
+        Self::of(interval, interval * burst)
     }
 
-    fn of(each: Duration, burst: Duration) -> Self {
+    fn of(interval: Duration, burst: Duration) -> Self {
         Self(Arc::new(Mutex::new(State {
-            rate: Rate::new(each, burst),
+            rate: Rate::new(interval, burst),
             full_at: None,
             last: None,
             distance: None,
         })))
     }
 
-    /// From now on so many in a second, at least one.
+    /// Changes the rate to `per_second` requests per second (at least one).
     pub fn set(&self, per_second: u16) {
         let second = Duration::from_secs(1);
         self.0.lock().rate = Rate::new(second / u32::from(per_second.max(1)), second);
     }
 
-    /// Waits until another request may be made. Whoever stops waiting has spent its token all the same.
+    /// Waits until another request is allowed. The token is spent even if the future is dropped.
     pub async fn turn(&self) {
         tokio::time::sleep_until(self.reserve()).await;
     }
 
-    /// Spends a token if there is one now.
+    /// Spends a token if one is available.
     ///
     /// # Errors
-    /// After how long there will be one.
+    /// Returns the time until the next token is available.
     pub fn take(&self) -> Result<(), Duration> {
         let mut state = self.0.lock();
         let (full_at, wait) = state.rate.using(state.full_at, Instant::now());
@@ -81,12 +82,12 @@ impl Budget {
         Ok(())
     }
 
-    /// The account was asked too much: requests keep more distance for a while.
+    /// Increases the spacing between requests temporarily, after a throttling error.
     pub fn throttled(&self) {
         let mut state = self.0.lock();
         let now = Instant::now();
-        let distance = state.distance(now).map_or(FIRST_DISTANCE, |old| old * 2);
-        state.distance = Some((distance.min(LONGEST_DISTANCE), now));
+        let spacing = state.distance(now).map_or(FIRST_DISTANCE, |old| old * 2);
+        state.distance = Some((spacing.min(LONGEST_DISTANCE), now));
     }
 
     fn reserve(&self) -> Instant {
@@ -94,19 +95,19 @@ impl Budget {
         let now = Instant::now();
         let (full_at, wait) = state.rate.using(state.full_at, now);
         state.full_at = Some(full_at);
-        let turn = now + wait;
-        let apart = state.last.zip(state.distance(now));
-        let turn = apart.map_or(turn, |(last, distance)| turn.max(last + distance));
-        state.last = Some(turn);
-        turn
+        let scheduled = now + wait;
+        let last_and_spacing = state.last.zip(state.distance(now));
+        let scheduled = last_and_spacing.map_or(scheduled, |(last, spacing)| scheduled.max(last + spacing));
+        state.last = Some(scheduled);
+        scheduled
     }
 }
 
 impl State {
-    /// The distance to keep at `now`; none when nothing was throttled of late.
+    /// Returns the minimum time between requests, or `None` if there was no recent throttling.
     fn distance(&self, now: Instant) -> Option<Duration> {
-        let (distance, since) = self.distance?;
-        (now.saturating_duration_since(since) < RECOVERY).then_some(distance)
+        let (spacing, since) = self.distance?;
+        (now.saturating_duration_since(since) < RECOVERY).then_some(spacing)
     }
 }
 
@@ -115,32 +116,32 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_second_has_so_many_and_then_they_wait() {
+    async fn requests_beyond_the_burst_wait() {
         let budget = Budget::new(5);
-        let begun = Instant::now();
+        let started = Instant::now();
         for _ in 0..5 {
             budget.turn().await;
         }
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(started.elapsed(), Duration::ZERO);
         for _ in 0..10 {
             budget.turn().await;
         }
-        assert_eq!(begun.elapsed().as_secs(), 2);
+        assert_eq!(started.elapsed().as_secs(), 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_not_spent_is_not_saved_up() {
+    async fn unused_tokens_do_not_exceed_the_burst() {
         let budget = Budget::new(2);
         tokio::time::advance(Duration::from_secs(60)).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         for _ in 0..4 {
             budget.turn().await;
         }
-        assert_eq!(begun.elapsed().as_secs(), 1);
+        assert_eq!(started.elapsed().as_secs(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_wait_hears_when_to_come_again() {
+    async fn try_acquire_returns_the_wait_time() {
         let budget = Budget::slow(Duration::from_secs(2), 3);
         for _ in 0..3 {
             budget.take().unwrap();
@@ -152,21 +153,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_throttling_requests_keep_a_distance_for_a_while() {
+    async fn throttling_spaces_out_requests_temporarily() {
         let budget = Budget::new(5);
         budget.turn().await;
-        for distance in [250, 500, 1000, 2000, 2000] {
+        for spacing in [250, 500, 1000, 2000, 2000] {
             budget.throttled();
-            let begun = Instant::now();
+            let started = Instant::now();
             budget.turn().await;
             budget.turn().await;
-            assert_eq!(begun.elapsed().as_millis(), 2 * distance);
+            assert_eq!(started.elapsed().as_millis(), 2 * spacing);
         }
         tokio::time::advance(RECOVERY).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         for _ in 0..5 {
             budget.turn().await;
         }
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 }

@@ -1,4 +1,5 @@
-//! The health checks that published names want of their provider, so that DNS fails over with all agents gone. Pure.
+//! Computes the provider health checks that published names need, so that DNS fails over even if all agents are down.
+//! Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,70 +14,63 @@ use crate::record::normal;
 use crate::service::{NodeEvidence, Service};
 use crate::wanted::HealthChecks;
 
-/// Which check of a fleet.
+/// Identifies a health check within a fleet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckKey {
-    /// The published name that depends on it.
+    /// The published name that uses the check.
     pub name: String,
-    /// Its subject.
     pub subject: CheckSubject,
 }
 
-/// The subject of a check.
+/// The node or nodes that a health check monitors.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CheckSubject {
-    /// One node.
     Node(NodeId),
-    /// Whether any primary node serves (failover).
+    /// All primary nodes of a name with failover routing.
     Primaries,
 }
 
-/// A check as it should be.
+/// The desired configuration of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedCheck {
-    /// Which one.
     pub key: CheckKey,
-    /// Its target.
     pub looks_at: LooksAt,
 }
 
-/// The target of a check.
+/// The endpoint or child checks that determine the result of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LooksAt {
-    /// A port of a node.
+    /// A port on a node.
     Port {
-        /// The node's address.
         address: IpAddr,
-        /// The port.
         port: u16,
-        /// The page that is asked for; none: a TCP connection is enough.
+        /// The HTTP request to send, or `None` if a TCP connection is sufficient.
         page: Option<Page>,
-        /// Time between two checks.
         interval: Duration,
-        /// So many bad checks in a row make it bad.
+        /// The number of consecutive failures after which the node is unhealthy.
         fall: u16,
     },
-    /// Good while any of those is.
+    /// A calculated check that passes while any of these checks passes.
     AnyOf(Vec<CheckKey>),
 }
 
-/// A page that has to be answered with 200 to 399.
+/// The request of an HTTP health check, which passes on a status from 200 to 399.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Page {
-    /// The name under which it is asked for, for HAProxy's routes and for the certificate that it shows.
+    /// The host name, which selects HAProxy's route and certificate.
     pub host: String,
-    /// Where it is there.
     pub path: String,
-    /// Whether it is asked for by HTTPS.
+    /// Whether the request uses HTTPS.
     pub tls: bool,
 }
 
 impl Page {
-    /// That of the published name's health check, by HTTPS at one of `tls_ports`; none if the check names no path.
+    /// Returns the request for the health check of `published`, or `None` if the check has no path. The request uses
+    /// HTTPS if the check's port is in `tls_ports`.
     pub fn of(published: &PublishedName, tls_ports: &BTreeSet<u16>) -> Option<Self> {
         let check = published.health_check.as_ref()?;
         Some(Self {
-            // Any name that a wildcard stands for will do.
+            // Replace the wildcard with an arbitrary label that it matches.
             host: normal(&published.name).replacen('*', "health-check", 1),
             path: check.path.clone()?,
             tls: tls_ports.contains(&check.port),
@@ -84,35 +78,35 @@ impl Page {
     }
 }
 
-/// The checks that there are after some work on them.
+/// The result of one pass over a zone's health checks.
 #[derive(Debug, Clone, Default)]
 pub struct Kept {
-    /// Those of the wanted ones that there are, by their ids.
+    /// The IDs of the desired checks that exist.
     pub ids: BTreeMap<CheckKey, String>,
-    /// Why others are missing.
+    /// The reason why other desired checks are missing.
     pub trouble: Option<ProviderError>,
-    /// After how long more can be made; none where none are left to make.
+    /// The delay until the rate limit allows more checks to be created, or `None` if no check is waiting for it.
     pub rest_after: Option<Duration>,
 }
 
-/// Whether a provider can look at `address` from outside: Route53 takes no other (Amazon Route 53 API Reference,
-/// `HealthCheckConfig`, `IPAddress`).
+/// Returns whether `address` is reachable from the internet. Route 53 rejects health checks for other addresses (Amazon
+/// Route 53 API Reference, `HealthCheckConfig`, `IPAddress`).
 pub fn is_checkable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => {
             let [first, second, ..] = v4.octets();
             let is_shared = first == 100 && (64..128).contains(&second);
-            let is_inside = v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared;
-            !is_inside && !v4.is_unspecified() && !v4.is_multicast() && !v4.is_broadcast()
+            let is_internal = v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared;
+            !is_internal && !v4.is_unspecified() && !v4.is_multicast() && !v4.is_broadcast()
         }
         IpAddr::V6(v6) => {
-            let is_inside = v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local();
-            !is_inside && !v6.is_unspecified() && !v6.is_multicast()
+            let is_internal = v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local();
+            !is_internal && !v6.is_unspecified() && !v6.is_multicast()
         }
     }
 }
 
-/// The address of a node at which it is checked: the first of those published that can be.
+/// Returns the first published address of `node` that a health check can reach.
 fn address(published: &PublishedName, node: &NodeEvidence) -> Option<IpAddr> {
     let mut kinds = published.addresses.iter();
     kinds.find_map(|kind| {
@@ -121,26 +115,27 @@ fn address(published: &PublishedName, node: &NodeEvidence) -> Option<IpAddr> {
     })
 }
 
-/// Nodes in service that want a check and cannot have one, since nobody outside reaches them.
+/// Returns the published nodes that need a health check but have no address that it could reach.
 pub fn uncheckable<'a>(
     published: &PublishedName,
     nodes: &'a BTreeMap<NodeId, NodeEvidence>,
-    service: &Service,
+    selection: &Service,
 ) -> Vec<&'a NodeId> {
     let nodes = nodes.iter();
-    let served =
-        nodes.filter(|(id, _)| published.health_check.is_some() && service.published.contains(*id));
-    served
+    let needing_check =
+        nodes.filter(|(id, _)| published.health_check.is_some() && selection.published.contains(*id));
+    needing_check
         .filter(|(_, node)| address(published, node).is_none())
         .map(|(id, _)| id)
         .collect()
 }
 
-/// The checks of a name whose nodes are so, and speak TLS at `tls_ports`. Those that others depend on come first.
+/// Returns the desired health checks of a name, with child checks before their parent. `tls_ports` are the ports on
+/// which HAProxy terminates TLS.
 pub fn wanted_checks(
     published: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
-    service: &Service,
+    selection: &Service,
     tls_ports: &BTreeSet<u16>,
 ) -> Vec<WantedCheck> {
     let Some(check) = &published.health_check else {
@@ -152,7 +147,7 @@ pub fn wanted_checks(
         subject,
     };
     let address = |id: &NodeId| address(published, nodes.get(id)?);
-    let members = service.published.union(&service.draining);
+    let members = selection.published.union(&selection.draining);
     let mut checks: Vec<_> = members
         .filter_map(|id| {
             Some(WantedCheck {
@@ -168,23 +163,23 @@ pub fn wanted_checks(
         })
         .collect();
     if let Routing::Failover { primary } = &published.routing {
-        let is_primary = |wanted: &&WantedCheck| matches!(&wanted.key.subject, CheckSubject::Node(id) if primary.contains(id));
-        let of: Vec<_> = checks
+        let is_primary = |desired: &&WantedCheck| matches!(&desired.key.subject, CheckSubject::Node(id) if primary.contains(id));
+        let children: Vec<_> = checks
             .iter()
             .filter(is_primary)
-            .map(|wanted| wanted.key.clone())
+            .map(|desired| desired.key.clone())
             .collect();
-        if !of.is_empty() {
+        if !children.is_empty() {
             checks.push(WantedCheck {
                 key: key(CheckSubject::Primaries),
-                looks_at: LooksAt::AnyOf(of),
+                looks_at: LooksAt::AnyOf(children),
             });
         }
     }
     checks
 }
 
-/// The ids of the checks of `name`, out of those of all.
+/// Selects the health check IDs of `name` from `ids`.
 pub fn checks_of(name: &str, ids: &BTreeMap<CheckKey, String>) -> HealthChecks {
     let name = normal(name);
     let mut checks = HealthChecks::default();
@@ -213,8 +208,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_that_everybody_reaches_are_checked() {
-        for inside in [
+    fn only_public_addresses_are_checkable() {
+        for internal in [
             "10.0.0.1",
             "172.16.3.4",
             "192.168.1.1",
@@ -225,10 +220,10 @@ mod tests {
             "fe80::1",
             "::1",
         ] {
-            assert!(!is_checkable(inside.parse().unwrap()), "{inside}");
+            assert!(!is_checkable(internal.parse().unwrap()), "{internal}");
         }
-        for outside in ["203.0.113.9", "100.128.0.1", "2001:db8::1"] {
-            assert!(is_checkable(outside.parse().unwrap()), "{outside}");
+        for public in ["203.0.113.9", "100.128.0.1", "2001:db8::1"] {
+            assert!(is_checkable(public.parse().unwrap()), "{public}");
         }
     }
 }

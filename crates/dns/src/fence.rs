@@ -1,8 +1,8 @@
-//! The fence: a record of ownership beside each published name, replaced by every write.
+//! Fencing for DNS writes: each published name has a TXT ownership record, which every write replaces.
 //!
-//! A batch deletes the record exactly as it was last read and creates its successor. Providers apply a batch wholly or
-//! not at all, so of two writers that read the same one, one fails. A successor is never equal to any earlier record: it
-//! has a number that was drawn for it.
+//! A batch deletes the ownership record exactly as it was last read and creates its successor. Batches are atomic, so
+//! only one of two writers that read the same record can succeed. A random nonce ensures that a successor never equals
+//! an earlier record.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,31 +11,30 @@ use hafleet_model::{FleetName, NodeId, Term};
 
 use crate::record::{RecordData, RecordSet, RecordType};
 
-/// The beginning of the values of ownership records.
+/// The prefix of the value of every ownership record.
 const HERITAGE: &str = "heritage=hafleet";
 
-/// How long resolvers may keep an ownership record, in seconds. Nobody resolves them.
+/// The TTL of ownership records, in seconds. The value is arbitrary, because no client resolves them.
 const TTL: u32 = 60;
 
-/// The owner of a name, since its last write.
+/// The content of an ownership record, which identifies the last writer of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
-    /// The fleet that the name belongs to.
     pub fleet: FleetName,
-    /// The term of the leader that wrote last.
+    /// The term of the last writer.
     pub term: Term,
-    /// That leader.
+    /// The last writer.
     pub leader: NodeId,
-    /// Grows with each write.
+    /// A counter that each write increments.
     pub sequence: u64,
-    /// Drawn for this write.
+    /// A random number that is unique to this write.
     pub nonce: u64,
-    /// A mark of the authority of that fleet's certificates, which tells fleets of one name apart; none in records of agents
-    /// that did not write it yet.
+    /// The fingerprint of the fleet's root CA, which distinguishes fleets with the same name. Older agents do not write
+    /// it.
     pub authority: Option<String>,
 }
 
-/// A text that says nothing about ownership.
+/// A TXT value that is not a valid ownership record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not a hafleet ownership record")]
 pub struct OwnershipError {
@@ -43,39 +42,39 @@ pub struct OwnershipError {
 }
 
 impl Ownership {
-    /// The name of the ownership record of `name`.
+    /// Returns the name of the ownership record for `name`.
     pub fn record_name(name: &str) -> String {
-        // A wildcard cannot be in the middle of a name.
+        // A wildcard is only valid as the first label.
         format!(
             "_hafleet.{}",
             crate::record::normal(name).replace('*', "wildcard")
         )
     }
 
-    /// The record set that says so about `name`.
+    /// Returns the ownership record for `name`.
     pub fn record(&self, name: &str) -> RecordSet {
         let value = format!("\"{self}\"");
         RecordSet::simple(&Self::record_name(name), RecordType::Txt, TTL, [value])
     }
 
-    /// Reads a record set at an ownership record's name.
+    /// Parses the record set found at the name of an ownership record.
     ///
     /// # Errors
-    /// When it is anything else: then the name belongs to nobody we know, and is not touched.
+    /// Fails if the set is not an ownership record. The name then has an unknown owner and must not be modified.
     pub fn read(record: &RecordSet) -> Result<Self, OwnershipError> {
-        let unknown = || OwnershipError {
+        let invalid = || OwnershipError {
             found: format!("{:?}", record.data).chars().take(200).collect(),
         };
         let RecordData::Values { values, .. } = &record.data else {
-            return Err(unknown());
+            return Err(invalid());
         };
         match values.iter().collect::<Vec<_>>().as_slice() {
             [value] => value.trim_matches('"').parse(),
-            _ => Err(unknown()),
+            _ => Err(invalid()),
         }
     }
 
-    /// The record of the write after this one, by `leader` in `term`. `nonce` has to be drawn anew for each try.
+    /// Returns the ownership for the next write, by `leader` in `term`. Each attempt needs a fresh `nonce`.
     pub fn successor(&self, term: Term, leader: &NodeId, nonce: u64) -> Self {
         Self {
             fleet: self.fleet.clone(),
@@ -103,9 +102,9 @@ impl fmt::Display for Ownership {
             "{HERITAGE},fleet={fleet},term={},leader={leader},sequence={sequence},nonce={nonce:016x}",
             term.0
         )?;
-        // At the end, where agents that do not know of it look no more.
+        // This field comes last, because older agents ignore trailing fields.
         match authority {
-            Some(authority) => write!(f, ",authority={authority}"),
+            Some(fingerprint) => write!(f, ",authority={fingerprint}"),
             None => Ok(()),
         }
     }
@@ -122,21 +121,21 @@ impl FromStr for Ownership {
 }
 
 fn read(text: &str) -> Option<Ownership> {
-    let mut parts = text.strip_prefix(HERITAGE)?.strip_prefix(',')?.split(',');
-    let mut part = |name: &str| {
-        parts
+    let mut fields = text.strip_prefix(HERITAGE)?.strip_prefix(',')?.split(',');
+    let mut next_field = |name: &str| {
+        fields
             .next()?
             .strip_prefix(name)?
             .strip_prefix('=')
             .map(str::to_owned)
     };
     Some(Ownership {
-        fleet: FleetName::new(part("fleet")?).ok()?,
-        term: Term(part("term")?.parse().ok()?),
-        leader: NodeId::new(part("leader")?).ok()?,
-        sequence: part("sequence")?.parse().ok()?,
-        nonce: u64::from_str_radix(&part("nonce")?, 16).ok()?,
-        authority: part("authority"),
+        fleet: FleetName::new(next_field("fleet")?).ok()?,
+        term: Term(next_field("term")?.parse().ok()?),
+        leader: NodeId::new(next_field("leader")?).ok()?,
+        sequence: next_field("sequence")?.parse().ok()?,
+        nonce: u64::from_str_radix(&next_field("nonce")?, 16).ok()?,
+        authority: next_field("authority"),
     })
 }
 
@@ -158,26 +157,26 @@ mod tests {
     }
 
     #[test]
-    fn its_authority_is_read_where_it_is_there() {
+    fn ca_fingerprint_is_optional() {
         let old = ownership().to_string();
-        let marked = Ownership {
+        let with_fingerprint = Ownership {
             authority: Some("0a1b".to_owned()),
             ..ownership()
         };
-        assert_eq!(marked.to_string(), format!("{old},authority=0a1b"));
-        assert_eq!(marked.to_string().parse(), Ok(marked));
+        assert_eq!(with_fingerprint.to_string(), format!("{old},authority=0a1b"));
+        assert_eq!(with_fingerprint.to_string().parse(), Ok(with_fingerprint));
         assert_eq!(old.parse(), Ok(ownership()));
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn ownership_record_round_trips() {
         let record = ownership().record("*.Example.com.");
         assert_eq!(record.key.name, "_hafleet.wildcard.example.com");
         assert_eq!(Ownership::read(&record), Ok(ownership()));
     }
 
     #[test]
-    fn a_successor_is_never_what_was_there() {
+    fn successor_differs_from_its_predecessor() {
         let leader = NodeId::new("lb-1").unwrap();
         let next = ownership().successor(Term(7), &leader, 0xdef);
         assert_eq!((next.sequence, next.term), (4, Term(7)));
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_others_are_not_ours() {
+    fn foreign_and_malformed_values_are_rejected() {
         for text in [
             "",
             "v=spf1 -all",
@@ -199,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "heritage=hafleet,.{0,80}") {
+        fn parsing_never_panics(text in "heritage=hafleet,.{0,80}") {
             let _ = text.parse::<Ownership>();
         }
     }

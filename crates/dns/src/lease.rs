@@ -1,4 +1,5 @@
-//! The lease: which leader may write a name. Pure; who leads and how long nothing changed come in.
+//! Decides which leader may write a name, from its ownership record and the time since that record last changed.
+//! Performs no I/O.
 
 use std::time::Duration;
 
@@ -6,63 +7,56 @@ use hafleet_model::{FleetName, NodeId, Term};
 
 use crate::fence::Ownership;
 
-/// The leader that asks.
+/// A leader that wants to write a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claimant {
-    /// Its fleet.
     pub fleet: FleetName,
-    /// Marks of the authorities that the fleet trusts; the first is written. None: fleets of one name are not told apart.
+    /// The fingerprints of the fleet's trusted root CAs. New ownership records contain the first. If the list is empty,
+    /// fleets with the same name are not distinguished.
     pub authorities: Vec<String>,
-    /// Its id.
     pub node: NodeId,
-    /// The term in which it leads.
     pub term: Term,
-    /// Whether a majority of the fleet's known nodes is alive as it sees it.
+    /// Whether a quorum of the fleet's known nodes is alive, from this leader's point of view.
     pub has_majority: bool,
 }
 
 impl Claimant {
-    /// Whether what `ownership` is of belongs to its fleet. What does not say under which authority was written by an agent
-    /// that did not know of it.
+    /// Returns whether `ownership` belongs to this leader's fleet. A record without a CA fingerprint was written by an
+    /// older agent, so only its fleet name is compared.
     pub fn owns(&self, ownership: &Ownership) -> bool {
-        let is_trusted = |mark: &String| self.authorities.contains(mark);
-        let is_of_authority = ownership.authority.as_ref().is_none_or(is_trusted);
-        ownership.fleet == self.fleet && (self.authorities.is_empty() || is_of_authority)
+        let is_trusted = |fingerprint: &String| self.authorities.contains(fingerprint);
+        let is_same_ca = ownership.authority.as_ref().is_none_or(is_trusted);
+        ownership.fleet == self.fleet && (self.authorities.is_empty() || is_same_ca)
     }
 }
 
-/// Whether a leader may write a name.
+/// The state of a name's lease, from the claimant's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lease {
-    /// It wrote last.
+    /// The claimant made the last write.
     Held,
-    /// Nobody has the name.
+    /// The name has no owner.
     Free,
-    /// It may take it from the one that wrote last.
+    /// The claimant may take over from the last writer.
     Take,
-    /// It may take it when nothing has been written for so much longer.
+    /// The claimant may take over if there is no write for this much longer.
     Wait(Duration),
-    /// The one that wrote last leads in the same term. Only a higher term decides between two of those.
+    /// Another leader made the last write in the same term. Only a higher term breaks the tie.
     Tied {
-        /// That leader.
         leader: NodeId,
     },
-    /// A leader of a higher term has it. Whoever sees that leads no more, or has to claim above it.
+    /// A leader with a higher term holds the name. The claimant must step down or claim a higher term.
     Superseded {
-        /// That term.
         term: Term,
-        /// That leader.
         leader: NodeId,
     },
-    /// It belongs to another fleet, and is not touched.
+    /// Another fleet owns the name, so it must not be modified.
     Foreign {
-        /// That fleet.
         fleet: FleetName,
     },
 }
 
 impl Lease {
-    /// Whether it may write now.
     pub fn may_write(&self) -> bool {
         matches!(self, Self::Held | Self::Free | Self::Take)
     }
@@ -73,42 +67,43 @@ pub fn renewal_interval(lease_ttl: Duration) -> Duration {
     lease_ttl * 2 / 3
 }
 
-/// Whether `claimant` may write a name whose ownership record is `seen`, and was so for `unchanged`, by its own monotonic
-/// clock since it first saw it.
+/// Evaluates whether `claimant` may write a name with the given `ownership`.
+///
+/// `unchanged` is how long the claimant has observed the same ownership record, on its own monotonic clock.
 pub fn lease(
     claimant: &Claimant,
-    seen: Option<&Ownership>,
+    ownership: Option<&Ownership>,
     unchanged: Duration,
     lease_ttl: Duration,
 ) -> Lease {
-    let Some(seen) = seen else {
+    let Some(ownership) = ownership else {
         return Lease::Free;
     };
-    if !claimant.owns(seen) {
+    if !claimant.owns(ownership) {
         return Lease::Foreign {
-            fleet: seen.fleet.clone(),
+            fleet: ownership.fleet.clone(),
         };
     }
-    if seen.leader == claimant.node && seen.term == claimant.term {
+    if ownership.leader == claimant.node && ownership.term == claimant.term {
         return Lease::Held;
     }
     let is_expired = unchanged >= lease_ttl;
     let wait = Lease::Wait(lease_ttl.saturating_sub(unchanged));
-    if seen.term > claimant.term {
+    if ownership.term > claimant.term {
         return Lease::Superseded {
-            term: seen.term,
-            leader: seen.leader.clone(),
+            term: ownership.term,
+            leader: ownership.leader.clone(),
         };
     }
-    match (claimant.has_majority, seen.term < claimant.term) {
+    match (claimant.has_majority, ownership.term < claimant.term) {
         (true, true) => Lease::Take,
         (true, false) => Lease::Tied {
-            leader: seen.leader.clone(),
+            leader: ownership.leader.clone(),
         },
         (false, true) if is_expired => Lease::Take,
         (false, true) => wait,
         (false, false) => Lease::Tied {
-            leader: seen.leader.clone(),
+            leader: ownership.leader.clone(),
         },
     }
 }
@@ -123,13 +118,13 @@ mod tests {
         NodeId::new(id).unwrap()
     }
 
-    fn claimant(term: u64, has_majority: bool) -> Claimant {
+    fn claimant(term: u64, has_quorum: bool) -> Claimant {
         Claimant {
             fleet: FleetName::new("shop").unwrap(),
             authorities: vec!["a1".to_owned(), "a2".to_owned()],
             node: node("a"),
             term: Term(term),
-            has_majority,
+            has_majority: has_quorum,
         }
     }
 
@@ -144,12 +139,12 @@ mod tests {
         }
     }
 
-    fn ask(claimant: &Claimant, seen: &Ownership, secs: u64) -> Lease {
-        lease(claimant, Some(seen), Duration::from_secs(secs), TTL)
+    fn ask(claimant: &Claimant, ownership: &Ownership, secs: u64) -> Lease {
+        lease(claimant, Some(ownership), Duration::from_secs(secs), TTL)
     }
 
     #[test]
-    fn a_majority_takes_it_by_a_higher_term_at_once() {
+    fn higher_term_with_quorum_takes_over_immediately() {
         assert_eq!(
             ask(&claimant(3, true), &seen("shop", "b", 2), 0),
             Lease::Take
@@ -157,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_it_has_to_have_lapsed() {
+    fn takeover_without_quorum_waits_for_expiry() {
         let minority = claimant(3, false);
         assert_eq!(
             ask(&minority, &seen("shop", "b", 2), 20),
@@ -167,9 +162,9 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_it_from_a_higher_or_an_equal_term() {
-        for has_majority in [true, false] {
-            let claimant = claimant(3, has_majority);
+    fn no_takeover_from_higher_or_equal_term() {
+        for has_quorum in [true, false] {
+            let claimant = claimant(3, has_quorum);
             let later = ask(&claimant, &seen("shop", "b", 4), 9_999);
             assert!(matches!(later, Lease::Superseded { term: Term(4), .. }));
             assert!(matches!(
@@ -180,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn its_own_is_held_and_nobodys_is_free() {
+    fn own_lease_is_held_and_unowned_name_is_free() {
         assert_eq!(
             ask(&claimant(3, false), &seen("shop", "a", 3), 0),
             Lease::Held
@@ -196,18 +191,18 @@ mod tests {
     }
 
     #[test]
-    fn a_fleet_of_the_same_name_under_another_authority_is_another() {
-        let mut found = seen("shop", "a", 3);
-        for (authority, is_own) in [(None, true), (Some("a2"), true), (Some("b1"), false)] {
-            found.authority = authority.map(str::to_owned);
-            let lease = ask(&claimant(3, true), &found, 9_999);
-            assert_eq!(lease == Lease::Held, is_own, "{authority:?}");
+    fn same_fleet_name_with_another_ca_is_foreign() {
+        let mut ownership = seen("shop", "a", 3);
+        for (fingerprint, is_own) in [(None, true), (Some("a2"), true), (Some("b1"), false)] {
+            ownership.authority = fingerprint.map(str::to_owned);
+            let lease = ask(&claimant(3, true), &ownership, 9_999);
+            assert_eq!(lease == Lease::Held, is_own, "{fingerprint:?}");
             assert_eq!(matches!(lease, Lease::Foreign { .. }), !is_own);
         }
     }
 
     #[test]
-    fn another_fleets_is_never_touched() {
+    fn name_of_another_fleet_is_never_writable() {
         let foreign = ask(&claimant(9, true), &seen("other", "a", 1), 9_999);
         assert!(matches!(foreign, Lease::Foreign { .. }) && !foreign.may_write());
     }

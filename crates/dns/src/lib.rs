@@ -1,27 +1,37 @@
-//! Names in DNS by which clients find the fleet, kept equal to the nodes in service.
+//! DNS failover: publishes the nodes that are in service as DNS records, in Route 53 or by dynamic updates (RFC 2136).
 //!
-//! One way through: what the fleet knows of its nodes is weighed into those in [`service`], for whom a name has [`room`]; the
-//! spec makes record sets of them ([`wanted`]); [`plan`] compares those with what a [`Provider`] says is there and makes
-//! batches. What takes clients away from a node goes first, and alone where the rest is not taken. Every batch carries
-//! the [`fence`]: it replaces the name's ownership record exactly as it was read, so that of two leaders only one can
-//! write. [`lease`] says which of them may try. All of these are pure.
+//! # Planning
 //!
-//! All impure work is done by a [`Publisher`], over the [`Provider`] of each zone. Who drives it does, in a loop:
+//! Planning is pure:
 //!
-//! 1. make one when the node begins to lead, over `zones::Providers`, and drop it when it leads no more;
-//! 2. gather a [`PublicationInput`]: the [`Claimant`](lease::Claimant), the evidence of each node ([`service::NodeEvidence`], with
-//!    the leader's own look at its HAProxy), and the spec's `dns`;
-//! 3. [`Publisher::round`]; look at the [`Round`](publisher::Round): a [`rival`](publisher::Round::rival) means that this
-//!    node leads no more or has to claim above that term, [`troubles`](publisher::Round::troubles) say whether it can publish
-//!    at all, [`names`](publisher::Round::names) are for status;
-//! 4. wait until the input changes, or for [`next`](publisher::Round::next).
+//! - [`service`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
+//! - [`desired`] converts the selected nodes into record sets.
+//! - [`plan`] compares those with the zone's current records and builds batches of changes. Removals go first, and are
+//!   sent separately if the provider rejects the other changes.
+//! - [`fence`] makes each batch a compare-and-swap on the name's ownership record, so that only one of two competing
+//!   leaders can write. [`lease`] decides which leader may try.
 //!
-//! [`Publisher::plan`], [`Publisher::adopt`] and [`Publisher::release`] are what operators ask for in between. A call may be
-//! dropped at any point, but what it had sent has to be read then: better let rounds end, and begin the next with a new input.
+//! # Publishing
 //!
-//! [`challenge`] proves names to issuers of certificates, by texts beside what is published.
+//! A [`Publisher`] performs the I/O, through one [`Provider`] per zone. The caller creates it with `zones::Providers`
+//! when the node becomes leader, and drops it when the node loses leadership. In between, the caller repeats these
+//! steps:
 //!
-//! This crate knows no cluster: who leads, in which term, and who is alive are values that come in.
+//! 1. Build a [`PublicationInput`] from the [`Claimant`](lease::Claimant), a [`service::NodeObservation`] for each
+//!    node, and the spec's `dns` section.
+//! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If it has a
+//!    [`rival`](publisher::RoundReport::rival), this node must step down or claim a higher term.
+//!    [`zone_errors`](publisher::RoundReport::zone_errors) shows whether this node can publish at all, and
+//!    [`names`](publisher::RoundReport::names) has the status of each name.
+//! 3. Wait until the input changes or [`next_round_in`](publisher::RoundReport::next_round_in) has elapsed.
+//!
+//! Operator requests ([`Publisher::plan`], [`Publisher::adopt`] and [`Publisher::release`]) run between rounds. Every
+//! call is cancel-safe, but cancelling a write forces a read of the zone, so prefer to let a round finish and pass the
+//! new input to the next round.
+//!
+//! [`challenge`] manages the TXT records of ACME DNS-01 challenges through the same providers.
+//!
+//! This crate does not depend on the cluster: the leader, its term and the liveness of nodes are inputs.
 
 mod access;
 pub mod budget;

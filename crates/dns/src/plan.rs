@@ -1,4 +1,4 @@
-//! Batches of changes, from the records that a zone has and those that it should have. Pure.
+//! Computes batches of changes from a zone's current and desired records. Performs no I/O.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,54 +10,54 @@ use crate::provider::Change;
 use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType, normal};
 use crate::wanted::identifier_prefix;
 
-/// The records that a zone has of one name.
+/// The records that currently exist for one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Present {
-    /// The record at the name of its ownership record.
+    /// The TXT set at the name of the ownership record.
     pub ownership_record: Option<RecordSet>,
-    /// Its owner; none if there is no such record, or if it is not of hafleet.
+    /// The parsed `ownership_record`, or `None` if it is missing or was not written by hafleet.
     pub ownership: Option<Ownership>,
-    /// Its addresses and names, whoever made them.
+    /// The A, AAAA and CNAME sets, regardless of who created them.
     pub sets: Vec<RecordSet>,
-    /// Other records that cannot be beside a CNAME (RFC 1034 section 3.6.2).
+    /// Records of other types, which cannot coexist with a CNAME (RFC 1034 section 3.6.2).
     pub others: Vec<RecordKey>,
 }
 
-/// Addresses that clients may find.
+/// The addresses that may remain in a name's records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Staying {
-    /// The addresses of the nodes that are published.
+    /// The addresses of the published nodes.
     pub serving: BTreeSet<String>,
-    /// Those of nodes that may be there with weight 0.
+    /// The addresses of drained nodes, which may remain only with weight 0.
     pub draining: BTreeSet<String>,
 }
 
-/// Why a name is not written.
+/// The reason why a name cannot be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum Refusal {
-    /// Somebody made records there who left no ownership record.
+    /// The name has records but no ownership record.
     #[error(
         "{name} has records that hafleet does not own ({found}); run `hafleet dns adopt {name}` to \
          take them over, or delete them"
     )]
     Unowned { name: String, found: String },
-    /// The ownership record is something else.
+    /// The TXT set at the name of the ownership record cannot be parsed.
     #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
     Unreadable { name: String, found: String },
-    /// Sets of others are beside ours.
+    /// The name has sets with a foreign identifier or an unsupported routing policy.
     #[error(
         "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
          them, or use another name"
     )]
     Mixed { name: String, found: String },
-    /// There are records that cannot be beside a CNAME.
+    /// The name has records that cannot coexist with a CNAME.
     #[error(
         "{name} cannot be a CNAME because it has other records ({found}); delete them, use `type: \
          alias` (Route 53), or use another name"
     )]
     Beside { name: String, found: String },
-    /// More changes than a batch may have.
+    /// The name's changes exceed the provider's batch limits.
     #[error(
         "{name} needs more changes than the provider allows in one batch; publish fewer nodes, or \
          split them across several names"
@@ -65,19 +65,18 @@ pub enum Refusal {
     TooMany { name: String },
 }
 
-/// The changes of one name, which have to be made together.
+/// The changes to one name, which must be applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameChanges {
-    /// The name.
     pub name: String,
-    /// In the order in which they are to be made.
+    /// The changes in execution order.
     pub changes: Vec<Change>,
 }
 
-/// Records that are beside every other one of a signed zone (RFC 4034), a CNAME too.
+/// DNSSEC record types (RFC 4034), which can coexist with a CNAME.
 const SIGNATURES: [&str; 4] = ["RRSIG", "NSEC", "NSEC3", "DNSKEY"];
 
-/// The part of `records` that is of `name`.
+/// Selects the records of `name` from a zone's `records`.
 pub fn present(name: &str, records: &[RecordSet]) -> Present {
     let name = normal(name);
     let ownership_name = Ownership::record_name(&name);
@@ -106,14 +105,14 @@ pub fn present(name: &str, records: &[RecordSet]) -> Present {
 
 /// Returns the delegated subzone that contains `name`, if the zone's `records` have one.
 pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
-    let cuts = records
+    let ns_sets = records
         .iter()
         .filter(|set| set.key.record_type.as_str() == "NS");
-    let mut ancestors: Vec<_> = cuts
+    let mut ancestors: Vec<_> = ns_sets
         .map(|set| set.key.name.as_str())
         .filter(|cut| {
             name.strip_suffix(cut)
-                .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+                .is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
         })
         .collect();
     ancestors.sort_by_key(|cut| cut.len());
@@ -121,7 +120,7 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
     ancestors.get(1).copied()
 }
 
-/// The names of a zone whose ownership `is_own`.
+/// Returns the names whose ownership records satisfy `is_own`.
 pub fn owned(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
     let is_txt = |set: &&RecordSet| set.key.record_type == RecordType::Txt;
     let name = |set: &RecordSet| {
@@ -135,77 +134,77 @@ pub fn owned(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTre
     records.iter().filter(is_txt).filter_map(name).collect()
 }
 
-/// The ownership record with the highest term of those that `is_own`, of whichever name.
+/// Returns the ownership with the highest term among all records that satisfy `is_own`.
 pub fn highest(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> Option<Ownership> {
-    let texts = records
+    let txt_sets = records
         .iter()
         .filter(|set| set.key.record_type == RecordType::Txt);
-    texts
+    txt_sets
         .filter_map(|set| Ownership::read(set).ok())
         .filter(|ownership| is_own(ownership))
         .max_by_key(|ownership| ownership.term)
 }
 
-/// The changes by which a name has `wanted`, without the fence. Only sets that the fleet's ownership covers are
-/// changed or deleted.
+/// Returns the changes that turn `current` into `desired`, without the fence. Only sets that the fleet owns are
+/// modified or deleted.
 ///
 /// # Errors
-/// When there are records of others, whichever they are.
+/// Fails if the name has records that the fleet does not own, or that conflict with a new CNAME.
 pub fn difference(
     name: &str,
-    present: &Present,
-    wanted: &[RecordSet],
+    current: &Present,
+    desired: &[RecordSet],
     fleet: &FleetName,
 ) -> Result<Vec<Change>, Refusal> {
-    if let (Some(record), None) = (&present.ownership_record, &present.ownership) {
+    if let (Some(record), None) = (&current.ownership_record, &current.ownership) {
         return Err(Refusal::Unreadable {
             name: record.key.name.clone(),
             found: format!("{:?}", record.data),
         });
     }
-    if let (None, Some(set)) = (&present.ownership, present.sets.first()) {
+    if let (None, Some(set)) = (&current.ownership, current.sets.first()) {
         return Err(Refusal::Unowned {
             name: normal(name),
             found: set.key.to_string(),
         });
     }
-    if let Some(set) = present.sets.iter().find(|set| !is_ours(set, fleet)) {
+    if let Some(set) = current.sets.iter().find(|set| !is_ours(set, fleet)) {
         return Err(Refusal::Mixed {
             name: normal(name),
             found: set.key.to_string(),
         });
     }
-    let there: BTreeMap<_, _> = present.sets.iter().map(|set| (&set.key, set)).collect();
+    let existing_by_key: BTreeMap<_, _> = current.sets.iter().map(|set| (&set.key, set)).collect();
     let is_new_cname =
-        |set: &RecordSet| set.key.record_type == RecordType::Cname && !there.contains_key(&set.key);
-    if wanted.iter().any(is_new_cname)
-        && let Some(found) = present.others.first()
+        |set: &RecordSet| set.key.record_type == RecordType::Cname && !existing_by_key.contains_key(&set.key);
+    if desired.iter().any(is_new_cname)
+        && let Some(conflicting) = current.others.first()
     {
         return Err(Refusal::Beside {
             name: normal(name),
-            found: found.to_string(),
+            found: conflicting.to_string(),
         });
     }
-    let keys: BTreeSet<_> = wanted.iter().map(|set| &set.key).collect();
-    let gone = present.sets.iter().filter(|set| !keys.contains(&set.key));
-    // Providers look at changes in their order: what goes makes room for what comes.
-    let mut changes: Vec<_> = gone.cloned().map(Change::Delete).collect();
-    let mut coming = Vec::new();
-    for set in wanted {
-        match there.get(&set.key) {
-            Some(found) if *found == set => {}
-            Some(found) if found.policy.goes_with(&set.policy) => {
-                coming.push(Change::Upsert(set.clone()));
+    let keys: BTreeSet<_> = desired.iter().map(|set| &set.key).collect();
+    let obsolete = current.sets.iter().filter(|set| !keys.contains(&set.key));
+    // Providers apply changes in order, so deletions must precede the additions that would conflict with them.
+    let mut changes: Vec<_> = obsolete.cloned().map(Change::Delete).collect();
+    let mut additions = Vec::new();
+    for set in desired {
+        match existing_by_key.get(&set.key) {
+            Some(existing) if *existing == set => {}
+            Some(existing) if existing.policy.goes_with(&set.policy) => {
+                additions.push(Change::Upsert(set.clone()));
             }
-            // Nothing can be beside sets that are chosen in another way, not even for one change.
-            Some(found) => {
-                changes.push(Change::Delete((*found).clone()));
-                coming.push(Change::Create(set.clone()));
+            // Sets with incompatible routing policies cannot coexist, even within a batch.
+            Some(existing) => {
+                changes.push(Change::Delete((*existing).clone()));
+                additions.push(Change::Create(set.clone()));
             }
-            None => coming.push(Change::Create(set.clone())),
+            None => additions.push(Change::Create(set.clone())),
         }
     }
-    changes.extend(coming);
+    changes.extend(additions);
     Ok(changes)
 }
 
@@ -215,37 +214,39 @@ fn is_ours(set: &RecordSet, fleet: &FleetName) -> bool {
     identifier.all(|identifier| identifier.starts_with(&prefix)) && set.policy != Policy::Other
 }
 
-/// Changes that take clients away from nodes they are not to find, and nothing else: they can be made whatever
-/// becomes of the rest. Nothing where the fleet does not own the name. A type whose last address would go stays as it is
-/// (invariant I8).
-pub fn retreat(present: &Present, staying: &Staying, fleet: &FleetName) -> Vec<Change> {
+/// Returns only the changes that remove addresses that are not `allowed`. These can be applied even if the name's other
+/// changes fail.
+///
+/// Returns no changes for a name without an ownership record. A record type that would lose its last address is left
+/// unchanged (invariant I8).
+pub fn retreat(current: &Present, allowed: &Staying, fleet: &FleetName) -> Vec<Change> {
     let mut changes = Vec::new();
-    if present.ownership.is_none() {
+    if current.ownership.is_none() {
         return changes;
     }
     for record_type in [RecordType::A, RecordType::Aaaa] {
-        let sets = present.sets.iter();
+        let sets = current.sets.iter();
         let sets = sets.filter(|set| set.key.record_type == record_type && is_ours(set, fleet));
-        let kept: Vec<_> = sets
-            .filter_map(|set| Some((set, kept(set, staying)?)))
+        let candidates: Vec<_> = sets
+            .filter_map(|set| Some((set, kept(set, allowed)?)))
             .collect();
-        let serves = |(set, values): &(&RecordSet, BTreeSet<String>)| {
+        let receives_traffic = |(set, values): &(&RecordSet, BTreeSet<String>)| {
             set.policy != Policy::Weighted(0) && !values.is_empty()
         };
-        if !kept.iter().any(serves) {
+        if !candidates.iter().any(receives_traffic) {
             continue;
         }
-        for (set, left) in kept {
+        for (set, remaining) in candidates {
             let RecordData::Values { ttl, values } = &set.data else {
                 continue;
             };
-            if left.is_empty() {
+            if remaining.is_empty() {
                 changes.push(Change::Delete(set.clone()));
-            } else if left != *values {
+            } else if remaining != *values {
                 changes.push(Change::Upsert(RecordSet {
                     data: RecordData::Values {
                         ttl: *ttl,
-                        values: left,
+                        values: remaining,
                     },
                     ..set.clone()
                 }));
@@ -255,19 +256,19 @@ pub fn retreat(present: &Present, staying: &Staying, fleet: &FleetName) -> Vec<C
     changes
 }
 
-/// The addresses of a set that may stay; none where it has no addresses.
-fn kept(set: &RecordSet, staying: &Staying) -> Option<BTreeSet<String>> {
+/// Returns the addresses of `set` that may remain, or `None` for an alias.
+fn kept(set: &RecordSet, allowed: &Staying) -> Option<BTreeSet<String>> {
     let RecordData::Values { values, .. } = &set.data else {
         return None;
     };
-    let may_drain = set.policy == Policy::Weighted(0);
-    let stays = |value: &&String| {
-        staying.serving.contains(*value) || (may_drain && staying.draining.contains(*value))
+    let has_zero_weight = set.policy == Policy::Weighted(0);
+    let is_allowed = |value: &&String| {
+        allowed.serving.contains(*value) || (has_zero_weight && allowed.draining.contains(*value))
     };
-    Some(values.iter().filter(stays).cloned().collect())
+    Some(values.iter().filter(is_allowed).cloned().collect())
 }
 
-/// The records after `changes` were made to `records`.
+/// Returns `records` with `changes` applied.
 pub fn after(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordSet> {
     let mut sets: BTreeMap<_, _> = records
         .into_iter()
@@ -283,33 +284,34 @@ pub fn after(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordSet> {
     sets.into_values().collect()
 }
 
-/// `changes` behind the fence: they are made only if the ownership record is still as it was read, and it becomes `next`.
+/// Adds the fence to `changes`: they apply only if the ownership record is unchanged since it was read, and they
+/// replace it with `next`.
 pub fn fenced(
     name: &str,
-    present: &Present,
+    current: &Present,
     changes: Vec<Change>,
     next: &Ownership,
 ) -> NameChanges {
-    let before = present.ownership_record.clone().map(Change::Delete);
-    let after = Change::Create(next.record(name));
+    let delete_ownership = current.ownership_record.clone().map(Change::Delete);
+    let create_ownership = Change::Create(next.record(name));
     NameChanges {
         name: normal(name),
-        changes: before.into_iter().chain([after]).chain(changes).collect(),
+        changes: delete_ownership.into_iter().chain([create_ownership]).chain(changes).collect(),
     }
 }
 
-/// The end of a name: its sets go, and the ownership record with them.
-pub fn released(name: &str, present: &Present, fleet: &FleetName) -> Result<NameChanges, Refusal> {
-    let changes = difference(name, present, &[], fleet)?;
-    let before = present.ownership_record.clone().map(Change::Delete);
+/// Returns the changes that delete a name's record sets and its ownership record.
+pub fn released(name: &str, current: &Present, fleet: &FleetName) -> Result<NameChanges, Refusal> {
+    let changes = difference(name, current, &[], fleet)?;
+    let delete_ownership = current.ownership_record.clone().map(Change::Delete);
     Ok(NameChanges {
         name: normal(name),
-        changes: before.into_iter().chain(changes).collect(),
+        changes: delete_ownership.into_iter().chain(changes).collect(),
     })
 }
 
-/// Packs names into as few batches as the limits allow. The changes of a name stay together. Names that are too large for any
-/// batch come back.
+/// Packs names into as few batches as the limits allow, keeping the changes of each name together. Also returns the
+/// names that are too large for any batch.
 pub fn batches<T: Borrow<NameChanges>>(
     names: Vec<T>,
     max_changes: usize,
@@ -318,30 +320,30 @@ pub fn batches<T: Borrow<NameChanges>>(
     let (mut batches, mut too_large): (Vec<Vec<T>>, Vec<T>) = Default::default();
     let (mut changes, mut characters) = (usize::MAX, usize::MAX);
     for name in names {
-        let (more_changes, more_characters) = cost(&name.borrow().changes);
-        if more_changes > max_changes || more_characters > max_characters {
+        let (name_changes, name_characters) = cost(&name.borrow().changes);
+        if name_changes > max_changes || name_characters > max_characters {
             too_large.push(name);
             continue;
         }
-        let fits = changes.saturating_add(more_changes) <= max_changes
-            && characters.saturating_add(more_characters) <= max_characters;
+        let fits = changes.saturating_add(name_changes) <= max_changes
+            && characters.saturating_add(name_characters) <= max_characters;
         match batches.last_mut().filter(|_| fits) {
             Some(batch) => {
                 batch.push(name);
-                changes += more_changes;
-                characters += more_characters;
+                changes += name_changes;
+                characters += name_characters;
             }
             None => {
                 batches.push(vec![name]);
-                (changes, characters) = (more_changes, more_characters);
+                (changes, characters) = (name_changes, name_characters);
             }
         }
     }
     (batches, too_large)
 }
 
-/// Leaves as many of the first of `changes` as a batch has room for beside a new ownership record, but at least one. Of what
-/// each stands for itself.
+/// Truncates `changes` to fit in one batch with the fence, keeping at least one change. The changes must be independent
+/// of each other.
 pub fn fit(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize) {
     const FENCE: (usize, usize) = (2, 1024);
     while changes.len() > 1 {
@@ -353,10 +355,10 @@ pub fn fit(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize)
     }
 }
 
-/// The cost of changes against a batch's limits: records, and characters of values. Those of [`Change::Upsert`] count double
-/// (Amazon Route 53 Developer Guide, "Quotas").
+/// Returns the number of records and of value characters that `changes` count against the batch limits.
+/// [`Change::Upsert`] counts double (Amazon Route 53 Developer Guide, "Quotas").
 fn cost(changes: &[Change]) -> (usize, usize) {
-    let of = |change: &Change| {
+    let change_cost = |change: &Change| {
         let characters = match &change.record().data {
             RecordData::Values { values, .. } => values.iter().map(String::len).sum(),
             RecordData::Alias { .. } => 0,
@@ -365,15 +367,15 @@ fn cost(changes: &[Change]) -> (usize, usize) {
             RecordData::Values { values, .. } => values.len().max(1),
             RecordData::Alias { .. } => 1,
         };
-        let times = if matches!(change, Change::Upsert(_)) {
+        let factor = if matches!(change, Change::Upsert(_)) {
             2
         } else {
             1
         };
-        (records * times, characters * times)
+        (records * factor, characters * factor)
     };
-    let sum = |sum: (usize, usize), one: (usize, usize)| (sum.0 + one.0, sum.1 + one.1);
-    changes.iter().map(of).fold((0, 0), sum)
+    let sum = |sum: (usize, usize), cost: (usize, usize)| (sum.0 + cost.0, sum.1 + cost.1);
+    changes.iter().map(change_cost).fold((0, 0), sum)
 }
 
 #[cfg(test)]

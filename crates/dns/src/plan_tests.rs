@@ -37,10 +37,10 @@ fn zone(sets: &[RecordSet]) -> Present {
 }
 
 #[test]
-fn a_name_without_records_is_taken_with_its_ownership() {
-    let present = zone(&[]);
-    let changes = difference("www.test", &present, &[a("192.0.2.1")], &fleet()).unwrap();
-    let fenced = fenced("www.test", &present, changes, &ownership(1));
+fn new_name_is_created_with_ownership_record() {
+    let current = zone(&[]);
+    let changes = difference("www.test", &current, &[a("192.0.2.1")], &fleet()).unwrap();
+    let fenced = fenced("www.test", &current, changes, &ownership(1));
     assert_eq!(
         fenced.changes,
         [
@@ -51,10 +51,10 @@ fn a_name_without_records_is_taken_with_its_ownership() {
 }
 
 #[test]
-fn a_write_replaces_the_ownership_exactly_as_it_was_read() {
-    let present = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
-    let changes = difference("www.test", &present, &[a("192.0.2.2")], &fleet()).unwrap();
-    let fenced = fenced("www.test", &present, changes, &ownership(2));
+fn write_replaces_the_ownership_record_that_was_read() {
+    let current = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
+    let changes = difference("www.test", &current, &[a("192.0.2.2")], &fleet()).unwrap();
+    let fenced = fenced("www.test", &current, changes, &ownership(2));
     assert_eq!(
         fenced.changes,
         [
@@ -66,59 +66,59 @@ fn a_write_replaces_the_ownership_exactly_as_it_was_read() {
 }
 
 #[test]
-fn what_is_as_wanted_needs_no_change() {
-    let present = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
+fn matching_records_need_no_change() {
+    let current = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
     assert_eq!(
-        difference("www.test", &present, &[a("192.0.2.1")], &fleet()),
+        difference("www.test", &current, &[a("192.0.2.1")], &fleet()),
         Ok(Vec::new())
     );
 }
 
 #[test]
-fn records_of_others_are_never_touched() {
+fn foreign_records_are_never_modified() {
     let txt = RecordSet::simple(
         "_hafleet.www.test",
         RecordType::Txt,
         60,
         ["\"x\"".to_owned()],
     );
-    let other = RecordSet {
+    let unsupported = RecordSet {
         policy: Policy::Other,
         ..a("192.0.2.1")
     };
-    let ours = ownership(1).record("www.test");
+    let ownership_record = ownership(1).record("www.test");
     for (sets, expected) in [
         (vec![a("192.0.2.1")], "adopt www.test"),
         (vec![txt], "not a valid ownership record"),
-        (vec![ours.clone(), of("theirs")], "www.test A theirs"),
-        (vec![ours.clone(), of("hafleet-shop2-a")], "hafleet-shop2-a"),
-        (vec![ours, other], "will not modify"),
+        (vec![ownership_record.clone(), of("theirs")], "www.test A theirs"),
+        (vec![ownership_record.clone(), of("hafleet-shop2-a")], "hafleet-shop2-a"),
+        (vec![ownership_record, unsupported], "will not modify"),
     ] {
-        let refusal =
+        let error =
             difference("www.test", &zone(&sets), &[a("192.0.2.2")], &fleet()).unwrap_err();
-        assert!(refusal.to_string().contains(expected), "{refusal}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[test]
-fn another_kind_of_routing_deletes_before_it_creates() {
-    let present = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
-    let wanted = of("hafleet-shop-a");
+fn routing_change_deletes_before_creating() {
+    let current = zone(&[ownership(1).record("www.test"), a("192.0.2.1")]);
+    let desired = of("hafleet-shop-a");
     let changes = difference(
         "www.test",
-        &present,
-        std::slice::from_ref(&wanted),
+        &current,
+        std::slice::from_ref(&desired),
         &fleet(),
     )
     .unwrap();
     assert_eq!(
         changes,
-        [Change::Delete(a("192.0.2.1")), Change::Create(wanted)]
+        [Change::Delete(a("192.0.2.1")), Change::Create(desired)]
     );
 }
 
 #[test]
-fn a_released_name_leaves_nothing() {
+fn release_deletes_all_records() {
     let sets = [ownership(1).record("www.test"), a("192.0.2.1")];
     let released = released("www.test", &zone(&sets), &fleet()).unwrap();
     assert_eq!(released.changes, sets.map(Change::Delete));
@@ -147,9 +147,9 @@ fn of_size(index: usize, records: usize) -> NameChanges {
 }
 
 proptest! {
-    /// Every name is in one batch or refused, and no batch is above the limits.
+    /// Every name is either in one batch or reported as too large, and no batch exceeds the limits.
     #[test]
-    fn batches_keep_to_the_limits(sizes in prop::collection::vec(1usize..40, 0..40)) {
+    fn batches_respect_the_limits(sizes in prop::collection::vec(1usize..40, 0..40)) {
         let names: Vec<_> = sizes.iter().enumerate().map(|(index, size)| of_size(index, *size)).collect();
         let count = names.len();
         let (batches, refused) = batches(names, 50, 700);

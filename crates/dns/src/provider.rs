@@ -1,4 +1,4 @@
-//! The contract of DNS providers. Route53 is the first of them.
+//! The interface that DNS providers implement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,19 +11,18 @@ use crate::checks::{Kept, WantedCheck};
 use crate::record::RecordSet;
 use crate::room::Room;
 
-/// One change of a batch.
+/// One change in an atomic batch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// The set has to be there exactly so, and goes.
+    /// Deletes the set, which must exist with exactly this content.
     Delete(RecordSet),
-    /// There may be no set of that key, and this one comes.
+    /// Creates the set. No set with the same key may exist.
     Create(RecordSet),
-    /// The set of that key becomes this one, whether there was one or not.
+    /// Creates the set or replaces the one with the same key.
     Upsert(RecordSet),
 }
 
 impl Change {
-    /// The set that it is about.
     pub fn record(&self) -> &RecordSet {
         match self {
             Self::Delete(record) | Self::Create(record) | Self::Upsert(record) => record,
@@ -31,90 +30,92 @@ impl Change {
     }
 }
 
-/// A change that was accepted, for asking how far it is.
+/// The provider's ID for an accepted batch, used to poll its propagation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeId(pub String);
 
-/// How far a change is.
+/// The propagation status of an accepted batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeStatus {
-    /// Some name servers may still answer as before.
+    /// Some name servers may still serve the old records.
     Pending,
-    /// All name servers have it (Route53: `INSYNC`).
+    /// All name servers have the change (`INSYNC` in Route 53).
     InSync,
 }
 
-/// A part of a zone's record sets.
+/// A subset of a zone's record sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Excerpt {
-    /// The sets.
     pub sets: Vec<RecordSet>,
-    /// Whether these are all that the zone has.
+    /// Whether `sets` contains the entire zone.
     pub is_whole: bool,
 }
 
-/// An error of a provider.
+/// A failed request to a DNS provider.
+///
+/// In each variant, `what` names the zone or call, and `reason` describes the failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ProviderError {
-    /// The batch does not fit what is there, or a record of it is wrong. Nothing of it was done.
+    /// The batch conflicts with the current records or contains an invalid record. Nothing was changed.
     #[error("{what} rejected the changes: {why}")]
     Rejected { what: String, why: String },
-    /// It has too much to do, or the change before is not done yet. Nothing was done.
+    /// The rate limit was exceeded, or the previous change is still in progress. Nothing was changed.
     #[error("{what} is throttled: {why}")]
     Throttled { what: String, why: String },
-    /// No answer came. Whether the change was made has to be read.
+    /// No valid response arrived. Only a read can show whether the change was applied.
     #[error("{what} is unreachable: {why}")]
     Unknown { what: String, why: String },
-    /// It answered that something of its own is broken. Whether the change was made has to be read. No other leader would hear
-    /// anything else.
+    /// The provider reported an internal error, which any other leader would get too. Only a read can show whether the
+    /// change was applied.
     #[error("{what} failed: {why}")]
     Broken { what: String, why: String },
-    /// Credentials are missing or do not allow it.
+    /// The credentials are missing or invalid, or they lack a permission.
     #[error("{what} denied access: {why}")]
     Refused { what: String, why: String },
-    /// There is no such zone, or several.
+    /// The zone does not exist, or its name is ambiguous.
     #[error("zone {what}: {why}")]
     Zone {
         what: String,
-        /// What was found, and what to write instead.
+        /// The problem, and how to correct it.
         why: String,
     },
 }
 
 impl ProviderError {
-    /// Whether a change that ended so may have been made all the same.
+    /// Returns whether the change may have been applied despite this error.
     pub fn leaves_open(&self) -> bool {
         matches!(self, Self::Unknown { .. } | Self::Broken { .. })
     }
 }
 
-/// Keeps one zone.
+/// A client that reads and modifies one DNS zone.
 ///
-/// A batch is applied wholly or not at all, and [`Change::Delete`] applies only to a set that is exactly as given: the fence
-/// rests on both.
+/// The fence depends on two guarantees: a batch is atomic, and [`Change::Delete`] succeeds only if the set matches
+/// exactly.
 #[async_trait]
 pub trait Provider: Send + Sync + 'static {
-    /// The provider's own name for the zone: the same for each way in which a spec may name it. Alias records name their
-    /// target's zone so.
+    /// Returns the provider's canonical ID of the zone, however the spec names it. Alias records use this ID for their
+    /// target's zone.
     fn zone(&self) -> &str;
 
-    /// As whom the zone is changed, such as by the name of a key. Two providers of one zone can differ in that.
+    /// Returns the identity that authorises changes, such as a TSIG key name. Providers of the same zone can have
+    /// different identities.
     fn identity(&self) -> &str {
         ""
     }
 
-    /// All record sets of the zone.
+    /// Reads all record sets of the zone.
     ///
     /// # Errors
-    /// When they cannot be had whole.
+    /// Fails if the zone cannot be read completely.
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError>;
 
-    /// All sets of `names`, and at least one of those below each, if it has any; also those of the zone's apex. Others may be
-    /// among them.
+    /// Reads the record sets at `names` and at the zone apex, and at least one set below each name that has
+    /// descendants. The result may contain other sets too.
     ///
     /// # Errors
-    /// As [`records`](Self::records).
+    /// See [`records`](Self::records).
     async fn records_at(&self, _names: &BTreeSet<String>) -> Result<Excerpt, ProviderError> {
         let sets = self.records().await?;
         Ok(Excerpt {
@@ -123,37 +124,39 @@ pub trait Provider: Send + Sync + 'static {
         })
     }
 
-    /// Makes the changes, all or none.
+    /// Applies `batch` atomically.
     ///
     /// # Errors
-    /// Some [leave open](ProviderError::leaves_open) whether they were made; all others say that they were not.
+    /// After an [indeterminate](ProviderError::is_indeterminate) error the batch may have been applied. After any other
+    /// error it was not.
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError>;
 
-    /// How far a change is.
+    /// Returns the propagation status of `change`.
     ///
     /// # Errors
-    /// When it cannot be asked.
+    /// Fails if the provider cannot be queried.
     async fn status(&self, change: &ChangeId) -> Result<ChangeStatus, ProviderError>;
 
-    /// Whether all that ask any name server of the zone hear these `texts`, by their names, which `change` wrote.
+    /// Returns whether all name servers of the zone serve the TXT values that `change` wrote. `txt_values` is keyed by
+    /// record name.
     ///
     /// # Errors
-    /// When some of them cannot be asked.
+    /// Fails if a name server cannot be queried.
     async fn is_everywhere(
         &self,
         change: &ChangeId,
-        _texts: &BTreeMap<String, BTreeSet<String>>,
+        _txt_values: &BTreeMap<String, BTreeSet<String>>,
     ) -> Result<bool, ProviderError> {
         Ok(self.status(change).await? == ChangeStatus::InSync)
     }
 
-    /// How many changes a batch may have. [`Change::Upsert`] counts double.
+    /// Returns the maximum number of changes per batch. [`Change::Upsert`] counts double.
     fn max_changes(&self) -> usize;
 
-    /// How many characters the values of a batch may have. Those of [`Change::Upsert`] count double.
+    /// Returns the maximum total length of a batch's values. [`Change::Upsert`] counts double.
     fn max_characters(&self) -> usize;
 
-    /// The room of one name and type. The default is Route53's (Amazon Route 53 Developer Guide, "Quotas").
+    /// Returns the limits for one name and type. The default is Route 53's (Amazon Route 53 Developer Guide, "Quotas").
     fn room(&self) -> Room {
         Room {
             sets: 100,
@@ -161,23 +164,23 @@ pub trait Provider: Send + Sync + 'static {
         }
     }
 
-    /// Brings the fleet's health checks of the zone's names nearer to what is wanted, as far as the provider's pace allows
-    /// without waiting. Others of the fleet stay.
+    /// Creates or updates the desired health checks, as far as the provider's rate limit allows without waiting.
+    /// Deletes no checks.
     ///
     /// # Errors
-    /// When it is not known which there are.
+    /// Fails if the existing checks cannot be listed.
     async fn keep_checks(
         &self,
         _fleet: &FleetName,
-        _wanted: &[WantedCheck],
+        _desired: &[WantedCheck],
     ) -> Result<Kept, ProviderError> {
         Ok(Kept::default())
     }
 
-    /// Removes all health checks that the fleet has for names of the zone, but those of these ids.
+    /// Deletes the fleet's health checks for this zone, except those whose IDs are in `keep`.
     ///
     /// # Errors
-    /// When some could not be removed.
+    /// Fails if a check cannot be deleted.
     async fn drop_checks(
         &self,
         _fleet: &FleetName,
@@ -187,13 +190,13 @@ pub trait Provider: Send + Sync + 'static {
     }
 }
 
-/// Finds who keeps a zone.
+/// Resolves a zone in the spec to its [`Provider`].
 #[async_trait]
 pub trait Zones: Send + Sync + 'static {
-    /// The provider of `zone`, as a spec names it.
+    /// Returns the provider for `zone`, which is a zone name or ID from the spec.
     ///
     /// # Errors
-    /// When there is no such zone or several, or when nobody can be asked.
+    /// Fails if the zone does not exist or is ambiguous, or if the lookup fails.
     async fn open(
         &self,
         provider: &DnsProvider,

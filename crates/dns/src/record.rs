@@ -1,88 +1,79 @@
-//! Record sets, as providers keep them.
+//! A provider-independent model of DNS record sets.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// A set of records of one name and type, and among several of those the one with this identifier (Amazon Route 53 API
-/// Reference, `ResourceRecordSet`; RFC 2136 has no identifiers).
+/// The records that share a name, a type and an optional set identifier (Amazon Route 53 API Reference,
+/// `ResourceRecordSet`). RFC 2136 has no set identifiers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordSet {
-    /// Which one.
     pub key: RecordKey,
-    /// Its data.
     pub data: RecordData,
-    /// How it is chosen among the sets of its name and type.
+    /// The routing policy that selects among the sets with the same name and type.
     pub policy: Policy,
-    /// The id of the health check that it depends on.
+    /// The ID of the associated health check.
     pub health_check: Option<String>,
 }
 
-/// Which record set.
+/// Identifies a record set within a zone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordKey {
-    /// The name in lower case without the dot at its end.
+    /// The name in lower case, without a trailing dot.
     pub name: String,
-    /// The type.
     pub record_type: RecordType,
-    /// Tells sets of one name and type apart; none where there is one only.
+    /// Distinguishes sets with the same name and type. `None` for simple routing.
     pub identifier: Option<String>,
 }
 
-/// Types of records that are published or looked at.
+/// A DNS record type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecordType {
-    /// IPv4 addresses.
     A,
-    /// IPv6 addresses.
     Aaaa,
-    /// Another name.
     Cname,
-    /// Text; ownership is one.
     Txt,
-    /// Any other, which is never touched.
+    /// Any other type. Such records are never modified.
     Other(String),
 }
 
-/// The data of a record set.
+/// The content of a record set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RecordData {
-    /// Values, as they are written in a zone file.
+    /// Values in zone file notation.
     Values {
-        /// How long resolvers may keep them, in seconds.
+        /// The TTL in seconds.
         ttl: u32,
-        /// Addresses, a name, or quoted texts.
+        /// IP addresses, a domain name, or quoted strings.
         values: BTreeSet<String>,
     },
-    /// Stands for another set of the same zone (Route53's alias records).
+    /// A Route 53 alias to another record set in the same zone.
     Alias {
-        /// The zone of the target.
         zone: String,
-        /// The target's name.
         target: String,
     },
 }
 
-/// How a record set is chosen.
+/// The routing policy of a record set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Policy {
-    /// It is the only one.
+    /// The only set with its name and type.
     #[default]
     Simple,
-    /// With up to seven others.
+    /// Returned together with up to seven other sets.
     Multivalue,
-    /// By its share of all weights, 0 to 255.
+    /// Returned in proportion to its weight, from 0 to 255.
     Weighted(u8),
-    /// While it is healthy.
+    /// Returned while it is healthy.
     Primary,
-    /// While the primary is not.
+    /// Returned while the primary is unhealthy.
     Secondary,
-    /// In a way that is not used here; such a set is never touched.
+    /// A policy that hafleet does not use. Such sets are never modified.
     Other,
 }
 
 impl Policy {
-    /// Whether one name and type can have sets of both: it has one way to choose among them (Amazon Route 53 Developer Guide,
-    /// "Choosing a routing policy").
+    /// Returns whether sets with both policies can share a name and type, which allows only one kind of routing (Amazon
+    /// Route 53 Developer Guide, "Choosing a routing policy").
     pub fn goes_with(&self, other: &Self) -> bool {
         use Policy::{Multivalue, Primary, Secondary, Simple, Weighted};
         matches!(
@@ -96,7 +87,7 @@ impl Policy {
 }
 
 impl RecordKey {
-    /// The only set of a name and type.
+    /// Creates a key without a set identifier.
     pub fn new(name: &str, record_type: RecordType) -> Self {
         Self {
             name: normal(name),
@@ -105,7 +96,6 @@ impl RecordKey {
         }
     }
 
-    /// One of several sets.
     pub fn with_identifier(self, identifier: impl Into<String>) -> Self {
         Self {
             identifier: Some(identifier.into()),
@@ -115,7 +105,7 @@ impl RecordKey {
 }
 
 impl RecordSet {
-    /// A set of values that is alone under its name and type.
+    /// Creates a set with simple routing and no health check.
     pub fn simple(
         name: &str,
         record_type: RecordType,
@@ -135,7 +125,7 @@ impl RecordSet {
 }
 
 impl RecordType {
-    /// The type's name in DNS.
+    /// Returns the type's mnemonic, such as `AAAA`.
     pub fn as_str(&self) -> &str {
         match self {
             Self::A => "A",
@@ -146,7 +136,7 @@ impl RecordType {
         }
     }
 
-    /// The type of that name.
+    /// Parses a type mnemonic.
     pub fn named(name: &str) -> Self {
         match name {
             "A" => Self::A,
@@ -168,7 +158,8 @@ impl fmt::Display for RecordKey {
     }
 }
 
-/// A name as it is compared: lower case, without the dot at its end, `*` as itself (Route53 answers `\052`).
+/// Normalises a name for comparison: converts it to lower case, strips the trailing dot, and replaces Route 53's `\052`
+/// with `*`.
 pub fn normal(name: &str) -> String {
     name.trim_end_matches('.')
         .replace("\\052", "*")

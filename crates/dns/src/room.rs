@@ -1,4 +1,4 @@
-//! The room that a name has for nodes, and the nodes that are left out. Pure.
+//! Limits the published nodes to the number that the provider supports per name. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,84 +7,86 @@ use hafleet_model::spec::{PublishedName, Routing};
 
 use crate::service::{NodeEvidence, Service};
 
-/// The room of one name and type.
+/// A provider's limits for one name and record type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
-    /// So many sets, where each node has one.
+    /// The maximum number of record sets, which applies when each node has its own set.
     pub sets: usize,
-    /// So many addresses in one set.
+    /// The maximum number of addresses in one set.
     pub values: usize,
 }
 
-/// A record type, and the set of it that nodes share; none where each has its own.
+/// The scope of one limit: whether the addresses are IPv4, and the label of the set that nodes share (`None` if each
+/// node has its own set).
 type Place = (bool, Option<&'static str>);
 
-/// Takes those out of `service` for whom the name has no room; who they are. Those who are published stay before others come,
-/// and who is drained comes last.
+/// Removes the nodes that exceed `capacity` from `selection` and returns them.
+///
+/// Nodes in `previous` have priority over new nodes, and drained nodes have the lowest priority.
 pub fn fit(
     published: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
-    before: &BTreeSet<NodeId>,
-    service: &mut Service,
-    room: Room,
+    previous: &BTreeSet<NodeId>,
+    selection: &mut Service,
+    capacity: Room,
 ) -> Vec<NodeId> {
-    let (old, new): (Vec<_>, Vec<_>) = service
+    let (old, new): (Vec<_>, Vec<_>) = selection
         .published
         .iter()
         .cloned()
-        .partition(|id| before.contains(id));
+        .partition(|id| previous.contains(id));
     let draining: Vec<_> = match published.routing {
-        Routing::Weighted => service.draining.iter().cloned().collect(),
+        Routing::Weighted => selection.draining.iter().cloned().collect(),
         _ => Vec::new(),
     };
     let mut used: BTreeMap<Place, usize> = BTreeMap::new();
-    let mut left_out = Vec::new();
+    let mut excluded = Vec::new();
     for id in old.into_iter().chain(new).chain(draining) {
-        let needs = needs(published, nodes, &id);
-        let most = |place: &Place| match place.1 {
-            Some(_) => room.values,
-            None => room.sets,
+        let required = needs(published, nodes, &id);
+        let limit = |bucket: &Place| match bucket.1 {
+            Some(_) => capacity.values,
+            None => capacity.sets,
         };
-        let fits = |(place, count): (&Place, &usize)| {
-            used.get(place).copied().unwrap_or_default() + count <= most(place)
+        let fits = |(bucket, count): (&Place, &usize)| {
+            used.get(bucket).copied().unwrap_or_default() + count <= limit(bucket)
         };
-        if needs.iter().all(fits) {
-            for (place, count) in needs {
-                *used.entry(place).or_default() += count;
+        if required.iter().all(fits) {
+            for (bucket, count) in required {
+                *used.entry(bucket).or_default() += count;
             }
             continue;
         }
-        service.published.remove(&id);
-        service.draining.remove(&id);
-        left_out.push(id);
+        selection.published.remove(&id);
+        selection.draining.remove(&id);
+        excluded.push(id);
     }
-    left_out
+    excluded
 }
 
-/// The room that one node needs.
+/// Returns how much of each bucket a node uses.
 fn needs(
     published: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
     id: &NodeId,
 ) -> BTreeMap<Place, usize> {
-    let shared = match &published.routing {
+    let shared_set = match &published.routing {
         Routing::Simple => Some("all"),
         Routing::Failover { primary } if primary.contains(id) => Some("primary"),
         Routing::Failover { .. } => Some("secondary"),
         Routing::Multivalue | Routing::Weighted => None,
     };
-    let known = nodes.get(id).map(|node| &node.addresses);
+    let node_addresses = nodes.get(id).map(|node| &node.addresses);
     let kinds = published.addresses.iter();
-    let addresses: BTreeSet<_> = kinds.filter_map(|kind| known?.get(kind)).copied().collect();
-    let mut needs = BTreeMap::new();
+    let addresses: BTreeSet<_> = kinds.filter_map(|kind| node_addresses?.get(kind)).copied().collect();
+    let mut required = BTreeMap::new();
     for address in addresses {
-        let count: &mut usize = needs.entry((address.is_ipv4(), shared)).or_default();
-        *count = match shared {
+        let count: &mut usize = required.entry((address.is_ipv4(), shared_set)).or_default();
+        *count = match shared_set {
             Some(_) => *count + 1,
             None => 1,
         };
     }
-    needs
+    required
 }
 
 #[cfg(test)]
@@ -95,17 +97,17 @@ mod tests {
 
     const ROOM: Room = Room { sets: 3, values: 4 };
 
-    fn name(more: &str) -> PublishedName {
-        let record = format!("{{zone: test, name: w.test{more}}}");
+    fn name(extra_fields: &str) -> PublishedName {
+        let record = format!("{{zone: test, name: w.test{extra_fields}}}");
         let text = format!("version: 1\ndns: {{records: [{record}]}}\n");
         spec::load(&text).unwrap().spec.dns.records.remove(0)
     }
 
     fn nodes() -> BTreeMap<NodeId, NodeEvidence> {
-        let node = |last: u8| NodeEvidence {
+        let node = |last_octet: u8| NodeEvidence {
             addresses: [
-                (NodeAddress::Public, [192, 0, 2, last].into()),
-                (NodeAddress::Private, [10, 0, 0, last].into()),
+                (NodeAddress::Public, [192, 0, 2, last_octet].into()),
+                (NodeAddress::Private, [10, 0, 0, last_octet].into()),
             ]
             .into(),
             weight: 1,
@@ -117,7 +119,7 @@ mod tests {
         };
         let nodes = 1..=6;
         nodes
-            .map(|last| (id(&format!("n{last}")), node(last)))
+            .map(|last_octet| (id(&format!("n{last_octet}")), node(last_octet)))
             .collect()
     }
 
@@ -125,36 +127,36 @@ mod tests {
         NodeId::new(text).unwrap()
     }
 
-    fn left_out(more: &str, before: &[&str], draining: &[&str]) -> Vec<String> {
+    fn left_out(extra_fields: &str, previous: &[&str], draining: &[&str]) -> Vec<String> {
         let nodes = nodes();
         let draining: BTreeSet<_> = draining.iter().map(|node| id(node)).collect();
         let published = nodes.keys().filter(|id| !draining.contains(*id));
-        let mut service = Service {
+        let mut selection = Service {
             published: published.cloned().collect(),
             draining,
             held_back: None,
         };
-        let before = before.iter().map(|node| id(node)).collect();
-        let out = fit(&name(more), &nodes, &before, &mut service, ROOM);
-        assert!(out.iter().all(|id| !service.published.contains(id)));
-        out.iter().map(ToString::to_string).collect()
+        let previous = previous.iter().map(|node| id(node)).collect();
+        let excluded = fit(&name(extra_fields), &nodes, &previous, &mut selection, ROOM);
+        assert!(excluded.iter().all(|id| !selection.published.contains(id)));
+        excluded.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn who_is_there_stays_and_the_last_to_come_are_left_out() {
-        let each = ", routing: multivalue";
-        assert_eq!(left_out(each, &[], &[]), ["n4", "n5", "n6"]);
-        assert_eq!(left_out(each, &["n5", "n6"], &[]), ["n2", "n3", "n4"]);
+    fn published_nodes_have_priority_over_new_nodes() {
+        let multivalue = ", routing: multivalue";
+        assert_eq!(left_out(multivalue, &[], &[]), ["n4", "n5", "n6"]);
+        assert_eq!(left_out(multivalue, &["n5", "n6"], &[]), ["n2", "n3", "n4"]);
         assert_eq!(left_out("", &["n6"], &[]), ["n4", "n5"]);
-        let both = ", addresses: [public, private]";
-        assert_eq!(left_out(both, &[], &[]), ["n3", "n4", "n5", "n6"]);
+        let two_addresses = ", addresses: [public, private]";
+        assert_eq!(left_out(two_addresses, &[], &[]), ["n3", "n4", "n5", "n6"]);
     }
 
     #[test]
-    fn drained_nodes_take_no_room_from_others() {
+    fn drained_nodes_have_lowest_priority() {
         let weighted = ", routing: weighted";
-        let out = left_out(weighted, &[], &["n1", "n2", "n3", "n4"]);
-        assert_eq!(out, ["n2", "n3", "n4"]);
+        let excluded = left_out(weighted, &[], &["n1", "n2", "n3", "n4"]);
+        assert_eq!(excluded, ["n2", "n3", "n4"]);
         let failover = ", routing: {failover: {primary: [n1]}}, health_check: {port: 80}";
         assert_eq!(left_out(failover, &[], &[]), ["n6"]);
     }

@@ -1,4 +1,4 @@
-//! Nodes in service, and those that stay published though they are not. Pure.
+//! Decides which nodes are in service and which are published. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,52 +6,51 @@ use std::net::IpAddr;
 use hafleet_model::NodeId;
 use hafleet_model::spec::NodeAddress;
 
-/// All that is known of one node.
+/// The leader's view of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEvidence {
-    /// Its addresses, as its agent was told.
+    /// The addresses that the node's agent reports.
     pub addresses: BTreeMap<NodeAddress, IpAddr>,
-    /// Its share of clients where they are spread by weight, 0 to 255.
+    /// The weight for weighted routing, from 0 to 255.
     pub weight: u8,
-    /// Whether membership has it alive.
+    /// Whether the membership protocol considers the node alive.
     pub is_live: bool,
-    /// Whether its agent says that its HAProxy serves. What a dead agent said last does not count.
+    /// Whether the agent reports that HAProxy is serving. The last report of an unreachable agent is ignored.
     pub is_serving: bool,
-    /// Whether it has applied a spec.
+    /// Whether the node has applied a spec.
     pub has_spec: bool,
-    /// Whether an operator drains it.
+    /// Whether an operator has drained the node.
     pub is_drained: bool,
-    /// The leader's own probe of a node whose agent says nothing of its HAProxy; none of others.
+    /// The result of the leader's probe, which is only made if the agent provides no current HAProxy status.
     pub probe: Option<Probe>,
 }
 
-/// The result of the leader's probe of a node whose agent says nothing of its HAProxy.
+/// The result of the leader's direct probe of a node's HAProxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
-    /// HAProxy answers.
+    /// HAProxy responded.
     Answers,
-    /// It does not; or there is nothing that may be asked, and a majority of the fleet hears nothing of the node.
+    /// HAProxy did not respond, or it has no port to probe and a quorum finds the node unreachable.
     Fails,
-    /// There is nothing that may be asked, and somebody hears of the node.
+    /// HAProxy has no port to probe, and the node may still be reachable from other nodes.
     Unclear,
 }
 
-/// How a node is published.
+/// A node's eligibility for publication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// It is in service.
     InService,
-    /// It is drained: weight 0 where there are weights, else not published.
+    /// The node is drained. It has weight 0 with weighted routing, and is otherwise not published.
     Draining,
-    /// It is not published, for this reason.
+    /// The node is not published, for the given reason.
     Out(&'static str),
-    /// It looks gone to some and not to others; it stays as it was published.
+    /// The evidence is inconclusive, for the given reason. The node remains published or unpublished, as it was.
     Doubtful(&'static str),
 }
 
 impl NodeEvidence {
-    /// Its standing for publication. To take a node out, it needs its agent's word, or more than one node's silence: the
-    /// leader's own probe has to fail too.
+    /// Classifies the node. An unreachable agent alone does not take a node out of service: either the agent must
+    /// report a failure, or the leader's probe must fail too.
     pub fn standing(&self) -> Standing {
         if self.is_drained {
             return Standing::Draining;
@@ -76,47 +75,47 @@ impl NodeEvidence {
     }
 }
 
-/// The nodes that are published, with those that are kept though they would go.
+/// The nodes selected for publication at one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Service {
-    /// The nodes whose addresses are published.
     pub published: BTreeSet<NodeId>,
-    /// The nodes that are drained, and published with weight 0 where there are weights.
+    /// The drained nodes, which weighted routing publishes with weight 0.
     pub draining: BTreeSet<NodeId>,
-    /// Why nodes that were published are so still, though they would go: fewer than `min_published` would be left.
+    /// A message for the operator if nodes remain published only to satisfy `min_published`.
     pub held_back: Option<String>,
 }
 
-/// The nodes to publish, when `before` were.
+/// Selects the nodes to publish, given the `previous` published nodes.
 ///
-/// Fewer than `min_published` nodes, or none, are never published where there were more: then all of `before` that the
-/// fleet still has stay, since to send clients to a node in doubt is better than to send them nowhere.
+/// The selection fails open (invariant I8): if a removal would leave no nodes, or fewer than `min_published`, all
+/// previous nodes that are still members stay published. Sending clients to a node that may be down is better than
+/// sending them nowhere.
 pub fn service(
     nodes: &BTreeMap<NodeId, NodeEvidence>,
-    before: &BTreeSet<NodeId>,
+    previous: &BTreeSet<NodeId>,
     min_published: u32,
 ) -> Service {
-    let standing: BTreeMap<_, _> = nodes
+    let states: BTreeMap<_, _> = nodes
         .iter()
         .map(|(id, node)| (id, node.standing()))
         .collect();
-    let of = |wanted: fn(&Standing) -> bool| {
-        let found = standing
+    let nodes_where = |predicate: fn(&Standing) -> bool| {
+        let matching = states
             .iter()
-            .filter(move |(_, standing)| wanted(standing));
-        found.map(|(id, _)| (*id).clone()).collect::<BTreeSet<_>>()
+            .filter(move |(_, state)| predicate(state));
+        matching.map(|(id, _)| (*id).clone()).collect::<BTreeSet<_>>()
     };
-    let mut published = of(|standing| *standing == Standing::InService);
-    let doubtful = of(|standing| matches!(standing, Standing::Doubtful(_)));
-    published.extend(doubtful.intersection(before).cloned());
-    let draining = of(|standing| *standing == Standing::Draining);
-    let enough = min_published.max(1) as usize;
-    let stay: BTreeSet<_> = before
+    let mut published = nodes_where(|state| *state == Standing::InService);
+    let uncertain = nodes_where(|state| matches!(state, Standing::Doubtful(_)));
+    published.extend(uncertain.intersection(previous).cloned());
+    let draining = nodes_where(|state| *state == Standing::Draining);
+    let minimum = min_published.max(1) as usize;
+    let previous_members: BTreeSet<_> = previous
         .iter()
         .filter(|id| nodes.contains_key(*id))
         .cloned()
         .collect();
-    let is_too_few = published.len() < enough && !stay.is_subset(&published);
+    let is_too_few = published.len() < minimum && !previous_members.is_subset(&published);
     if !is_too_few {
         return Service {
             published,
@@ -124,17 +123,17 @@ pub fn service(
             held_back: None,
         };
     }
-    let going: Vec<_> = stay
+    let retained: Vec<_> = previous_members
         .difference(&published)
         .map(ToString::to_string)
         .collect();
     let held_back = format!(
-        "too few nodes in service ({}, but min_published is {enough}); keeping {} published",
+        "too few nodes in service ({}, but min_published is {minimum}); keeping {} published",
         published.len(),
-        going.join(", ")
+        retained.join(", ")
     );
-    let draining = draining.difference(&stay).cloned().collect();
-    published.extend(stay);
+    let draining = draining.difference(&previous_members).cloned().collect();
+    published.extend(previous_members);
     Service {
         published,
         draining,

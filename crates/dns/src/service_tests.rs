@@ -37,17 +37,17 @@ fn fleet(nodes: &[(&str, NodeEvidence)]) -> BTreeMap<NodeId, NodeEvidence> {
 }
 
 #[test]
-fn silence_alone_takes_nobody_out() {
-    let silent = NodeEvidence {
+fn unreachable_agent_alone_does_not_remove_a_node() {
+    let agent_down = NodeEvidence {
         is_live: false,
         probe: Some(Probe::Answers),
         ..good()
     };
-    let of = |probe| NodeEvidence {
+    let with_probe = |probe| NodeEvidence {
         probe,
-        ..silent.clone()
+        ..agent_down.clone()
     };
-    for node in [silent.clone(), of(None), of(Some(Probe::Unclear))] {
+    for node in [agent_down.clone(), with_probe(None), with_probe(Some(Probe::Unclear))] {
         let nodes = fleet(&[("a", good()), ("b", node)]);
         assert_eq!(service(&nodes, &ids("a b"), 1).published, ids("a b"));
         assert_eq!(
@@ -59,14 +59,14 @@ fn silence_alone_takes_nobody_out() {
 }
 
 #[test]
-fn silence_and_a_failed_probe_do() {
+fn unreachable_agent_and_failed_probe_remove_a_node() {
     let nodes = fleet(&[("a", good()), ("b", dead())]);
-    let service = service(&nodes, &ids("a b"), 1);
-    assert_eq!((service.published, service.held_back), (ids("a"), None));
+    let selection = service(&nodes, &ids("a b"), 1);
+    assert_eq!((selection.published, selection.held_back), (ids("a"), None));
 }
 
 #[test]
-fn a_dead_haproxy_beside_a_live_agent_goes_too() {
+fn node_with_live_agent_and_dead_haproxy_is_removed() {
     let down = NodeEvidence {
         is_serving: false,
         ..good()
@@ -74,43 +74,43 @@ fn a_dead_haproxy_beside_a_live_agent_goes_too() {
     let nodes = fleet(&[("a", good()), ("b", down.clone())]);
     assert_eq!(service(&nodes, &ids("a b"), 1).published, ids("a"));
     for probe in [Probe::Answers, Probe::Unclear] {
-        let not_looked = NodeEvidence {
+        let unchecked = NodeEvidence {
             probe: Some(probe),
             ..down.clone()
         };
-        let nodes = fleet(&[("a", good()), ("b", not_looked)]);
+        let nodes = fleet(&[("a", good()), ("b", unchecked)]);
         assert_eq!(service(&nodes, &ids("a b"), 1).published, ids("a b"));
     }
 }
 
 #[test]
-fn the_last_ones_stay_though_all_seem_gone() {
+fn last_nodes_stay_published_when_all_are_down() {
     let nodes = fleet(&[("a", dead()), ("b", dead()), ("c", dead())]);
-    let service = service(&nodes, &ids("a b"), 1);
-    assert_eq!(service.published, ids("a b"));
-    assert!(service.held_back.unwrap().contains("min_published is 1"));
+    let selection = service(&nodes, &ids("a b"), 1);
+    assert_eq!(selection.published, ids("a b"));
+    assert!(selection.held_back.unwrap().contains("min_published is 1"));
 }
 
 #[test]
-fn fewer_than_wanted_are_never_published() {
+fn removals_respect_min_published() {
     let nodes = fleet(&[("a", good()), ("b", dead()), ("c", dead())]);
     assert_eq!(service(&nodes, &ids("a b c"), 2).published, ids("a b c"));
     assert_eq!(service(&nodes, &ids("a"), 2).published, ids("a"));
 }
 
 #[test]
-fn drained_nodes_leave_unless_they_are_the_last() {
+fn drained_node_is_removed_unless_it_is_the_last() {
     let drained = NodeEvidence {
         is_drained: true,
         ..good()
     };
     let nodes = fleet(&[("a", good()), ("b", drained.clone())]);
-    let service_of = |nodes: &BTreeMap<_, _>, before| service(nodes, &ids(before), 1);
-    let service = service_of(&nodes, "a b");
-    assert_eq!((service.published, service.draining), (ids("a"), ids("b")));
+    let select = |nodes: &BTreeMap<_, _>, previous| service(nodes, &ids(previous), 1);
+    let selection = select(&nodes, "a b");
+    assert_eq!((selection.published, selection.draining), (ids("a"), ids("b")));
     let nodes = fleet(&[("b", drained)]);
-    let service = service_of(&nodes, "b");
-    assert_eq!((service.published, service.draining), (ids("b"), ids("")));
+    let selection = select(&nodes, "b");
+    assert_eq!((selection.published, selection.draining), (ids("b"), ids("")));
 }
 
 #[test]
@@ -150,9 +150,9 @@ fn any_node() -> impl Strategy<Value = NodeEvidence> {
 }
 
 proptest! {
-    /// What was published is never replaced by nothing, nor by less than is wanted.
+    /// Removals never leave a name without nodes, or with fewer than `min_published`.
     #[test]
-    fn never_empty(nodes in prop::collection::vec(any_node(), 1..6), published in any::<u8>(), least in 0u32..4) {
+    fn published_nodes_are_never_emptied(nodes in prop::collection::vec(any_node(), 1..6), published in any::<u8>(), least in 0u32..4) {
         let name = |index: usize| NodeId::new(format!("n{index}")).unwrap();
         let before: BTreeSet<_> = (0..nodes.len()).filter(|index| published >> index & 1 == 1).map(name).collect();
         let nodes = nodes.into_iter().enumerate().map(|(index, node)| (name(index), node)).collect();

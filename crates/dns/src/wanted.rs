@@ -1,4 +1,4 @@
-//! From a published name and the nodes in service to record sets. Pure.
+//! Computes the desired record sets of a published name from the selected nodes. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,68 +9,70 @@ use hafleet_model::{Digest, FleetName, NodeId};
 use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType, normal};
 use crate::service::{NodeEvidence, Service};
 
-/// The health checks that there are.
+/// The IDs of a name's existing health checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealthChecks {
-    /// Of each node.
     pub of_nodes: BTreeMap<NodeId, String>,
-    /// Good while any primary node's is (failover).
+    /// The calculated check for failover routing, which passes while any primary node is healthy.
     pub of_primaries: Option<String>,
 }
 
-/// The longest identifier of a set, in characters (Amazon Route 53 API Reference, `ResourceRecordSet`, `SetIdentifier`).
+/// The maximum length of a set identifier, in characters (Amazon Route 53 API Reference, `ResourceRecordSet`,
+/// `SetIdentifier`).
 const MAX_IDENTIFIER: usize = 128;
 
-/// The identifier of a record set where a name has several: no set of another name is ever touched. Of a long `rest`
-/// the end becomes a digest.
-pub fn identifier(fleet: &FleetName, rest: &str) -> String {
-    let whole = format!("{}{rest}", identifier_prefix(fleet));
-    if whole.len() <= MAX_IDENTIFIER {
-        return whole;
+/// Returns the identifier for one of a name's several record sets. Sets without the fleet's prefix are never modified.
+///
+/// An identifier that would be too long is truncated and ends with a digest of `suffix`.
+pub fn identifier(fleet: &FleetName, suffix: &str) -> String {
+    let full = format!("{}{suffix}", identifier_prefix(fleet));
+    if full.len() <= MAX_IDENTIFIER {
+        return full;
     }
-    let digest = Digest::of(rest.as_bytes()).to_string();
+    let digest = Digest::of(suffix.as_bytes()).to_string();
     let digest = digest.rsplit(':').next().unwrap_or_default();
     let digest: String = digest.chars().take(16).collect();
-    let kept = whole.chars().take(MAX_IDENTIFIER - 1 - digest.len());
-    format!("{}.{digest}", kept.collect::<String>())
+    let truncated = full.chars().take(MAX_IDENTIFIER - 1 - digest.len());
+    format!("{}.{digest}", truncated.collect::<String>())
 }
 
-/// The beginning of the identifiers of all sets of a fleet.
+/// Returns the prefix of all set identifiers of `fleet`.
 pub fn identifier_prefix(fleet: &FleetName) -> String {
     format!("hafleet-{fleet}-")
 }
 
-/// The record sets of a name and of each of its aliases, by name. A name that is in it without sets has nobody to publish.
+/// Returns the desired record sets of a name and its aliases, keyed by name. A name maps to no sets if there is no
+/// address to publish.
 pub fn wanted(
     published: &PublishedName,
     fleet: &FleetName,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
-    service: &Service,
+    selection: &Service,
     checks: &HealthChecks,
 ) -> BTreeMap<String, Vec<RecordSet>> {
-    let scene = Scene {
+    let builder = Scene {
         published,
         fleet,
         nodes,
-        service,
+        service: selection,
         checks,
         ttl: u32::try_from(published.ttl.duration().as_secs()).unwrap_or(u32::MAX),
     };
-    let main = scene.main();
-    let types: BTreeSet<_> = main.iter().map(|set| set.key.record_type.clone()).collect();
+    let address_sets = builder.main();
+    let types: BTreeSet<_> = address_sets.iter().map(|set| set.key.record_type.clone()).collect();
     let mut names: BTreeMap<_, _> = published
         .aliases
         .iter()
         .map(|alias| {
-            let sets = if main.is_empty() {
+            let sets = if address_sets.is_empty() {
                 Vec::new()
             } else {
-                scene.alias(&alias.name, alias.alias_type, &types)
+                builder.alias(&alias.name, alias.alias_type, &types)
             };
             (normal(&alias.name), sets)
         })
         .collect();
-    names.insert(normal(&published.name), main);
+    names.insert(normal(&published.name), address_sets);
     names
 }
 
@@ -89,28 +91,28 @@ impl Scene<'_> {
         for record_type in [RecordType::A, RecordType::Aaaa] {
             match &self.published.routing {
                 Routing::Simple => {
-                    let all = self.service.published.iter();
-                    sets.extend(self.set(&record_type, None, all, Policy::Simple, None));
+                    let nodes = self.service.published.iter();
+                    sets.extend(self.set(&record_type, None, nodes, Policy::Simple, None));
                 }
                 Routing::Multivalue => {
                     let nodes = &self.service.published;
                     sets.extend(self.per_node(&record_type, nodes, |_| Policy::Multivalue));
                 }
                 Routing::Weighted => {
-                    let both = self
+                    let nodes = self
                         .service
                         .published
                         .union(&self.service.draining)
                         .cloned()
                         .collect();
                     sets.extend(
-                        self.per_node(&record_type, &both, |id| Policy::Weighted(self.weight(id))),
+                        self.per_node(&record_type, &nodes, |id| Policy::Weighted(self.weight(id))),
                     );
                 }
                 Routing::Failover { primary } => {
                     let is_primary = |id: &&NodeId| primary.contains(id);
                     let published = || self.service.published.iter();
-                    let (first, rest) = (
+                    let (primaries, secondaries) = (
                         published().filter(is_primary),
                         published().filter(|id| !is_primary(id)),
                     );
@@ -118,14 +120,14 @@ impl Scene<'_> {
                     sets.extend(self.set(
                         &record_type,
                         Some("primary"),
-                        first,
+                        primaries,
                         Policy::Primary,
                         check,
                     ));
                     sets.extend(self.set(
                         &record_type,
                         Some("secondary"),
-                        rest,
+                        secondaries,
                         Policy::Secondary,
                         None,
                     ));
@@ -155,7 +157,7 @@ impl Scene<'_> {
         nodes.iter().filter_map(set).collect()
     }
 
-    /// One set with the addresses of `nodes`; none if they have none of that type.
+    /// Builds one record set from the addresses of `nodes`, or returns `None` if they have no address of `record_type`.
     fn set<'n>(
         &self,
         record_type: &RecordType,
@@ -164,19 +166,19 @@ impl Scene<'_> {
         policy: Policy,
         health_check: Option<String>,
     ) -> Option<RecordSet> {
-        let is_of_type = |address: &IpAddr| address.is_ipv4() == (*record_type == RecordType::A);
+        let matches_type = |address: &IpAddr| address.is_ipv4() == (*record_type == RecordType::A);
         let addresses = nodes.filter_map(|id| self.nodes.get(id)).flat_map(|node| {
             let kinds = self.published.addresses.iter();
             kinds.filter_map(|kind| node.addresses.get(kind)).copied()
         });
         let values: BTreeSet<_> = addresses
             .chain(self.published.moving.iter().copied())
-            .filter(is_of_type)
+            .filter(matches_type)
             .map(|address| address.to_string())
             .collect();
         let key = RecordKey::new(&self.published.name, record_type.clone());
         let key = match identifier {
-            Some(rest) => key.with_identifier(self::identifier(self.fleet, rest)),
+            Some(suffix) => key.with_identifier(self::identifier(self.fleet, suffix)),
             None => key,
         };
         (!values.is_empty()).then_some(RecordSet {

@@ -10,15 +10,15 @@ fn fleet() -> FleetName {
     FleetName::new("shop").unwrap()
 }
 
-fn node(last: u8) -> NodeEvidence {
-    let v6 = IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(last)]);
+fn node(last_octet: u8) -> NodeEvidence {
+    let v6 = IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(last_octet)]);
     NodeEvidence {
         addresses: [
-            (NodeAddress::Public, IpAddr::from([192, 0, 2, last])),
+            (NodeAddress::Public, IpAddr::from([192, 0, 2, last_octet])),
             (NodeAddress::Ipv6, v6),
         ]
         .into(),
-        weight: last,
+        weight: last_octet,
         is_live: true,
         is_serving: true,
         has_spec: true,
@@ -53,7 +53,7 @@ fn published(routing: Routing) -> PublishedName {
 
 fn sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
     let nodes = [(id("a"), node(1)), (id("b"), node(2)), (id("c"), node(3))].into();
-    let service = Service {
+    let selection = Service {
         published: [id("a"), id("b")].into(),
         draining: [id("c")].into(),
         held_back: None,
@@ -62,7 +62,7 @@ fn sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
         of_nodes: [(id("a"), "hc-a".to_owned())].into(),
         of_primaries: Some("hc-p".into()),
     };
-    wanted(&published(routing), &fleet(), &nodes, &service, &checks)
+    wanted(&published(routing), &fleet(), &nodes, &selection, &checks)
 }
 
 fn lines(sets: &[RecordSet]) -> Vec<String> {
@@ -82,7 +82,7 @@ fn lines(sets: &[RecordSet]) -> Vec<String> {
 }
 
 #[test]
-fn addresses_that_move_are_published_whoever_is_in_service() {
+fn vips_are_published_regardless_of_node_state() {
     let published = PublishedName {
         addresses: vec![NodeAddress::Moving],
         moving: ["192.0.2.10", "2001:db8::10"]
@@ -91,14 +91,14 @@ fn addresses_that_move_are_published_whoever_is_in_service() {
         ..published(Routing::Simple)
     };
     let (nodes, checks) = ([(id("a"), node(1))].into(), HealthChecks::default());
-    for service in [
+    for selection in [
         Service::default(),
         Service {
             published: [id("a")].into(),
             ..Service::default()
         },
     ] {
-        let sets = wanted(&published, &fleet(), &nodes, &service, &checks);
+        let sets = wanted(&published, &fleet(), &nodes, &selection, &checks);
         let expected = ["192.0.2.10", "2001:db8::10"];
         let lines = lines(&sets["www.example.com"]);
         assert!(
@@ -113,7 +113,7 @@ fn addresses_that_move_are_published_whoever_is_in_service() {
 }
 
 #[test]
-fn one_set_a_family_has_all_nodes_and_aliases_stand_for_it() {
+fn simple_routing_has_one_set_per_address_family_plus_aliases() {
     let sets = sets(Routing::Simple);
     assert_eq!(
         lines(&sets["www.example.com"]),
@@ -130,7 +130,7 @@ fn one_set_a_family_has_all_nodes_and_aliases_stand_for_it() {
 }
 
 #[test]
-fn weights_are_the_nodes_own_and_0_while_they_drain() {
+fn weighted_routing_uses_node_weights_and_zero_when_drained() {
     let sets = sets(Routing::Weighted);
     let lines = lines(&sets["www.example.com"]);
     assert_eq!(
@@ -150,7 +150,7 @@ fn multivalue_has_a_set_for_each_node_in_service() {
 }
 
 #[test]
-fn failover_has_the_primaries_and_all_others() {
+fn failover_has_primary_and_secondary_sets() {
     let sets = sets(Routing::Failover {
         primary: vec![id("b")],
     });
@@ -166,13 +166,13 @@ fn failover_has_the_primaries_and_all_others() {
 }
 
 #[test]
-fn with_nobody_to_publish_no_alias_stands_for_nothing() {
-    let nobody = Service::default();
+fn aliases_are_omitted_when_no_node_is_published() {
+    let no_nodes = Service::default();
     let names = wanted(
         &published(Routing::Simple),
         &fleet(),
         &BTreeMap::new(),
-        &nobody,
+        &no_nodes,
         &HealthChecks::default(),
     );
     assert_eq!(names.len(), 3);

@@ -1,4 +1,4 @@
-//! All providers of a spec's zones.
+//! The production implementation of [`ZoneLookup`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::provider::{Provider, ProviderError, Zones};
 use crate::rfc2136::{NameServer, UpdateKey};
 use crate::route53::Route53;
 
-/// Route53, and name servers that take dynamic updates with the keys of the agent's file.
+/// Opens zones in Route 53, and on RFC 2136 name servers with the TSIG keys from the agent configuration.
 #[derive(Debug, Clone)]
 pub struct Providers {
     route53: Route53,
@@ -18,7 +18,7 @@ pub struct Providers {
 }
 
 impl Providers {
-    /// All that a spec can name. `keys` are the agent's own, by their names.
+    /// Creates the lookup. `keys` are the agent's TSIG keys, by name.
     pub fn new(route53: Route53, keys: BTreeMap<String, UpdateKey>) -> Self {
         Self { route53, keys }
     }
@@ -44,7 +44,7 @@ impl Zones for Providers {
                     why: format!("agent.toml has no [dns_keys.{name}] section"),
                 })
         });
-        let opened = NameServer::new(server.server, zone, key.transpose()?)?;
-        Ok(Arc::new(opened))
+        let name_server = NameServer::new(server.server, zone, key.transpose()?)?;
+        Ok(Arc::new(name_server))
     }
 }

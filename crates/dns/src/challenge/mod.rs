@@ -1,8 +1,9 @@
-//! Proofs for issuers of certificates: texts in DNS that only the owner of a name can put there (RFC 8555, section 8.4, `dns-01`).
+//! TXT records for ACME DNS-01 challenges (RFC 8555, section 8.4).
 //!
-//! They need no lease as published names do. Each write replaces a set exactly as it was read, so that of several writers, also
-//! of other programs, none loses what another one wrote. Beside each text stands another that says whose it is: what a leader
-//! that died has left, the next one [sweeps](ChallengeZone::sweep).
+//! Unlike published names, challenge records need no lease. Each write is a compare-and-swap of the whole record set,
+//! so concurrent writers, including other programs, never lose each other's values. Each value is accompanied by a
+//! marker that names the fleet, so that a new leader can [sweep](ChallengeZone::sweep) the values that a failed leader
+//! left behind.
 
 mod owner;
 mod place;
@@ -21,51 +22,51 @@ use crate::provider::{Change, ChangeId, Provider, ProviderError, Zones};
 use crate::record::{RecordData, RecordSet, RecordType};
 use place::{Known, Place, is_plain_text, values};
 
-/// How long resolvers may keep a text, in seconds.
+/// The TTL of new challenge records, in seconds.
 const TTL: u32 = 10;
 
-/// So many names are written in one batch: with what was there before, they are within the limits of every provider.
+/// The number of names per batch. Together with the values that they replace, this many fit within every provider's
+/// limits.
 const AT_ONCE: usize = 40;
 
-/// How often a write is tried that others were quicker than, or that a provider had no time for.
+/// The number of attempts for a write that fails with a conflict or a transient error.
 const TRIES: u32 = 8;
 
-/// The first pause between two tries, and the longest.
+/// The initial and the maximum delay between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
-/// So long after a write all name servers are taken to have it, where some cannot be asked.
+/// The time after which a write is assumed to have propagated to name servers that cannot be queried.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What issuers have to find: the digests of each name, which is without `*.`. A name and its wildcard share theirs.
+/// The digests that the ACME CA must find, keyed by domain without `*.`. A domain and its wildcard share an entry.
 pub type Proofs = BTreeMap<String, BTreeSet<String>>;
 
-/// A zone in which names are proved.
+/// A zone in which challenge records are written.
 pub struct ChallengeZone {
     provider: Arc<dyn Provider>,
     owner: Owner,
 }
 
-/// Proofs that were written.
+/// A handle for polling the propagation of challenge records.
 #[derive(Debug, Clone)]
 pub struct Written {
     batches: Vec<Batch>,
     at: Instant,
 }
 
-/// One batch, with the texts that it wrote by their names.
+/// An accepted batch and the TXT values that it wrote, keyed by record name.
 type Batch = (ChangeId, BTreeMap<String, BTreeSet<String>>);
 
-/// Where proofs stand, with what is there and the digests of each name.
+/// The current TXT set and the digests to add or remove, keyed by record name.
 type Places<'p> = BTreeMap<String, (Option<RecordSet>, BTreeSet<&'p String>)>;
 
-/// Why a name cannot be proved.
+/// A failure to write or remove challenge records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ChallengeError {
-    /// The provider does not do it.
     #[error(transparent)]
     Provider(#[from] ProviderError),
-    /// The texts would take a name off the air.
+    /// The record would stop a name from resolving through a wildcard.
     #[error(
         "a TXT record at {name} would stop {hidden} from resolving, because it resolves only \
          through {wildcard}; request a certificate for {wildcard}, or use `challenge: http`"
@@ -75,21 +76,20 @@ pub enum ChallengeError {
         hidden: String,
         wildcard: String,
     },
-    /// Another zone has it, by a delegation or a CNAME.
+    /// The record belongs to another zone, because of a delegation or a CNAME.
     #[error(
         "{name} is not in the zone {zone}; set `zone` to the zone that contains the names, with no \
          CNAMEs that point outside it, or use `challenge: http`"
     )]
     Elsewhere { name: String, zone: String },
-    /// Something else is there.
+    /// Existing records prevent a plain TXT record at this name.
     #[error("cannot create a TXT record at {name}: {why}")]
     Taken { name: String, why: &'static str },
-    /// What an issuer wants to find is none.
+    /// The challenge value is not a base64url-encoded SHA-256 digest.
     #[error("{found:?} is not a valid DNS-01 challenge digest")]
     NoDigest { found: String },
 }
 
-/// What is done with proofs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Edit {
     Put,
@@ -97,10 +97,10 @@ enum Edit {
 }
 
 impl ChallengeZone {
-    /// The zone `zone` of `provider`, as a spec names them. `owner` proves names there.
+    /// Opens `zone`, as named in the spec, for the challenges of `owner`.
     ///
     /// # Errors
-    /// When there is no such zone or several, or when nobody can be asked.
+    /// Fails if the zone does not exist or is ambiguous, or if the lookup fails.
     pub async fn open(
         zones: &dyn Zones,
         provider: &DnsProvider,
@@ -111,32 +111,32 @@ impl ChallengeZone {
         Ok(Self { provider, owner })
     }
 
-    /// Whether both are one zone, however a spec names it.
+    /// Returns whether both refer to the same zone, however the spec names it.
     pub fn is_same_zone(&self, other: &Self) -> bool {
         self.provider.zone() == other.provider.zone()
     }
 
-    /// Puts all `proofs` of an order into DNS, beside those of others. Doing it twice does no harm. After an error some may be
-    /// there: [`remove`](Self::remove) them in any case.
+    /// Adds the challenge records of an order, preserving existing values. The call is idempotent. Some records may
+    /// exist even after an error, so always [`remove`](Self::remove) them.
     ///
     /// # Errors
-    /// When a name cannot be proved here. What may pass by itself was tried for some 20 s.
-    pub async fn put(&self, proofs: &Proofs) -> Result<Written, ChallengeError> {
-        let mut digests = proofs.values().flatten();
-        if let Some(other) = digests.find(|value| !is_digest(value)) {
-            let found = other.chars().take(100).collect();
+    /// Fails if a name cannot be validated in this zone. Transient errors are retried for up to about 20 s first.
+    pub async fn put(&self, challenges: &Proofs) -> Result<Written, ChallengeError> {
+        let mut digests = challenges.values().flatten();
+        if let Some(invalid) = digests.find(|value| !is_digest(value)) {
+            let found = invalid.chars().take(100).collect();
             return Err(ChallengeError::NoDigest { found });
         }
-        let batches = self.edit(proofs, Edit::Put).await?;
+        let batches = self.edit(challenges, Edit::Put).await?;
         let at = Instant::now();
         Ok(Written { batches, at })
     }
 
-    /// Whether all name servers have what was `written`, so that the issuer may be asked to look. Ask again each second or two.
-    /// Where some name servers cannot be asked, it is so after two minutes.
+    /// Returns whether the records have reached all name servers, so that the CA can be asked to validate them. Poll
+    /// every second or two. Name servers that cannot be queried are ignored after two minutes.
     pub async fn is_ready(&self, written: &Written) -> bool {
-        for (change, texts) in &written.batches {
-            match self.provider.is_everywhere(change, texts).await {
+        for (change, txt_values) in &written.batches {
+            match self.provider.is_everywhere(change, txt_values).await {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) if written.at.elapsed() < PATIENCE => {
@@ -149,40 +149,43 @@ impl ChallengeZone {
         true
     }
 
-    /// Removes `proofs`, whether an order succeeded or not. What is gone already is no error.
+    /// Removes the challenge records of a finished or failed order. The call is idempotent.
     ///
     /// # Errors
-    /// When some may be there still. [`sweep`](Self::sweep) finds them.
-    pub async fn remove(&self, proofs: &Proofs) -> Result<(), ChallengeError> {
-        self.edit(proofs, Edit::Remove).await.map(drop)
+    /// Fails if some records may remain. [`sweep`](Self::sweep) removes them later.
+    pub async fn remove(&self, challenges: &Proofs) -> Result<(), ChallengeError> {
+        self.edit(challenges, Edit::Remove).await.map(drop)
     }
 
-    /// Removes all proofs of the fleet, except the digests `keep` of orders that go on. For a new leader with a majority: others
-    /// may have died before they could. Reads the whole zone. Says how many names had some.
+    /// Removes all of the fleet's challenge records, except the digests in `keep`, which belong to active orders.
+    /// Returns the number of names cleaned.
+    ///
+    /// A new leader with a quorum calls this, because its predecessor may have failed before cleaning up. Reads the
+    /// entire zone.
     ///
     /// # Errors
-    /// When some may be there still.
+    /// Fails if some records may remain.
     pub async fn sweep(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
-        let (mut tries, mut swept) = (Tries::new(), 0);
+        let (mut retries, mut swept) = (Tries::new(), 0);
         loop {
             match self.sweep_once(keep).await {
                 Ok(0) => return Ok(swept),
-                Ok(names) => swept += names,
-                Err(error) => tries.failed(error).await?,
+                Ok(count) => swept += count,
+                Err(error) => retries.failed(error).await?,
             }
         }
     }
 
-    /// One batch of it.
+    /// Sweeps one batch of names and returns their number.
     async fn sweep_once(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
         let records = self.provider.records().await?;
-        let texts = records.iter().filter(|set| is_plain_text(set));
-        let swept = texts.filter_map(|set| {
-            let marked = values(set).iter().filter_map(|text| self.marked(text));
-            let left: Vec<_> = marked.filter(|value| !keep.contains(*value)).collect();
-            let mut rest = values(set).clone();
-            left.iter().for_each(|value| self.take(&mut rest, value));
-            (!left.is_empty()).then(|| swap(&set.key.name, Some(set), rest))
+        let txt_sets = records.iter().filter(|set| is_plain_text(set));
+        let swept = txt_sets.filter_map(|set| {
+            let owned = values(set).iter().filter_map(|text| self.marked(text));
+            let stale: Vec<_> = owned.filter(|value| !keep.contains(*value)).collect();
+            let mut remaining = values(set).clone();
+            stale.iter().for_each(|value| self.take(&mut remaining, value));
+            (!stale.is_empty()).then(|| swap(&set.key.name, Some(set), remaining))
         });
         let swept: Vec<_> = swept.take(AT_ONCE).collect();
         if !swept.is_empty() {
@@ -191,15 +194,15 @@ impl ChallengeZone {
         Ok(swept.len())
     }
 
-    async fn edit(&self, proofs: &Proofs, edit: Edit) -> Result<Vec<Batch>, ChallengeError> {
-        let all: Vec<_> = proofs.iter().collect();
+    async fn edit(&self, challenges: &Proofs, edit: Edit) -> Result<Vec<Batch>, ChallengeError> {
+        let entries: Vec<_> = challenges.iter().collect();
         let mut batches = Vec::new();
-        for part in all.chunks(AT_ONCE) {
-            let mut tries = Tries::new();
+        for chunk in entries.chunks(AT_ONCE) {
+            let mut retries = Tries::new();
             let batch = loop {
-                match self.edit_once(part, edit).await {
+                match self.edit_once(chunk, edit).await {
                     Ok(batch) => break batch,
-                    Err(error) => tries.failed(error).await?,
+                    Err(error) => retries.failed(error).await?,
                 }
             };
             batches.extend(batch);
@@ -207,15 +210,15 @@ impl ChallengeZone {
         Ok(batches)
     }
 
-    /// Reads and writes in one go. None where nothing is to do.
+    /// Reads the current records and writes one batch. Returns `None` if nothing has to change.
     async fn edit_once(
         &self,
-        proofs: &[(&String, &BTreeSet<String>)],
+        challenges: &[(&String, &BTreeSet<String>)],
         edit: Edit,
     ) -> Result<Option<Batch>, ChallengeError> {
-        let found = self.find(proofs, edit).await?;
-        let (mut batch, mut texts) = (Vec::new(), BTreeMap::new());
-        for (name, (set, digests)) in found {
+        let targets = self.find(challenges, edit).await?;
+        let (mut batch, mut txt_values) = (Vec::new(), BTreeMap::new());
+        for (name, (set, digests)) in targets {
             let before = set.as_ref().map(values).cloned().unwrap_or_default();
             let mut after = before.clone();
             for digest in digests {
@@ -224,61 +227,63 @@ impl ChallengeZone {
                     Edit::Remove => self.take(&mut after, digest),
                 }
             }
-            // What is there already is written again: only of an own write it is known how far it is.
+            // Rewrite values that already exist, because propagation can only be tracked for a change that this node
+            // made.
             if edit == Edit::Put || before != after {
                 batch.extend(swap(&name, set.as_ref(), after.clone()));
-                texts.insert(name, after);
+                txt_values.insert(name, after);
             }
         }
         if batch.is_empty() {
             return Ok(None);
         }
         let change = self.provider.change(&batch).await?;
-        Ok(Some((change, texts)))
+        Ok(Some((change, txt_values)))
     }
 
-    /// The names where `proofs` stand, with what is there and what each is about. Several may lead to one.
+    /// Resolves each domain to the name of its TXT record, reading the zone as needed. Several domains can resolve to
+    /// the same name through CNAMEs.
     async fn find<'p>(
         &self,
-        proofs: &[(&String, &'p BTreeSet<String>)],
+        challenges: &[(&String, &'p BTreeSet<String>)],
         edit: Edit,
     ) -> Result<Places<'p>, ChallengeError> {
-        let mut known = Known::default();
+        let mut view = Known::default();
         loop {
-            let (mut found, mut ask) = (BTreeMap::new(), BTreeSet::new());
-            for (domain, digests) in proofs {
-                match known.place(domain)? {
-                    Place::Ask(names) => ask.extend(names),
+            let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
+            for (domain, digests) in challenges {
+                match view.place(domain)? {
+                    Place::Ask(names) => unread.extend(names),
                     Place::Found(name, set) => {
                         if edit == Edit::Put {
-                            ask.extend(known.guard(&name)?);
+                            unread.extend(view.guard(&name)?);
                         }
-                        let entry = found.entry(name).or_insert((set, BTreeSet::new()));
+                        let entry = targets.entry(name).or_insert((set, BTreeSet::new()));
                         entry.1.extend(digests.iter());
                     }
                 }
             }
-            if ask.is_empty() {
-                return Ok(found);
+            if unread.is_empty() {
+                return Ok(targets);
             }
-            let excerpt = self.provider.records_at(&ask).await?;
-            known.learn(ask, excerpt);
+            let excerpt = self.provider.records_at(&unread).await?;
+            view.learn(unread, excerpt);
         }
     }
 
-    /// The digest that `text`, as a zone file has it, says to be of this fleet.
+    /// Returns the digest in `text`, a quoted TXT value, if it is one of this fleet's markers.
     fn marked<'t>(&self, text: &'t str) -> Option<&'t str> {
         self.owner.marked(text.trim_matches('"'))
     }
 
-    /// Takes `digest` and its mark out of `texts`.
-    fn take(&self, texts: &mut BTreeSet<String>, digest: &str) {
+    /// Removes `digest` and its marker from `txt_values`.
+    fn take(&self, txt_values: &mut BTreeSet<String>, digest: &str) {
         let value = quoted(digest);
-        texts.retain(|text| *text != value && self.marked(text) != Some(digest));
+        txt_values.retain(|text| *text != value && self.marked(text) != Some(digest));
     }
 }
 
-/// What is left of the patience with a write.
+/// The retry state of one write.
 struct Tries {
     backoff: Backoff,
     left: u32,
@@ -286,17 +291,17 @@ struct Tries {
 
 impl Tries {
     fn new() -> Self {
-        let (first, longest) = PAUSES;
+        let (initial, max) = PAUSES;
         Self {
-            backoff: Backoff::new(first, longest),
+            backoff: Backoff::new(initial, max),
             left: TRIES,
         }
     }
 
-    /// Pauses after `error`.
+    /// Sleeps before the next attempt.
     ///
     /// # Errors
-    /// The same, where another try would not help.
+    /// Returns `error` if it is permanent or no attempts remain.
     async fn failed(&mut self, error: ChallengeError) -> Result<(), ChallengeError> {
         use ProviderError::{Broken, Rejected, Throttled, Unknown};
         self.left = self.left.saturating_sub(1);
@@ -314,7 +319,7 @@ impl Tries {
     }
 }
 
-/// The changes that make the texts at `name` those of `after`, if they are still as in `before`.
+/// Returns the changes that replace the TXT values at `name` with `after`, provided that the set still equals `before`.
 fn swap(name: &str, before: Option<&RecordSet>, after: BTreeSet<String>) -> Vec<Change> {
     let ttl = match before.map(|set| &set.data) {
         Some(RecordData::Values { ttl, .. }) => *ttl,
@@ -326,12 +331,13 @@ fn swap(name: &str, before: Option<&RecordSet>, after: BTreeSet<String>) -> Vec<
     before.into_iter().chain(after).collect()
 }
 
-/// A text as a zone file has it.
+/// Quotes a TXT value as in a zone file.
 fn quoted(text: &str) -> String {
     format!("\"{text}\"")
 }
 
-/// Whether it is a SHA-256 in base64 for addresses (RFC 8555, section 8.4), and so needs no care in a text.
+/// Returns whether `value` is a base64url-encoded SHA-256 digest (RFC 8555, section 8.4), which needs no escaping in a
+/// TXT record.
 fn is_digest(value: &str) -> bool {
     value.len() == 43
         && value

@@ -1,36 +1,36 @@
-//! Whose a text is: beside each text of a fleet stands another that says so.
+//! Ownership markers: TXT values that identify the fleet that wrote a challenge digest.
 
 use hafleet_model::FleetName;
 
-/// The beginning of such a text.
+/// The prefix of every marker.
 const HERITAGE: &str = "heritage=hafleet";
 
-/// The fleet that proves names.
+/// The fleet that writes challenge records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// Its name.
     pub fleet: FleetName,
-    /// Marks of the authorities that it trusts, as for [`Claimant`](crate::lease::Claimant); the first is written.
+    /// The fingerprints of the fleet's trusted root CAs, as in [`Claimant`](crate::lease::Claimant). New markers
+    /// contain the first.
     pub authorities: Vec<String>,
 }
 
 impl Owner {
-    /// The text that stands beside `value`.
+    /// Returns the marker that accompanies `value`.
     pub(super) fn mark(&self, value: &str) -> String {
         self.claim(self.authorities.first()) + value
     }
 
-    /// The value that `text` says to be of this fleet.
+    /// Returns the value that `text` marks, if `text` is one of this fleet's markers.
     pub(super) fn marked<'a>(&self, text: &'a str) -> Option<&'a str> {
-        let authorities = self.authorities.iter().map(Some);
-        let claims = authorities.chain([None]).map(|one| self.claim(one));
-        claims
+        let fingerprints = self.authorities.iter().map(Some);
+        let prefixes = fingerprints.chain([None]).map(|fingerprint| self.claim(fingerprint));
+        prefixes
             .into_iter()
-            .find_map(|claim| text.strip_prefix(&claim))
+            .find_map(|prefix| text.strip_prefix(&prefix))
     }
 
-    fn claim(&self, authority: Option<&String>) -> String {
-        let authority = authority.map(|authority| format!("authority={authority},"));
+    fn claim(&self, fingerprint: Option<&String>) -> String {
+        let authority = fingerprint.map(|authority| format!("authority={authority},"));
         let authority = authority.unwrap_or_default();
         format!("{HERITAGE},fleet={},{authority}for=", self.fleet)
     }
@@ -40,21 +40,21 @@ impl Owner {
 mod tests {
     use super::*;
 
-    fn owner(fleet: &str, authorities: &[&str]) -> Owner {
+    fn owner(fleet: &str, fingerprints: &[&str]) -> Owner {
         Owner {
             fleet: FleetName::new(fleet).unwrap(),
-            authorities: authorities.iter().map(ToString::to_string).collect(),
+            authorities: fingerprints.iter().map(ToString::to_string).collect(),
         }
     }
 
     #[test]
-    fn a_fleet_knows_its_own_marks_and_no_others() {
+    fn only_own_markers_are_recognised() {
         let shop = owner("shop", &["a1", "a2"]);
-        let mark = shop.mark("x_-Y");
-        assert_eq!(mark, "heritage=hafleet,fleet=shop,authority=a1,for=x_-Y");
-        assert_eq!(shop.marked(&mark), Some("x_-Y"));
-        // An authority was replaced.
-        assert_eq!(owner("shop", &["a2", "a1"]).marked(&mark), Some("x_-Y"));
+        let marker = shop.mark("x_-Y");
+        assert_eq!(marker, "heritage=hafleet,fleet=shop,authority=a1,for=x_-Y");
+        assert_eq!(shop.marked(&marker), Some("x_-Y"));
+        // The root CA was rotated.
+        assert_eq!(owner("shop", &["a2", "a1"]).marked(&marker), Some("x_-Y"));
         let others = [
             owner("shop", &["a3"]).mark("x"),
             owner("site", &["a1"]).mark("x"),
@@ -64,7 +64,7 @@ mod tests {
         for other in others {
             assert_eq!(shop.marked(&other), None, "{other}");
         }
-        let bare = owner("shop", &[]);
-        assert_eq!(bare.marked(&bare.mark("x")), Some("x"));
+        let without_ca = owner("shop", &[]);
+        assert_eq!(without_ca.marked(&without_ca.mark("x")), Some("x"));
     }
 }

@@ -1,4 +1,4 @@
-//! Where the proof of a name goes. Pure, over what was read of the zone.
+//! Determines where a domain's challenge record belongs, from the records read so far. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,44 +6,43 @@ use super::ChallengeError;
 use crate::provider::Excerpt;
 use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType};
 
-/// Before the name that is proved (RFC 8555, section 8.4).
+/// The label that is prepended to the domain (RFC 8555, section 8.4).
 const LABEL: &str = "_acme-challenge";
 
-/// So many names in a row may stand for others.
 const MOST_ALIASES: usize = 8;
 
-/// What was read of a zone.
+/// The part of a zone that has been read.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     sets: BTreeMap<RecordKey, RecordSet>,
     asked: BTreeSet<String>,
     is_whole: bool,
-    /// The zone's own name: of all of them the shortest.
+    /// The zone apex, taken to be the shortest name read.
     apex: String,
 }
 
-/// Where something goes, or what has to be read first.
+/// The result of locating a challenge record.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// At this name, which has these texts already.
+    /// The record's name, and its current TXT set.
     Found(String, Option<RecordSet>),
-    /// These names have to be read.
+    /// The names that must be read first.
     Ask(BTreeSet<String>),
 }
 
 impl Known {
-    /// `excerpt` was read for the names `asked`.
-    pub(super) fn learn(&mut self, asked: BTreeSet<String>, excerpt: Excerpt) {
+    /// Adds `excerpt`, the result of reading the names in `queried`.
+    pub(super) fn learn(&mut self, queried: BTreeSet<String>, excerpt: Excerpt) {
         let sets = excerpt.sets.into_iter();
         self.sets.extend(sets.map(|set| (set.key.clone(), set)));
-        self.asked.extend(asked);
+        self.asked.extend(queried);
         self.is_whole |= excerpt.is_whole;
         let names = self.sets.keys().map(|key| &key.name);
         let apex = names.min_by_key(|name| name.len());
         self.apex = apex.cloned().unwrap_or_default();
     }
 
-    /// Where the texts are that prove `domain`: the names that stand for others are followed.
+    /// Locates the challenge record of `domain`, following CNAMEs.
     pub(super) fn place(&self, domain: &str) -> Result<Place, ChallengeError> {
         let mut name = format!("{LABEL}.{domain}");
         for _ in 0..MOST_ALIASES {
@@ -60,7 +59,7 @@ impl Known {
                 name = target.to_owned();
                 continue;
             }
-            return self.texts(&name).map(|texts| Place::Found(name, texts));
+            return self.texts(&name).map(|txt_set| Place::Found(name, txt_set));
         }
         Err(ChallengeError::Taken {
             name,
@@ -68,36 +67,38 @@ impl Known {
         })
     }
 
-    /// Looks whether texts at `name` would take others off the air. A name that exists has no answers from a wildcard any more, even
-    /// if only something below it exists (RFC 4592, section 2.2.2). Gives the names that have to be read first.
+    /// Checks that a record at `name` would not stop other names from resolving. A wildcard does not match a name that
+    /// exists, even if it exists only as the ancestor of another name (RFC 4592, section 2.2.2).
+    ///
+    /// Returns the names that must be read first, or an empty set if the check passed.
     ///
     /// # Errors
-    /// When that is so, or when `name` is in a zone of its own.
+    /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
     pub(super) fn guard(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
-        let (mut at, mut hidden) = (name, None);
+        let (mut ancestor, mut hidden) = (name, None);
         loop {
-            if !self.knows(at) {
-                return Ok([at.to_owned()].into());
+            if !self.knows(ancestor) {
+                return Ok([ancestor.to_owned()].into());
             }
-            if at != self.apex && self.has(at, &RecordType::Other("NS".to_owned())) {
+            if ancestor != self.apex && self.has(ancestor, &RecordType::Other("NS".to_owned())) {
                 return Err(ChallengeError::Elsewhere {
                     name: name.to_owned(),
                     zone: self.apex.clone(),
                 });
             }
-            if self.is_there(at) {
+            if self.is_there(ancestor) {
                 break;
             }
-            let Some((_, above)) = at.split_once('.') else {
+            let Some((_, parent)) = ancestor.split_once('.') else {
                 break;
             };
-            hidden = (at != name).then_some(at);
-            at = above;
+            hidden = (ancestor != name).then_some(ancestor);
+            ancestor = parent;
         }
         let Some(hidden) = hidden else {
             return Ok(BTreeSet::new());
         };
-        let wildcard = format!("*.{at}");
+        let wildcard = format!("*.{ancestor}");
         if !self.knows(&wildcard) {
             return Ok([wildcard].into());
         }
@@ -131,31 +132,31 @@ impl Known {
 
     fn texts(&self, name: &str) -> Result<Option<RecordSet>, ChallengeError> {
         let mut sets = self.sets.values();
-        let texts = sets.find(|set| set.key.name == name && set.key.record_type == RecordType::Txt);
-        match texts {
+        let txt_set = sets.find(|set| set.key.name == name && set.key.record_type == RecordType::Txt);
+        match txt_set {
             Some(set) if !is_plain_text(set) => Err(ChallengeError::Taken {
                 name: name.to_owned(),
                 why: "the existing TXT records use a routing policy or are aliases",
             }),
-            texts => Ok(texts.cloned()),
+            txt_set => Ok(txt_set.cloned()),
         }
     }
 }
 
-/// Whether `name` is `above`, or below it.
-fn is_within(name: &str, above: &str) -> bool {
-    let rest = name.strip_suffix(above);
-    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+/// Returns whether `name` equals `ancestor` or is a subdomain of it.
+fn is_within(name: &str, ancestor: &str) -> bool {
+    let prefix = name.strip_suffix(ancestor);
+    prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
 }
 
-/// Whether it has texts, and is the only set of its name that does.
+/// Returns whether `set` is a TXT set with simple routing and literal values.
 pub(super) fn is_plain_text(set: &RecordSet) -> bool {
     set.key.record_type == RecordType::Txt
         && set.policy == Policy::Simple
         && matches!(set.data, RecordData::Values { .. })
 }
 
-/// The values of a set; none where it stands for another.
+/// Returns the values of `set`, which are empty for an alias.
 pub(super) fn values(set: &RecordSet) -> &BTreeSet<String> {
     static NONE: BTreeSet<String> = BTreeSet::new();
     match &set.data {
@@ -170,24 +171,24 @@ mod tests {
 
     fn known(sets: &[(&str, RecordType, &str)]) -> Known {
         let ns = RecordType::Other("NS".to_owned());
-        let own = [("example.com", ns, "")];
-        let sets = own.iter().chain(sets);
+        let apex = [("example.com", ns, "")];
+        let sets = apex.iter().chain(sets);
         let sets = sets.map(|(name, kind, value)| {
             RecordSet::simple(name, kind.clone(), 60, [(*value).to_owned()])
         });
-        let mut known = Known::default();
+        let mut view = Known::default();
         let excerpt = Excerpt {
             sets: sets.collect(),
             is_whole: true,
         };
-        known.learn(BTreeSet::new(), excerpt);
-        known
+        view.learn(BTreeSet::new(), excerpt);
+        view
     }
 
-    fn hidden(known: &Known, domain: &str) -> Option<String> {
-        match known.guard(&format!("{LABEL}.{domain}")) {
-            Ok(ask) => {
-                assert!(ask.is_empty(), "{ask:?}");
+    fn hidden(view: &Known, domain: &str) -> Option<String> {
+        match view.guard(&format!("{LABEL}.{domain}")) {
+            Ok(unread) => {
+                assert!(unread.is_empty(), "{unread:?}");
                 None
             }
             Err(ChallengeError::Hides { hidden, .. }) => Some(hidden),
@@ -196,21 +197,21 @@ mod tests {
     }
 
     #[test]
-    fn a_text_never_takes_a_name_from_a_wildcard() {
-        let wild = ("*.example.com", RecordType::A, "192.0.2.1");
+    fn challenge_record_never_shadows_a_wildcard() {
+        let wildcard = ("*.example.com", RecordType::A, "192.0.2.1");
         let www = ("www.example.com", RecordType::A, "192.0.2.2");
         let below = ("x.api.example.com", RecordType::A, "192.0.2.3");
-        let zone = known(&[wild.clone(), www.clone(), below]);
+        let zone = known(&[wildcard.clone(), www.clone(), below]);
         assert_eq!(hidden(&zone, "example.com"), None);
         assert_eq!(hidden(&zone, "www.example.com"), None);
-        // It exists, since something below it does, and has no answer from the wildcard as it is.
+        // This name already exists as an empty non-terminal, so the wildcard does not match it anyway.
         assert_eq!(hidden(&zone, "api.example.com"), None);
         assert_eq!(hidden(&zone, "y.api.example.com"), None);
         assert_eq!(
             hidden(&zone, "shop.example.com").as_deref(),
             Some("shop.example.com")
         );
-        // All below `b` would go with it.
+        // All names below `b` would stop resolving too.
         assert_eq!(
             hidden(&zone, "a.b.example.com").as_deref(),
             Some("b.example.com")
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_stand_for_others_are_followed_within_the_zone() {
+    fn cnames_are_followed_within_the_zone() {
         let cname = |name, target| (name, RecordType::Cname, target);
         let zone = known(&[
             cname("_acme-challenge.www.example.com", "a.acme.example.com"),
@@ -232,44 +233,44 @@ mod tests {
             ),
             ("sub.example.com", RecordType::Other("NS".to_owned()), ""),
         ]);
-        let Ok(Place::Found(name, Some(texts))) = zone.place("www.example.com") else {
+        let Ok(Place::Found(name, Some(txt_set))) = zone.place("www.example.com") else {
             panic!("{:?}", zone.place("www.example.com"));
         };
         assert_eq!(name, "b.acme.example.com");
-        assert!(values(&texts).contains("\"x\""));
-        let is_elsewhere = |error| matches!(error, Err(ChallengeError::Elsewhere { .. }));
-        assert!(is_elsewhere(zone.place("far.example.com").map(|_| ())));
-        assert!(is_elsewhere(zone.place("www.example.org").map(|_| ())));
+        assert!(values(&txt_set).contains("\"x\""));
+        let is_outside_zone = |error| matches!(error, Err(ChallengeError::Elsewhere { .. }));
+        assert!(is_outside_zone(zone.place("far.example.com").map(|_| ())));
+        assert!(is_outside_zone(zone.place("www.example.org").map(|_| ())));
         let looped = zone.place("loop.example.com");
         assert!(matches!(looped, Err(ChallengeError::Taken { .. })));
-        let below = zone.guard("_acme-challenge.www.sub.example.com");
-        assert!(is_elsewhere(below.map(|_| ())));
+        let delegated = zone.guard("_acme-challenge.www.sub.example.com");
+        assert!(is_outside_zone(delegated.map(|_| ())));
     }
 
     #[test]
-    fn of_a_large_zone_only_what_matters_is_read() {
+    fn only_relevant_names_are_read() {
         let www = RecordSet::simple("www.example.com", RecordType::A, 60, [String::new()]);
         let ns = RecordType::Other("NS".to_owned());
         let ns = RecordSet::simple("example.com", ns, 60, [String::new()]);
-        let mut known = Known::default();
-        let mut asked = Vec::new();
+        let mut view = Known::default();
+        let mut queried = Vec::new();
         loop {
-            let ask = match known.place("www.example.com").unwrap() {
+            let unread = match view.place("www.example.com").unwrap() {
                 Place::Ask(names) => names,
-                Place::Found(name, _) => known.guard(&name).unwrap(),
+                Place::Found(name, _) => view.guard(&name).unwrap(),
             };
-            if ask.is_empty() {
+            if unread.is_empty() {
                 break;
             }
-            asked.extend(ask.iter().cloned());
+            queried.extend(unread.iter().cloned());
             let excerpt = Excerpt {
                 sets: vec![www.clone(), ns.clone()],
                 is_whole: false,
             };
-            known.learn(ask, excerpt);
+            view.learn(unread, excerpt);
         }
         assert_eq!(
-            asked,
+            queried,
             ["_acme-challenge.www.example.com", "www.example.com"]
         );
     }
