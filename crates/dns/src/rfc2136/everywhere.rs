@@ -36,7 +36,7 @@ impl NameServer {
                 match timeout(LIMIT, self.has_all(*address, texts)).await {
                     Ok(Ok(has_all)) => return Ok(has_all),
                     Ok(Err(error)) => last = format!("{name}, {address}: {error}"),
-                    Err(_) => last = format!("{name}, {address}: no answer within {LIMIT:?}"),
+                    Err(_) => last = format!("{name}, {address}: no response within {LIMIT:?}"),
                 }
             }
             Err(self.unknown(last))

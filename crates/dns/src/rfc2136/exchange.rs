@@ -27,13 +27,13 @@ pub(super) struct Exchange {
 pub(super) enum ExchangeError {
     #[error(transparent)]
     Wire(#[from] io::Error),
-    #[error("the request is not a message: {0}")]
+    #[error("cannot encode the request: {0}")]
     Request(hickory_proto::ProtoError),
-    #[error("the answer is not a message: {0}")]
+    #[error("cannot decode the response: {0}")]
     Answer(hickory_proto::serialize::binary::DecodeError),
-    #[error("the answer's signature is not good: {0}")]
+    #[error("the response has an invalid signature: {0}")]
     Signature(hickory_proto::ProtoError),
-    #[error("the answer is to another request")]
+    #[error("the response ID does not match the request")]
     Other,
 }
 
@@ -55,7 +55,7 @@ impl Exchange {
         }
         let bytes = request.to_vec().map_err(ExchangeError::Request)?;
         let length = u16::try_from(bytes.len())
-            .map_err(|_| ExchangeError::Request("it is longer than 65535 bytes".into()))?;
+            .map_err(|_| ExchangeError::Request("message is longer than 65535 bytes".into()))?;
         let framed = [&length.to_be_bytes(), bytes.as_slice()].concat();
         Ok(self.stream.write_all(&framed).await?)
     }
@@ -99,13 +99,13 @@ pub struct UpdateKey {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Its name is none.
-    #[error("the key's name {0}")]
+    #[error("invalid key name {0}")]
     Name(String),
     /// Its algorithm is not offered.
-    #[error("{0:?} is not an algorithm: hmac-sha256, hmac-sha384 and hmac-sha512 are")]
+    #[error("unsupported algorithm {0:?}; use hmac-sha256, hmac-sha384 or hmac-sha512")]
     Algorithm(String),
     /// Its secret cannot be read. What it is, is not said.
-    #[error("the secret of the key {0} is not in base64")]
+    #[error("the secret of the key {0} is not valid base64")]
     Secret(String),
 }
 

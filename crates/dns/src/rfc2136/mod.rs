@@ -38,7 +38,7 @@ const MAX_CHARACTERS: usize = 24_000;
 const MAX_ADDRESSES: usize = 250;
 
 /// A remedy for refusals without a key.
-const NO_KEY: &str = "it takes that from nobody without a key: name one in `provider`";
+const NO_KEY: &str = "the server requires a TSIG key; set `key` in `provider`";
 
 /// One zone of a name server.
 #[derive(Debug, Clone)]
@@ -79,7 +79,7 @@ impl NameServer {
         work: impl Future<Output = Result<T, ProviderError>>,
     ) -> Result<T, ProviderError> {
         let done = timeout(LIMIT, work).await;
-        done.unwrap_or_else(|_| Err(self.unknown(format!("no answer within {LIMIT:?}"))))
+        done.unwrap_or_else(|_| Err(self.unknown(format!("no response within {LIMIT:?}"))))
     }
 
     async fn exchange(&self) -> Result<Exchange, ProviderError> {
@@ -112,11 +112,11 @@ impl NameServer {
                 },
                 None if self.key.is_none() => ProviderError::Refused {
                     what,
-                    why: of(format!("{NO_KEY}, or it is not the primary of this zone")),
+                    why: of(format!("{NO_KEY}, or check that the server is the primary for this zone")),
                 },
                 None => ProviderError::Zone {
                     what,
-                    why: of("the server is not the primary of this zone".to_owned()),
+                    why: of("the server is not the primary for this zone".to_owned()),
                 },
             },
             C::NotZone => ProviderError::Zone { what, why },
@@ -124,17 +124,17 @@ impl NameServer {
                 what,
                 why: of(match &self.key {
                     Some(key) => format!(
-                        "the key {} may not do that: it has to be allowed to transfer the zone and to update it",
+                        "the key {} is not authorised; allow it to transfer and update the zone",
                         key.name()
                     ),
                     None => {
-                        "it takes that from nobody without a key: name one in `provider`".to_owned()
+                        "the server requires a TSIG key; set `key` in `provider`".to_owned()
                     }
                 }),
             },
             C::NotImp => ProviderError::Refused {
                 what,
-                why: of("the server takes no dynamic updates or transfers".to_owned()),
+                why: of("the server does not support dynamic updates or zone transfers".to_owned()),
             },
             C::ServFail => ProviderError::Broken { what, why },
             _ => ProviderError::Unknown { what, why },
@@ -146,17 +146,17 @@ impl NameServer {
         let key = self.key.as_ref().map(UpdateKey::name).unwrap_or_default();
         match error {
             TsigError::BadKey => {
-                format!("the server does not know the key {key}, or does not let it do that")
+                format!("the server does not know the key {key}, or has not authorised it")
             }
             TsigError::BadSig => {
-                format!("the secret of the key {key} is another one on the server")
+                format!("the secret of the key {key} does not match the server's")
             }
             TsigError::BadTime => {
-                "the clocks of this machine and of the server are more than five minutes apart"
+                "the clocks of this node and the server differ by more than five minutes"
                     .to_owned()
             }
             TsigError::BadTrunc | TsigError::Unknown(_) => {
-                format!("the signature with the key {key} is not taken: {error:?}")
+                format!("the server rejected the signature of the key {key}: {error:?}")
             }
         }
     }

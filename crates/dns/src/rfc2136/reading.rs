@@ -31,11 +31,11 @@ pub(super) struct Transfer {
 /// A transfer that is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TransferError {
-    #[error("the transfer does not begin with the zone's SOA record")]
+    #[error("the zone transfer does not start with the SOA record")]
     NoBeginning,
-    #[error("the zone changed while it was transferred")]
+    #[error("the zone changed during the transfer")]
     Changed,
-    #[error("a message of the transfer is empty")]
+    #[error("the zone transfer contains an empty message")]
     Empty,
 }
 

@@ -91,21 +91,21 @@ fn mark(name: &Name, wire_type: WireType, class: DNSClass) -> Record {
 fn wire_type(set: &RecordSet) -> Result<WireType, String> {
     match &set.key {
         key if key.identifier.is_some() => {
-            Err(format!("{key}: sets with identifiers are of Route53 alone"))
+            Err(format!("{key}: set identifiers are only supported by Route 53"))
         }
         key => match key.record_type {
             RecordType::A => Ok(WireType::A),
             RecordType::Aaaa => Ok(WireType::AAAA),
             RecordType::Cname => Ok(WireType::CNAME),
             RecordType::Txt => Ok(WireType::TXT),
-            RecordType::Other(_) => Err(format!("{key}: such records are not written")),
+            RecordType::Other(_) => Err(format!("{key}: unsupported record type")),
         },
     }
 }
 
 fn records(name: &Name, set: &RecordSet) -> Result<Vec<Record>, String> {
     let RecordData::Values { ttl, values } = &set.data else {
-        return Err(format!("{}: alias records are of Route53 alone", set.key));
+        return Err(format!("{}: alias records are only supported by Route 53", set.key));
     };
     let record = |value: &String| {
         let data = data(&set.key.record_type, value)
@@ -116,13 +116,13 @@ fn records(name: &Name, set: &RecordSet) -> Result<Vec<Record>, String> {
 }
 
 fn data(record_type: &RecordType, value: &str) -> Result<RData, String> {
-    let no_address = |_| "is not an address".to_owned();
+    let no_address = |_| "is not a valid address".to_owned();
     Ok(match record_type {
         RecordType::A => RData::A(A(value.parse::<Ipv4Addr>().map_err(no_address)?)),
         RecordType::Aaaa => RData::AAAA(AAAA(value.parse::<Ipv6Addr>().map_err(no_address)?)),
         RecordType::Cname => RData::CNAME(CNAME(absolute(value)?)),
         RecordType::Txt => RData::TXT(TXT::from_bytes(strings(value)?)),
-        RecordType::Other(_) => return Err("is of a type that is not written".to_owned()),
+        RecordType::Other(_) => return Err("has an unsupported record type".to_owned()),
     })
 }
 
@@ -131,11 +131,11 @@ fn strings(value: &str) -> Result<Vec<&[u8]>, String> {
     let inner = value
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
-        .ok_or("is not in quotes")?;
+        .ok_or("is not quoted")?;
     let strings: Vec<_> = inner.split("\" \"").map(str::as_bytes).collect();
     match strings.iter().all(|string| string.len() <= MAX_STRING) {
         true => Ok(strings),
-        false => Err(format!("has a string of more than {MAX_STRING} bytes")),
+        false => Err(format!("contains a string longer than {MAX_STRING} bytes")),
     }
 }
 

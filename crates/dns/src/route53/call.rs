@@ -44,7 +44,7 @@ impl Api {
     {
         self.budget.turn().await;
         let answer = Box::pin(request).await;
-        let answer = answer.map_err(|error| of_call(&format!("{action} of {}", self.zone), &error));
+        let answer = answer.map_err(|error| of_call(&format!("{action} for {}", self.zone), &error));
         match answer {
             Err(ProviderError::Throttled { .. }) => self.budget.throttled(),
             Err(ProviderError::Refused { .. }) => self.client.reject(),

@@ -138,7 +138,7 @@ impl Route53Zone {
             if answer.next_marker.is_none() || answer.next_marker == marker {
                 return Err(ProviderError::Unknown {
                     what: self.checks.api.zone.clone(),
-                    why: "a page of health checks says that there are more, and not where".into(),
+                    why: "the health check list is truncated but has no valid next marker".into(),
                 });
             }
             marker = answer.next_marker;
@@ -170,7 +170,7 @@ impl Route53Zone {
         let id = answer.health_check().map(|check| check.id().to_owned());
         let id = id.ok_or_else(|| ProviderError::Unknown {
             what: self.checks.api.zone.clone(),
-            why: "the answer has no health check in it".into(),
+            why: "the response contains no health check".into(),
         })?;
         let tags = [
             ("Name", format!("hafleet {fleet} {key}")),
@@ -196,7 +196,7 @@ impl Route53Zone {
             .ask("ChangeTagsForResource", request.send())
             .await
         {
-            tracing::warn!(%error, id, "a health check stays without tags");
+            tracing::warn!(%error, id, "failed to tag a health check");
         }
         Ok(id)
     }

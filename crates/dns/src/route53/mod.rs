@@ -124,7 +124,7 @@ impl Route53 {
             [zone] => Ok(id(zone.id())),
             [] => Err(ProviderError::Zone {
                 what: name.to_owned(),
-                why: "Route53 has no zone of that name".to_owned(),
+                why: "Route 53 has no hosted zone with this name".to_owned(),
             }),
             several => {
                 let ids: Vec<_> = several
@@ -138,7 +138,7 @@ impl Route53 {
                 Err(ProviderError::Zone {
                     what: name.to_owned(),
                     why: format!(
-                        "several zones have that name: give the id of one of {}",
+                        "several hosted zones have this name; set `zone` to one of these IDs: {}",
                         ids.join(", ")
                     ),
                 })

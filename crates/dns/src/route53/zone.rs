@@ -71,7 +71,7 @@ impl Route53Zone {
             .as_ref()
             .is_some_and(|next| next.name.is_none() || next == page)
         {
-            return Err(self.unknown("a page says that there are more, and not where"));
+            return Err(self.unknown("the record set list is truncated but has no valid next marker"));
         }
         let sets = answer.resource_record_sets.iter();
         let sets = sets.map(|set| convert::read(set, &self.id));
@@ -147,7 +147,7 @@ impl Provider for Route53Zone {
             .await?;
         let id = answer.change_info().map(|info| info.id().to_owned());
         id.map(ChangeId)
-            .ok_or_else(|| self.unknown("the answer has no change in it"))
+            .ok_or_else(|| self.unknown("the response contains no change ID"))
     }
 
     async fn status(&self, change: &ChangeId) -> Result<ChangeStatus, ProviderError> {
