@@ -1,4 +1,5 @@
-//! Whether all name servers of a zone have some texts. A primary has a change as soon as it answers, its secondaries later.
+//! Checks whether TXT records have propagated to all name servers of a zone. Secondaries receive a change later than
+//! the primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,51 +15,50 @@ use super::exchange::Exchange;
 use super::{NameServer, absolute, reading};
 use crate::provider::ProviderError;
 
-/// Where name servers listen.
 const PORT: u16 = 53;
 
-/// How long one may take to answer.
+/// The timeout for querying one address of a name server.
 const LIMIT: Duration = Duration::from_secs(3);
 
 impl NameServer {
-    /// Asks all of them.
+    /// Returns whether every name server serves `txt_values`.
     ///
     /// # Errors
-    /// When one does not answer, and all others have the `texts`.
+    /// Fails if a server does not respond and all other servers have the values.
     pub(super) async fn have_all(
         &self,
-        texts: &BTreeMap<String, BTreeSet<String>>,
+        txt_values: &BTreeMap<String, BTreeSet<String>>,
     ) -> Result<bool, ProviderError> {
         let servers = self.servers().await?;
-        let asked = servers.iter().map(|(name, addresses)| async move {
-            let mut last = format!("{name} has no address");
+        let queries = servers.iter().map(|(name, addresses)| async move {
+            let mut last_error = format!("{name} has no address");
             for address in addresses {
-                match timeout(LIMIT, self.has_all(*address, texts)).await {
+                match timeout(LIMIT, self.has_all(*address, txt_values)).await {
                     Ok(Ok(has_all)) => return Ok(has_all),
-                    Ok(Err(error)) => last = format!("{name}, {address}: {error}"),
-                    Err(_) => last = format!("{name}, {address}: no response within {LIMIT:?}"),
+                    Ok(Err(error)) => last_error = format!("{name}, {address}: {error}"),
+                    Err(_) => last_error = format!("{name}, {address}: no response within {LIMIT:?}"),
                 }
             }
-            Err(self.unknown(last))
+            Err(self.unknown(last_error))
         });
-        let answers = join_all(asked).await;
-        match answers.contains(&Ok(false)) {
+        let results = join_all(queries).await;
+        match results.contains(&Ok(false)) {
             true => Ok(false),
-            false => answers
+            false => results
                 .into_iter()
                 .collect::<Result<Vec<_>, _>>()
                 .map(|_| true),
         }
     }
 
-    /// The name servers that resolvers ask, with their addresses.
+    /// Returns the servers in the zone's NS records, with their addresses.
     async fn servers(&self) -> Result<Vec<(Name, Vec<SocketAddr>)>, ProviderError> {
-        let answer = self.within(async {
-            let answer = self.question(self.server, &self.zone, WireType::NS).await;
-            answer.map_err(|error| self.unknown(error))
+        let response = self.within(async {
+            let response = self.question(self.server, &self.zone, WireType::NS).await;
+            response.map_err(|error| self.unknown(error))
         });
-        let answer = answer.await?;
-        let names = answer
+        let response = response.await?;
+        let names = response
             .answers
             .iter()
             .filter_map(|record| match &record.data {
@@ -67,19 +67,19 @@ impl NameServer {
             });
         let mut servers = Vec::new();
         for name in names {
-            let beside = answer.additionals.iter().filter(|one| one.name == name);
-            let beside = beside.filter_map(|record| match &record.data {
+            let glue = response.additionals.iter().filter(|record| record.name == name);
+            let glue = glue.filter_map(|record| match &record.data {
                 RData::A(address) => Some(IpAddr::V4(address.0)),
                 RData::AAAA(address) => Some(IpAddr::V6(address.0)),
                 _ => None,
             });
-            let mut addresses: Vec<_> = beside.map(|ip| SocketAddr::new(ip, PORT)).collect();
+            let mut addresses: Vec<_> = glue.map(|ip| SocketAddr::new(ip, PORT)).collect();
             if addresses.is_empty() {
-                let found = timeout(LIMIT, lookup_host((name.to_ascii(), PORT))).await;
-                addresses.extend(found.into_iter().flatten().flatten());
+                let lookup = timeout(LIMIT, lookup_host((name.to_ascii(), PORT))).await;
+                addresses.extend(lookup.into_iter().flatten().flatten());
             }
             for address in &mut addresses {
-                // Only of the primary another port can be known.
+                // Only the primary's port is configurable.
                 if address.ip() == self.server.ip() {
                     *address = self.server;
                 }
@@ -92,23 +92,23 @@ impl NameServer {
     async fn has_all(
         &self,
         server: SocketAddr,
-        texts: &BTreeMap<String, BTreeSet<String>>,
+        txt_values: &BTreeMap<String, BTreeSet<String>>,
     ) -> Result<bool, String> {
-        for (name, wanted) in texts {
-            let answer = self
+        for (name, expected) in txt_values {
+            let response = self
                 .question(server, &absolute(name)?, WireType::TXT)
                 .await?;
-            let found = answer.answers.iter();
-            let found = found.filter_map(|record| reading::value(&record.data));
-            let found: BTreeSet<_> = found.map(|(_, value)| value).collect();
-            if !wanted.is_subset(&found) {
+            let served = response.answers.iter();
+            let served = served.filter_map(|record| reading::value(&record.data));
+            let served: BTreeSet<_> = served.map(|(_, value)| value).collect();
+            if !expected.is_subset(&served) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Asks as everybody does, without a key.
+    /// Sends an unsigned query, as a resolver would.
     async fn question(
         &self,
         server: SocketAddr,
@@ -122,16 +122,16 @@ impl NameServer {
             .set_query_type(wire_type);
         let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         message.add_query(query);
-        let exchange = Exchange::connect(server, None).await;
-        let mut exchange = exchange.map_err(|error| error.to_string())?;
-        let sent = exchange.send(message).await;
+        let connection = Exchange::connect(server, None).await;
+        let mut connection = connection.map_err(|error| error.to_string())?;
+        let sent = connection.send(message).await;
         sent.map_err(|error| error.to_string())?;
-        let answer = exchange
+        let response = connection
             .receive()
             .await
             .map_err(|error| error.to_string())?;
-        match answer.response_code {
-            ResponseCode::NoError | ResponseCode::NXDomain => Ok(answer),
+        match response.response_code {
+            ResponseCode::NoError | ResponseCode::NXDomain => Ok(response),
             code => Err(format!("{code}")),
         }
     }

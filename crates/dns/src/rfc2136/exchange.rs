@@ -1,4 +1,4 @@
-//! One connection: messages framed by their length (RFC 1035 section 4.2.2), signed and verified where there is a key.
+//! DNS over TCP: length-prefixed messages (RFC 1035 section 4.2.2), signed and verified with an optional TSIG key.
 
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -22,7 +22,7 @@ pub(super) struct Exchange {
     id: u16,
 }
 
-/// Why no answer came, or none that can be believed.
+/// A failure to obtain an authentic response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
     #[error(transparent)]
@@ -64,57 +64,56 @@ impl Exchange {
         let length = self.stream.read_u16().await?;
         let mut bytes = vec![0; usize::from(length)];
         self.stream.read_exact(&mut bytes).await?;
-        let answer = Message::from_vec(&bytes).map_err(ExchangeError::Answer)?;
-        if answer.id != self.id {
+        let response = Message::from_vec(&bytes).map_err(ExchangeError::Answer)?;
+        if response.id != self.id {
             return Err(ExchangeError::Other);
         }
-        // A server that does not take the signature cannot always sign what it says about it (RFC 8945 section 5.3.2). Such an
-        // answer only stops this request.
+        // A server that rejects the signature cannot always sign its error response (RFC 8945 section 5.3.2). Accepting
+        // the response unverified is safe, because it only fails this request.
         if let Some(verifier) = &mut self.verifier
-            && answer.response_code != ResponseCode::NotAuth
+            && response.response_code != ResponseCode::NotAuth
         {
             verifier.verify(&bytes).map_err(ExchangeError::Signature)?;
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Seconds since 1970. A clock before that signs nothing that anybody takes.
+/// Returns the Unix time in seconds. A clock before 1970 yields 0, which servers reject.
 fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch.map_or(0, |since_epoch| since_epoch.as_secs())
 }
 
-/// How far the two clocks may be apart, in seconds (RFC 8945 section 10 recommends it).
+/// The permitted clock skew in seconds, as recommended by RFC 8945 section 10.
 const FUDGE: u16 = 300;
 
-/// A key that a name server knows too (TSIG). Its secret is never printed.
+/// A TSIG key shared with a name server. The secret is never printed.
 #[derive(Clone)]
 pub struct UpdateKey {
     signer: TSigner,
     name: String,
 }
 
-/// Why something is not a key.
+/// An invalid TSIG key configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// Its name is none.
+    /// The key name is not a valid domain name.
     #[error("invalid key name {0}")]
     Name(String),
-    /// Its algorithm is not offered.
     #[error("unsupported algorithm {0:?}; use hmac-sha256, hmac-sha384 or hmac-sha512")]
     Algorithm(String),
-    /// Its secret cannot be read. What it is, is not said.
+    /// The secret is not valid base64. The error contains the key name, never the secret.
     #[error("the secret of the key {0} is not valid base64")]
     Secret(String),
 }
 
 impl UpdateKey {
-    /// A key by the name that the server has for it, one of `hmac-sha256`, `hmac-sha384` and `hmac-sha512`, and its secret in
-    /// base64, as `tsig-keygen` and `keymgr -t` write it.
+    /// Creates a key from its name on the server, its algorithm (`hmac-sha256`, `hmac-sha384` or `hmac-sha512`) and its
+    /// base64 secret, as written by `tsig-keygen` and `keymgr -t`.
     ///
     /// # Errors
-    /// When one of the three is not such.
+    /// Fails if any argument is invalid.
     pub fn new(name: &str, algorithm: &str, secret: &str) -> Result<Self, KeyError> {
         let algorithm = match algorithm.to_ascii_lowercase().as_str() {
             "hmac-sha256" => TsigAlgorithm::HmacSha256,
@@ -133,7 +132,7 @@ impl UpdateKey {
             .map_err(|_| KeyError::Algorithm(algorithm.to_name().to_string()))
     }
 
-    /// The name that the server has for it.
+    /// Returns the key's name on the server.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -156,20 +155,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_with_a_key_is_said_and_its_secret_is_not() {
+    fn invalid_keys_are_reported_without_the_secret() {
         let secret = "c2VjcmV0";
         let key = UpdateKey::new("fleet", "HMAC-SHA256", secret).unwrap();
         assert_eq!(format!("{key:?}"), "UpdateKey(\"fleet.\")");
-        let of = |name, algorithm, secret| UpdateKey::new(name, algorithm, secret).unwrap_err();
+        let key_error = |name, algorithm, secret| UpdateKey::new(name, algorithm, secret).unwrap_err();
         assert!(matches!(
-            of("fleet", "hmac-md5", secret),
+            key_error("fleet", "hmac-md5", secret),
             KeyError::Algorithm(_)
         ));
         assert!(matches!(
-            of("a..b", "hmac-sha512", secret),
+            key_error("a..b", "hmac-sha512", secret),
             KeyError::Name(_)
         ));
-        let error = of("fleet", "hmac-sha384", "§c2VjcmV0");
+        let error = key_error("fleet", "hmac-sha384", "§c2VjcmV0");
         assert!(!error.to_string().contains("c2VjcmV0"), "{error}");
     }
 }

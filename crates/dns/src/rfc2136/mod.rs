@@ -1,7 +1,9 @@
-//! Any name server that takes dynamic updates (RFC 2136) and zone transfers (RFC 5936) as a provider, with TSIG (RFC 8945).
+//! The provider for name servers that support dynamic updates (RFC 2136) and zone transfers (RFC 5936), with TSIG
+//! authentication (RFC 8945).
 //!
-//! The zone is read by a transfer, so that names which nobody remembers are found too. An update's prerequisites make it the
-//! compare-and-swap that the fence needs: the server compares and changes in one step (RFC 2136 section 3.7). All goes over TCP.
+//! The zone is read with a transfer, which also finds names that are no longer in the spec. Prerequisites turn an
+//! update into the compare-and-swap that the fence needs, because the server checks and applies them atomically (RFC
+//! 2136 section 3.7). All messages use TCP.
 
 mod everywhere;
 mod exchange;
@@ -24,62 +26,62 @@ use crate::room::Room;
 use exchange::Exchange;
 pub use exchange::{KeyError, UpdateKey};
 
-/// How long one update or one transfer may take.
+/// The timeout for one update or transfer.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// How many changes go into one update: with names and values of usual length, half of the 64 KiB of a message (RFC 1035 section
-/// 4.2.2).
+/// The maximum number of changes per update. With typical names and values, this fills half of a 64 KiB message (RFC
+/// 1035 section 4.2.2).
 const MAX_CHANGES: usize = 800;
 
-/// How many characters their values have.
+/// The maximum total length of an update's values.
 const MAX_CHARACTERS: usize = 24_000;
 
-/// So many addresses of either kind can be replaced by one update.
+/// The maximum number of addresses per family, chosen so that one update can replace all of them.
 const MAX_ADDRESSES: usize = 250;
 
-/// A remedy for refusals without a key.
+/// The remedy for a denied request that had no TSIG key.
 const NO_KEY: &str = "the server requires a TSIG key; set `key` in `provider`";
 
-/// One zone of a name server.
+/// A client for one zone on its primary name server.
 #[derive(Debug, Clone)]
 pub struct NameServer {
     server: SocketAddr,
     zone: Name,
-    /// `server/zone`.
+    /// The zone's ID, in the form `server/zone`.
     what: String,
     key: Option<UpdateKey>,
 }
 
 impl NameServer {
-    /// The zone `zone` of its primary `server`. Nothing is asked yet.
+    /// Creates a client for `zone` on its primary `server`, without connecting.
     ///
     /// # Errors
-    /// When `zone` is not a name.
+    /// Fails if `zone` is not a valid domain name.
     pub fn new(
         server: SocketAddr,
         zone: &str,
         key: Option<UpdateKey>,
     ) -> Result<Self, ProviderError> {
         let zone = normal(zone);
-        let what = format!("{server}/{zone}");
-        let name = absolute(&zone).map_err(|why| ProviderError::Zone {
-            what: what.clone(),
-            why,
+        let id = format!("{server}/{zone}");
+        let name = absolute(&zone).map_err(|reason| ProviderError::Zone {
+            what: id.clone(),
+            why: reason,
         })?;
         Ok(Self {
             server,
             zone: name,
-            what,
+            what: id,
             key,
         })
     }
 
     async fn within<T>(
         &self,
-        work: impl Future<Output = Result<T, ProviderError>>,
+        request: impl Future<Output = Result<T, ProviderError>>,
     ) -> Result<T, ProviderError> {
-        let done = timeout(LIMIT, work).await;
-        done.unwrap_or_else(|_| Err(self.unknown(format!("no response within {LIMIT:?}"))))
+        let result = timeout(LIMIT, request).await;
+        result.unwrap_or_else(|_| Err(self.unknown(format!("no response within {LIMIT:?}"))))
     }
 
     async fn exchange(&self) -> Result<Exchange, ProviderError> {
@@ -87,42 +89,43 @@ impl NameServer {
         connected.map_err(|error| self.unknown(error.to_string()))
     }
 
-    fn unknown(&self, why: String) -> ProviderError {
+    fn unknown(&self, reason: String) -> ProviderError {
         ProviderError::Unknown {
             what: self.what.clone(),
-            why,
+            why: reason,
         }
     }
 
-    /// The meaning of an answer's code (RFC 2136 section 2.2). All but the server's own failure say that nothing was done.
-    fn refusal(&self, answer: &Message) -> ProviderError {
+    /// Converts an error response code (RFC 2136 section 2.2). Only `SERVFAIL` and unexpected codes leave the outcome
+    /// indeterminate.
+    fn refusal(&self, response: &Message) -> ProviderError {
         use ResponseCode as C;
         let what = self.what.clone();
-        let code = answer.response_code;
-        let why = format!("{code} ({})", u16::from(code));
-        let of = |cause: String| format!("{cause} ({why})");
+        let code = response.response_code;
+        let reason = format!("{code} ({})", u16::from(code));
+        let with_code = |cause: String| format!("{cause} ({reason})");
         match code {
             C::NXDomain | C::YXDomain | C::YXRRSet | C::NXRRSet | C::FormErr => {
-                ProviderError::Rejected { what, why }
+                ProviderError::Rejected { what, why: reason }
             }
-            C::NotAuth => match answer.signature().and_then(|signed| signed.data.error) {
+            C::NotAuth => match response.signature().and_then(|signature| signature.data.error) {
                 Some(error) => ProviderError::Refused {
                     what,
-                    why: of(self.unsigned(error)),
+                    why: with_code(self.unsigned(error)),
                 },
                 None if self.key.is_none() => ProviderError::Refused {
                     what,
-                    why: of(format!("{NO_KEY}, or check that the server is the primary for this zone")),
+                    why: with_code(format!("{NO_KEY}, or check that the server is the primary for this zone")),
                 },
                 None => ProviderError::Zone {
                     what,
-                    why: of("the server is not the primary for this zone".to_owned()),
+                    why: with_code("the server is not the primary for this zone".to_owned()),
                 },
             },
-            C::NotZone => ProviderError::Zone { what, why },
+            C::NotZone => ProviderError::Zone { what, why: reason },
             C::Refused => ProviderError::Refused {
                 what,
-                why: of(match &self.key {
+                why: with_code(match &self.key {
                     Some(key) => format!(
                         "the key {} is not authorised; allow it to transfer and update the zone",
                         key.name()
@@ -134,14 +137,14 @@ impl NameServer {
             },
             C::NotImp => ProviderError::Refused {
                 what,
-                why: of("the server does not support dynamic updates or zone transfers".to_owned()),
+                why: with_code("the server does not support dynamic updates or zone transfers".to_owned()),
             },
-            C::ServFail => ProviderError::Broken { what, why },
-            _ => ProviderError::Unknown { what, why },
+            C::ServFail => ProviderError::Broken { what, why: reason },
+            _ => ProviderError::Unknown { what, why: reason },
         }
     }
 
-    /// The fault of a signature (RFC 8945 section 5.2).
+    /// Describes a TSIG error (RFC 8945 section 5.2).
     fn unsigned(&self, error: TsigError) -> String {
         let key = self.key.as_ref().map(UpdateKey::name).unwrap_or_default();
         match error {
@@ -174,19 +177,19 @@ impl Provider for NameServer {
 
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
         self.within(async {
-            let mut exchange = self.exchange().await?;
+            let mut connection = self.exchange().await?;
             let request = reading::request(&self.zone);
-            let sent = exchange.send(request).await;
+            let sent = connection.send(request).await;
             sent.map_err(|error| self.unknown(error.to_string()))?;
             let mut transfer = reading::Transfer::default();
             while !transfer.is_whole() {
-                let answer = exchange.receive().await;
-                let answer = answer.map_err(|error| self.unknown(error.to_string()))?;
-                match answer.response_code {
+                let response = connection.receive().await;
+                let response = response.map_err(|error| self.unknown(error.to_string()))?;
+                match response.response_code {
                     ResponseCode::NoError => transfer
-                        .take(answer.answers)
+                        .take(response.answers)
                         .map_err(|error| self.unknown(error.to_string()))?,
-                    _ => return Err(self.refusal(&answer)),
+                    _ => return Err(self.refusal(&response)),
                 }
             }
             Ok(transfer.sets())
@@ -196,25 +199,25 @@ impl Provider for NameServer {
 
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
         let request =
-            update::request(&self.zone, batch).map_err(|why| ProviderError::Rejected {
+            update::request(&self.zone, batch).map_err(|reason| ProviderError::Rejected {
                 what: self.what.clone(),
-                why,
+                why: reason,
             })?;
         self.within(async {
-            let mut exchange = self.exchange().await?;
-            let sent = exchange.send(request).await;
+            let mut connection = self.exchange().await?;
+            let sent = connection.send(request).await;
             sent.map_err(|error| self.unknown(error.to_string()))?;
-            let answer = exchange.receive().await;
-            let answer = answer.map_err(|error| self.unknown(error.to_string()))?;
-            match answer.response_code {
-                ResponseCode::NoError => Ok(ChangeId(answer.id.to_string())),
-                _ => Err(self.refusal(&answer)),
+            let response = connection.receive().await;
+            let response = response.map_err(|error| self.unknown(error.to_string()))?;
+            match response.response_code {
+                ResponseCode::NoError => Ok(ChangeId(response.id.to_string())),
+                _ => Err(self.refusal(&response)),
             }
         })
         .await
     }
 
-    /// The primary has it as soon as it answers. Published names do not wait for its secondaries.
+    /// The primary has applied a change by the time it responds. Published names do not wait for secondaries.
     async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {
         Ok(ChangeStatus::InSync)
     }
@@ -222,9 +225,9 @@ impl Provider for NameServer {
     async fn is_everywhere(
         &self,
         _: &ChangeId,
-        texts: &BTreeMap<String, BTreeSet<String>>,
+        txt_values: &BTreeMap<String, BTreeSet<String>>,
     ) -> Result<bool, ProviderError> {
-        self.have_all(texts).await
+        self.have_all(txt_values).await
     }
 
     fn max_changes(&self) -> usize {
@@ -235,7 +238,7 @@ impl Provider for NameServer {
         MAX_CHARACTERS
     }
 
-    /// A name has no sets beside each other here.
+    /// RFC 2136 allows only one set per name and type.
     fn room(&self) -> Room {
         Room {
             sets: 1,
@@ -244,7 +247,7 @@ impl Provider for NameServer {
     }
 }
 
-/// A name from the root.
+/// Parses `name` as a fully qualified domain name.
 fn absolute(name: &str) -> Result<Name, String> {
     Name::from_ascii(format!("{}.", normal(name))).map_err(|error| format!("{name:?}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! A zone transfer, and the record sets in it.
+//! Reads the record sets of a zone from a full zone transfer (AXFR).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType as WireType};
 
 use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType};
 
-/// The question for a whole zone (RFC 5936 section 2.1).
+/// Builds the AXFR query for `zone` (RFC 5936 section 2.1).
 pub(super) fn request(zone: &Name) -> Message {
     let mut query = Query::new();
     query
@@ -20,7 +20,7 @@ pub(super) fn request(zone: &Name) -> Message {
     message
 }
 
-/// The records of a transfer so far. It begins and ends with the zone's SOA record; without the second one it is not whole.
+/// A zone transfer in progress. A complete transfer starts and ends with the zone's SOA record.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
     begun: Option<SOA>,
@@ -28,7 +28,7 @@ pub(super) struct Transfer {
     sets: BTreeMap<RecordKey, (u32, BTreeSet<String>)>,
 }
 
-/// A transfer that is none.
+/// An invalid zone transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TransferError {
     #[error("the zone transfer does not start with the SOA record")]
@@ -47,7 +47,7 @@ impl Transfer {
         for record in records {
             match (&record.data, &self.begun) {
                 (RData::SOA(soa), None) => self.begun = Some(soa.clone()),
-                (RData::SOA(soa), Some(begun)) if soa == begun => self.is_over = true,
+                (RData::SOA(soa), Some(initial)) if soa == initial => self.is_over = true,
                 (RData::SOA(_), Some(_)) => return Err(TransferError::Changed),
                 (_, None) => return Err(TransferError::NoBeginning),
                 (_, Some(_)) => self.add(&record),
@@ -56,7 +56,6 @@ impl Transfer {
         Ok(())
     }
 
-    /// Whether its end was seen.
     pub(super) fn is_whole(&self) -> bool {
         self.is_over
     }
@@ -83,7 +82,8 @@ impl Transfer {
     }
 }
 
-/// The data of a record. Of types that are not written, only that they are there is looked at.
+/// Converts record data to a type and a value, or `None` for SOA. Types that hafleet never writes get an empty value,
+/// because only their existence matters.
 pub(super) fn value(data: &RData) -> Option<(RecordType, String)> {
     Some(match data {
         RData::A(address) => (RecordType::A, address.to_string()),

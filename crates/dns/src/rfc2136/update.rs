@@ -1,7 +1,7 @@
-//! A batch of changes as one dynamic update.
+//! Encodes a batch of changes as one dynamic update.
 //!
-//! What a change takes for granted becomes a prerequisite (RFC 2136 section 2.4), since a server silently ignores updates that
-//! do not fit, such as a CNAME beside other records of whichever type (section 3.4.2.2).
+//! The preconditions of each change become prerequisites (RFC 2136 section 2.4), because a server silently ignores
+//! conflicting updates, such as a CNAME at a name that has other records (section 3.4.2.2).
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -14,10 +14,10 @@ use super::absolute;
 use crate::provider::Change;
 use crate::record::{RecordData, RecordSet, RecordType};
 
-/// The longest string of a TXT record, in bytes (RFC 1035 section 3.3.14).
+/// The maximum length of one string in a TXT record, in bytes (RFC 1035 section 3.3.14).
 const MAX_STRING: usize = 255;
 
-/// The update; or what of the batch cannot be written down.
+/// Builds the update message, or describes the change that cannot be encoded.
 pub(super) fn request(zone: &Name, batch: &[Change]) -> Result<Message, String> {
     let mut query = Query::new();
     query
@@ -62,10 +62,11 @@ pub(super) fn request(zone: &Name, batch: &[Change]) -> Result<Message, String> 
     Ok(message)
 }
 
-/// Records that may not be there for a set to be created: its own type, and what cannot be beside it (RFC 1034 section 3.6.2).
-fn absences(set: &RecordSet, own: WireType) -> Vec<(WireType, RecordType)> {
-    let mut absences = vec![(own, set.key.record_type.clone())];
-    absences.extend(match set.key.record_type {
+/// Returns the types that must be absent before `set` is created: its own type, and those that cannot coexist with it
+/// (RFC 1034 section 3.6.2).
+fn absences(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> {
+    let mut types = vec![(own_type, set.key.record_type.clone())];
+    types.extend(match set.key.record_type {
         RecordType::Cname => vec![
             (WireType::A, RecordType::A),
             (WireType::AAAA, RecordType::Aaaa),
@@ -78,10 +79,10 @@ fn absences(set: &RecordSet, own: WireType) -> Vec<(WireType, RecordType)> {
         ],
         _ => vec![(WireType::CNAME, RecordType::Cname)],
     });
-    absences
+    types
 }
 
-/// A record that stands for a whole set: to be absent (class NONE), or to be deleted (class ANY).
+/// Builds a record that refers to an entire set: class NONE requires that the set is absent, and class ANY deletes it.
 fn mark(name: &Name, wire_type: WireType, class: DNSClass) -> Record {
     let mut record = Record::update0(name.clone(), 0, wire_type);
     record.dns_class = class;
@@ -109,24 +110,24 @@ fn records(name: &Name, set: &RecordSet) -> Result<Vec<Record>, String> {
     };
     let record = |value: &String| {
         let data = data(&set.key.record_type, value)
-            .map_err(|why| format!("{}: {value:?} {why}", set.key))?;
+            .map_err(|reason| format!("{}: {value:?} {reason}", set.key))?;
         Ok(Record::from_rdata(name.clone(), *ttl, data))
     };
     values.iter().map(record).collect()
 }
 
 fn data(record_type: &RecordType, value: &str) -> Result<RData, String> {
-    let no_address = |_| "is not a valid address".to_owned();
+    let invalid_address = |_| "is not a valid address".to_owned();
     Ok(match record_type {
-        RecordType::A => RData::A(A(value.parse::<Ipv4Addr>().map_err(no_address)?)),
-        RecordType::Aaaa => RData::AAAA(AAAA(value.parse::<Ipv6Addr>().map_err(no_address)?)),
+        RecordType::A => RData::A(A(value.parse::<Ipv4Addr>().map_err(invalid_address)?)),
+        RecordType::Aaaa => RData::AAAA(AAAA(value.parse::<Ipv6Addr>().map_err(invalid_address)?)),
         RecordType::Cname => RData::CNAME(CNAME(absolute(value)?)),
         RecordType::Txt => RData::TXT(TXT::from_bytes(strings(value)?)),
         RecordType::Other(_) => return Err("has an unsupported record type".to_owned()),
     })
 }
 
-/// The strings of a text as zone files have it: each in quotes, with spaces between.
+/// Splits a TXT value in zone file notation, which consists of quoted strings separated by spaces.
 fn strings(value: &str) -> Result<Vec<&[u8]>, String> {
     let inner = value
         .strip_prefix('"')
@@ -148,11 +149,11 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_has_the_old_record_as_its_condition() {
-        let text = |value: &str| {
+    fn swap_requires_the_old_record() {
+        let txt = |value: &str| {
             RecordSet::simple("x.test", RecordType::Txt, 60, [format!("\"{value}\"")])
         };
-        let batch = [Change::Delete(text("a")), Change::Create(text("b"))];
+        let batch = [Change::Delete(txt("a")), Change::Create(txt("b"))];
         let message = request(&zone(), &batch).unwrap();
         let [condition, no_cname] = message.prerequisites() else {
             panic!("{message}");
@@ -168,21 +169,21 @@ mod tests {
     }
 
     #[test]
-    fn what_such_servers_do_not_have_is_refused() {
-        let a = RecordSet::simple("x.test", RecordType::A, 60, ["192.0.2.1".to_owned()]);
-        let mut identified = a.clone();
-        identified.key = identified.key.with_identifier("b");
+    fn unsupported_record_sets_are_rejected() {
+        let valid = RecordSet::simple("x.test", RecordType::A, 60, ["192.0.2.1".to_owned()]);
+        let mut with_identifier = valid.clone();
+        with_identifier.key = with_identifier.key.with_identifier("b");
         let alias = RecordSet {
             data: RecordData::Alias {
                 zone: "test".into(),
                 target: "y.test".into(),
             },
-            ..a.clone()
+            ..valid.clone()
         };
-        let bad = RecordSet::simple("x.test", RecordType::A, 60, ["2001:db8::1".to_owned()]);
-        for set in [identified, alias, bad] {
+        let wrong_family = RecordSet::simple("x.test", RecordType::A, 60, ["2001:db8::1".to_owned()]);
+        for set in [with_identifier, alias, wrong_family] {
             assert!(request(&zone(), &[Change::Create(set)]).is_err());
         }
-        assert!(request(&zone(), &[Change::Create(a)]).is_ok());
+        assert!(request(&zone(), &[Change::Create(valid)]).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! One request: a token of the budget, and what its failure means.
+//! Sends rate-limited requests to Route 53 and classifies their errors.
 
 use std::error::Error;
 use std::future::Future;
@@ -17,13 +17,13 @@ use crate::provider::ProviderError;
 /// The default region. Its endpoint serves the whole `aws` partition (AWS General Reference, "Amazon Route 53 endpoints").
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// The client of one zone, with its budget.
+/// The API client for one zone, with its request budget.
 #[derive(Debug, Clone)]
 pub(super) struct Api {
     pub(super) settings: Route53Settings,
     pub(super) client: Arc<Reloadable<Client>>,
     pub(super) budget: Budget,
-    /// The zone, as the spec names it.
+    /// The zone name or ID from the spec, for error messages.
     pub(super) zone: String,
 }
 
@@ -33,7 +33,7 @@ impl Api {
         self.client.get(connect(&self.settings)).await
     }
 
-    /// Makes the request `action` when it is its turn.
+    /// Sends `request` when the budget allows it. `action` names the request in errors.
     pub(super) async fn ask<T, E>(
         &self,
         action: &str,
@@ -43,14 +43,14 @@ impl Api {
         E: ProvideErrorMetadata + Error + 'static,
     {
         self.budget.turn().await;
-        let answer = Box::pin(request).await;
-        let answer = answer.map_err(|error| of_call(&format!("{action} for {}", self.zone), &error));
-        match answer {
+        let result = Box::pin(request).await;
+        let result = result.map_err(|error| of_call(&format!("{action} for {}", self.zone), &error));
+        match result {
             Err(ProviderError::Throttled { .. }) => self.budget.throttled(),
             Err(ProviderError::Refused { .. }) => self.client.reject(),
             _ => {}
         }
-        answer
+        result
     }
 }
 
@@ -70,7 +70,7 @@ async fn connect(settings: &Route53Settings) -> Client {
     Client::from_conf(config.build())
 }
 
-/// The error of the request `what`.
+/// Converts the SDK error of the request that `what` describes.
 fn of_call<E>(what: &str, error: &SdkError<E>) -> ProviderError
 where
     E: ProvideErrorMetadata + Error + 'static,
@@ -82,21 +82,22 @@ where
     of_code(code.unwrap_or_default(), SourceError::of_call(what, error))
 }
 
-/// The same error, as it came with `code` (Amazon Route 53 API Reference, `ChangeResourceRecordSets`, "Errors").
+/// Refines a generic AWS error with Route 53's error `code` (Amazon Route 53 API Reference, `ChangeResourceRecordSets`,
+/// "Errors").
 fn of_code(code: &str, error: SourceError) -> ProviderError {
     match error {
-        SourceError::Unconfigured { what, why } => match code {
-            // The request could not be made.
-            "" => ProviderError::Refused { what, why },
-            "NoSuchHostedZone" => ProviderError::Zone { what, why },
-            "PriorRequestNotComplete" => ProviderError::Throttled { what, why },
-            _ => ProviderError::Rejected { what, why },
+        SourceError::Unconfigured { what, why: reason } => match code {
+            // Without an error code, the request was never sent.
+            "" => ProviderError::Refused { what, why: reason },
+            "NoSuchHostedZone" => ProviderError::Zone { what, why: reason },
+            "PriorRequestNotComplete" => ProviderError::Throttled { what, why: reason },
+            _ => ProviderError::Rejected { what, why: reason },
         },
-        SourceError::Throttled { what, why } => ProviderError::Throttled { what, why },
-        SourceError::Refused { what, why } => ProviderError::Refused { what, why },
-        SourceError::Broken { what, why } => ProviderError::Broken { what, why },
-        SourceError::Unreachable { what, why } | SourceError::Malformed { what, why } => {
-            ProviderError::Unknown { what, why }
+        SourceError::Throttled { what, why: reason } => ProviderError::Throttled { what, why: reason },
+        SourceError::Refused { what, why: reason } => ProviderError::Refused { what, why: reason },
+        SourceError::Broken { what, why: reason } => ProviderError::Broken { what, why: reason },
+        SourceError::Unreachable { what, why: reason } | SourceError::Malformed { what, why: reason } => {
+            ProviderError::Unknown { what, why: reason }
         }
     }
 }
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_done_is_told_from_what_may_have_been() {
+    fn error_codes_are_classified() {
         use ProviderError as E;
         assert!(matches!(of("InvalidChangeBatch", 400), E::Rejected { .. }));
         assert!(matches!(of("InvalidInput", 400), E::Rejected { .. }));

@@ -1,4 +1,5 @@
-//! Health checks of Route53: found by their caller reference, which says whose they are without a request for tags.
+//! Manages Route 53 health checks. The caller reference identifies a check's owner, which avoids a request for its
+//! tags.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,98 +14,100 @@ use crate::budget::Budget;
 use crate::checks::{CheckKey, Kept, LooksAt, Page, WantedCheck};
 use crate::provider::ProviderError;
 
-/// How many checks a page has (Amazon Route 53 API Reference, `ListHealthChecks`).
+/// The number of checks per page (Amazon Route 53 API Reference, `ListHealthChecks`).
 const PAGE: i32 = 1000;
 
-/// So many are made before those that there are get known: records wait for none.
+/// Scales the delay after the creation budget runs out, so that the next pass can create several checks. A pass returns
+/// early with the checks that exist, so that records can use them without waiting for the rest.
 const AT_A_TIME: u32 = 10;
 
-/// With what health checks are made.
+/// The API client and the creation budget for health checks.
 #[derive(Debug, Clone)]
 pub(super) struct Checks {
     pub(super) api: Api,
-    /// The pace at which the account allows new ones.
+    /// The account's rate limit for creating checks.
     pub(super) creations: Budget,
 }
 
 impl Route53Zone {
-    /// Updates what can be, makes what is missing as far as that is allowed now, and gives the ids of those that there are. One
-    /// that is not taken keeps none of the others back.
+    /// Updates existing checks, creates missing checks as far as the rate limit allows, and returns the IDs of those
+    /// that exist. A rejected check does not block the others.
     pub(super) async fn keep(
         &self,
         fleet: &FleetName,
-        wanted: &[WantedCheck],
+        desired: &[WantedCheck],
     ) -> Result<Kept, ProviderError> {
-        let there = self.ours(fleet).await?;
-        let mut kept = Kept::default();
-        for check in wanted {
-            match self.have(fleet, check, &there, &mut kept).await {
-                Ok(id) => kept.ids.extend(id.map(|id| (check.key.clone(), id))),
+        let existing = self.ours(fleet).await?;
+        let mut result = Kept::default();
+        for check in desired {
+            match self.have(fleet, check, &existing, &mut result).await {
+                Ok(id) => result.ids.extend(id.map(|id| (check.key.clone(), id))),
                 Err(error) => {
-                    // One that is not taken says nothing of the others.
-                    if !matches!(error, ProviderError::Rejected { .. }) || kept.trouble.is_none() {
-                        kept.trouble = Some(error);
+                    // Any other error takes precedence over a rejection, which affects only one check.
+                    if !matches!(error, ProviderError::Rejected { .. }) || result.trouble.is_none() {
+                        result.trouble = Some(error);
                     }
                 }
             }
         }
-        Ok(kept)
+        Ok(result)
     }
 
-    /// Has one check be as wanted; none where it has to wait.
+    /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later pass.
     async fn have(
         &self,
         fleet: &FleetName,
         check: &WantedCheck,
-        there: &[HealthCheck],
-        kept: &mut Kept,
+        existing: &[HealthCheck],
+        result: &mut Kept,
     ) -> Result<Option<String>, ProviderError> {
-        let config = self.config(check, &kept.ids)?;
+        let config = self.config(check, &result.ids)?;
         if config.r#type() == &HealthCheckType::Calculated
             && config.child_health_checks().is_empty()
         {
-            // Those that it is about are not there yet.
+            // The child checks do not exist yet.
             return Ok(None);
         }
-        let subject = self.subject(fleet, &check.key);
-        let same: Vec<_> = there
+        let reference_prefix = self.subject(fleet, &check.key);
+        let candidates: Vec<_> = existing
             .iter()
-            .filter(|found| found.caller_reference().starts_with(&subject))
-            .filter_map(|found| Some((found, found.health_check_config()?)))
+            .filter(|candidate| candidate.caller_reference().starts_with(&reference_prefix))
+            .filter_map(|candidate| Some((candidate, candidate.health_check_config()?)))
             .collect();
-        if let Some((found, _)) = same.iter().find(|(_, found)| says_the_same(found, &config)) {
+        if let Some((found, _)) = candidates.iter().find(|(_, found)| says_the_same(found, &config)) {
             return Ok(Some(found.id().to_owned()));
         }
-        let trouble = kept.trouble.as_ref();
-        if trouble.is_some_and(|trouble| !matches!(trouble, ProviderError::Rejected { .. })) {
+        let error = result.trouble.as_ref();
+        if error.is_some_and(|error| !matches!(error, ProviderError::Rejected { .. })) {
             return Ok(None);
         }
-        if let Some((found, _)) = same.iter().find(|(_, found)| can_become(found, &config)) {
+        if let Some((found, _)) = candidates.iter().find(|(_, found)| can_become(found, &config)) {
             return self.update(found, &config).await.map(Some);
         }
-        if kept.rest_after.is_none()
+        if result.rest_after.is_none()
             && let Err(wait) = self.checks.creations.take()
         {
-            kept.rest_after = Some(wait * AT_A_TIME);
+            result.rest_after = Some(wait * AT_A_TIME);
         }
-        if kept.rest_after.is_some() {
+        if result.rest_after.is_some() {
             return Ok(None);
         }
-        self.create(fleet, &check.key, &subject, config)
+        self.create(fleet, &check.key, &reference_prefix, config)
             .await
             .map(Some)
     }
 
-    /// Removes the fleet's checks of this zone but those. Checks that depend on others go first.
+    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks are deleted before their
+    /// children.
     pub(super) async fn drop_all_but(
         &self,
         fleet: &FleetName,
         keep: &BTreeSet<String>,
     ) -> Result<(), ProviderError> {
-        let mut gone = self.ours(fleet).await?;
-        gone.retain(|check| !keep.contains(check.id()));
-        gone.sort_by_key(|check| check_type(check) != Some(&HealthCheckType::Calculated));
-        for check in gone {
+        let mut obsolete = self.ours(fleet).await?;
+        obsolete.retain(|check| !keep.contains(check.id()));
+        obsolete.sort_by_key(|check| check_type(check) != Some(&HealthCheckType::Calculated));
+        for check in obsolete {
             let request = self.checks.api.client().await.delete_health_check();
             let request = request.health_check_id(check.id());
             self.checks
@@ -121,27 +124,27 @@ impl Route53Zone {
         loop {
             let request = self.checks.api.client().await.list_health_checks();
             let request = request.max_items(PAGE).set_marker(marker.clone());
-            let answer = self
+            let response = self
                 .checks
                 .api
                 .ask("ListHealthChecks", request.send())
                 .await?;
-            let found = answer.health_checks().iter();
+            let page = response.health_checks().iter();
             checks.extend(
-                found
+                page
                     .filter(|check| check.caller_reference().starts_with(&prefix))
                     .cloned(),
             );
-            if !answer.is_truncated() {
+            if !response.is_truncated() {
                 return Ok(checks);
             }
-            if answer.next_marker.is_none() || answer.next_marker == marker {
+            if response.next_marker.is_none() || response.next_marker == marker {
                 return Err(ProviderError::Unknown {
                     what: self.checks.api.zone.clone(),
                     why: "the health check list is truncated but has no valid next marker".into(),
                 });
             }
-            marker = answer.next_marker;
+            marker = response.next_marker;
         }
     }
 
@@ -149,11 +152,11 @@ impl Route53Zone {
         &self,
         fleet: &FleetName,
         key: &CheckKey,
-        subject: &str,
+        reference_prefix: &str,
         config: HealthCheckConfig,
     ) -> Result<String, ProviderError> {
-        // A reference is never used again: that of a check which was removed is refused for good.
-        let reference = format!("{subject}{:016x}", rand::random::<u64>());
+        // Route 53 permanently rejects the reference of a deleted check, so each reference is unique.
+        let reference = format!("{reference_prefix}{:016x}", rand::random::<u64>());
         let request = self
             .checks
             .api
@@ -162,12 +165,12 @@ impl Route53Zone {
             .create_health_check()
             .caller_reference(reference)
             .health_check_config(config);
-        let answer = self
+        let response = self
             .checks
             .api
             .ask("CreateHealthCheck", request.send())
             .await?;
-        let id = answer.health_check().map(|check| check.id().to_owned());
+        let id = response.health_check().map(|check| check.id().to_owned());
         let id = id.ok_or_else(|| ProviderError::Unknown {
             what: self.checks.api.zone.clone(),
             why: "the response contains no health check".into(),
@@ -189,7 +192,7 @@ impl Route53Zone {
             let value: String = value.chars().take(256).collect();
             request = request.add_tags(Tag::builder().key(name).value(value).build());
         }
-        // Tags are for people: without them the check works all the same.
+        // Tags are informational, so the check works without them.
         if let Err(error) = self
             .checks
             .api
@@ -203,7 +206,7 @@ impl Route53Zone {
 
     async fn update(
         &self,
-        found: &HealthCheck,
+        existing: &HealthCheck,
         config: &HealthCheckConfig,
     ) -> Result<String, ProviderError> {
         let request = self
@@ -212,8 +215,8 @@ impl Route53Zone {
             .client()
             .await
             .update_health_check()
-            .health_check_id(found.id())
-            .health_check_version(found.health_check_version())
+            .health_check_id(existing.id())
+            .health_check_version(existing.health_check_version())
             .set_ip_address(config.ip_address.clone())
             .set_port(config.port)
             .set_resource_path(config.resource_path.clone())
@@ -226,7 +229,7 @@ impl Route53Zone {
             .api
             .ask("UpdateHealthCheck", request.send())
             .await?;
-        Ok(found.id().to_owned())
+        Ok(existing.id().to_owned())
     }
 
     fn config(
@@ -239,28 +242,28 @@ impl Route53Zone {
             LooksAt::Port {
                 address,
                 port,
-                page,
+                page: http,
                 interval,
                 fall,
             } => config
-                .r#type(match page {
+                .r#type(match http {
                     Some(Page { tls: true, .. }) => HealthCheckType::Https,
                     Some(_) => HealthCheckType::Http,
                     None => HealthCheckType::Tcp,
                 })
                 .ip_address(address.to_string())
                 .port(i32::from(*port))
-                .set_resource_path(page.as_ref().map(|page| page.path.clone()))
-                .set_fully_qualified_domain_name(page.as_ref().map(|page| page.host.clone()))
-                .set_enable_sni(page.as_ref().map(|page| page.tls))
+                .set_resource_path(http.as_ref().map(|http| http.path.clone()))
+                .set_fully_qualified_domain_name(http.as_ref().map(|http| http.host.clone()))
+                .set_enable_sni(http.as_ref().map(|http| http.tls))
                 .request_interval(i32::try_from(interval.as_secs()).unwrap_or(i32::MAX))
                 .failure_threshold(i32::from(*fall)),
-            LooksAt::AnyOf(members) => {
-                let members = members.iter().filter_map(|key| ids.get(key)).cloned();
+            LooksAt::AnyOf(children) => {
+                let children = children.iter().filter_map(|key| ids.get(key)).cloned();
                 config
                     .r#type(HealthCheckType::Calculated)
                     .health_threshold(1)
-                    .set_child_health_checks(Some(members.collect()))
+                    .set_child_health_checks(Some(children.collect()))
             }
         };
         config.build().map_err(|error| ProviderError::Rejected {
@@ -269,7 +272,8 @@ impl Route53Zone {
         })
     }
 
-    /// The beginning of the references of a fleet's checks of this zone. References have 64 characters at most.
+    /// Returns the prefix of the caller references of the fleet's checks for this zone. References are limited to 64
+    /// characters.
     fn reference(&self, fleet: &FleetName) -> String {
         format!(
             "hafleet-{}{}-",
@@ -293,22 +297,23 @@ fn check_type(check: &HealthCheck) -> Option<&HealthCheckType> {
     check.health_check_config().map(HealthCheckConfig::r#type)
 }
 
-fn says_the_same(found: &HealthCheckConfig, wanted: &HealthCheckConfig) -> bool {
+fn says_the_same(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
     let children = |config: &HealthCheckConfig| -> BTreeSet<String> {
         config.child_health_checks().iter().cloned().collect()
     };
-    can_become(found, wanted)
-        && found.ip_address() == wanted.ip_address()
-        && found.port() == wanted.port()
-        && found.resource_path() == wanted.resource_path()
-        && found.fully_qualified_domain_name() == wanted.fully_qualified_domain_name()
-        && found.enable_sni().unwrap_or_default() == wanted.enable_sni().unwrap_or_default()
-        && found.failure_threshold() == wanted.failure_threshold()
-        && found.health_threshold() == wanted.health_threshold()
-        && children(found) == children(wanted)
+    can_become(existing, desired)
+        && existing.ip_address() == desired.ip_address()
+        && existing.port() == desired.port()
+        && existing.resource_path() == desired.resource_path()
+        && existing.fully_qualified_domain_name() == desired.fully_qualified_domain_name()
+        && existing.enable_sni().unwrap_or_default() == desired.enable_sni().unwrap_or_default()
+        && existing.failure_threshold() == desired.failure_threshold()
+        && existing.health_threshold() == desired.health_threshold()
+        && children(existing) == children(desired)
 }
 
-/// The type and the interval of a check cannot be changed (Amazon Route 53 API Reference, `UpdateHealthCheck`).
-fn can_become(found: &HealthCheckConfig, wanted: &HealthCheckConfig) -> bool {
-    found.r#type() == wanted.r#type() && found.request_interval() == wanted.request_interval()
+/// Returns whether `existing` can be updated in place. The type and the interval are immutable (Amazon Route 53 API
+/// Reference, `UpdateHealthCheck`).
+fn can_become(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
+    existing.r#type() == desired.r#type() && existing.request_interval() == desired.request_interval()
 }

@@ -1,4 +1,4 @@
-//! Record sets of the API to ours and back.
+//! Converts between Route 53 API types and this crate's record sets.
 
 use aws_sdk_route53::error::BuildError;
 use aws_sdk_route53::types::{
@@ -9,17 +9,18 @@ use aws_sdk_route53::types::{
 use crate::provider::Change;
 use crate::record::{Policy, RecordData, RecordKey, RecordSet, RecordType, normal};
 
-/// A record set that the API gave. Aliases that lead elsewhere or otherwise than ours do have [`Policy::Other`].
+/// Converts a record set from the API. An alias that points to another zone or ignores its target's health gets
+/// [`RoutingPolicy::Other`], because hafleet never creates such aliases.
 pub(super) fn read(set: &ResourceRecordSet, zone: &str) -> RecordSet {
     let record_type = RecordType::named(set.r#type().as_str());
-    let (data, is_usual) = match set.alias_target() {
+    let (data, is_supported) = match set.alias_target() {
         Some(alias) => {
-            let is_usual = alias.hosted_zone_id() == zone && alias.evaluate_target_health();
+            let is_supported = alias.hosted_zone_id() == zone && alias.evaluate_target_health();
             let data = RecordData::Alias {
                 zone: alias.hosted_zone_id().to_owned(),
                 target: normal(alias.dns_name()),
             };
-            (data, is_usual)
+            (data, is_supported)
         }
         None => {
             let values = set.resource_records().iter().map(ResourceRecord::value);
@@ -44,20 +45,20 @@ pub(super) fn read(set: &ResourceRecordSet, zone: &str) -> RecordSet {
             None => key,
         },
         data,
-        policy: if is_usual { policy(set) } else { Policy::Other },
+        policy: if is_supported { policy(set) } else { Policy::Other },
         health_check: set.health_check_id().map(str::to_owned),
     }
 }
 
 fn policy(set: &ResourceRecordSet) -> Policy {
-    let is_unused_here = set.region().is_some()
+    let is_unsupported = set.region().is_some()
         || set.geo_location().is_some()
         || set.cidr_routing_config().is_some()
         || set.geo_proximity_location().is_some()
         || set.traffic_policy_instance_id().is_some();
     let weight = set.weight().map(u8::try_from);
     match (set.failover(), weight, set.multi_value_answer()) {
-        _ if is_unused_here => Policy::Other,
+        _ if is_unsupported => Policy::Other,
         (Some(ResourceRecordSetFailover::Primary), None, None) => Policy::Primary,
         (Some(ResourceRecordSetFailover::Secondary), None, None) => Policy::Secondary,
         (None, Some(Ok(weight)), None) => Policy::Weighted(weight),
@@ -67,7 +68,6 @@ fn policy(set: &ResourceRecordSet) -> Policy {
     }
 }
 
-/// A change for the API.
 pub(super) fn change(change: &Change) -> Result<ApiChange, BuildError> {
     let action = match change {
         Change::Delete(_) => ChangeAction::Delete,
@@ -81,18 +81,18 @@ pub(super) fn change(change: &Change) -> Result<ApiChange, BuildError> {
 }
 
 fn write(set: &RecordSet) -> Result<ResourceRecordSet, BuildError> {
-    let mut api = ResourceRecordSet::builder()
+    let mut builder = ResourceRecordSet::builder()
         .name(&set.key.name)
         .r#type(RrType::from(set.key.record_type.as_str()))
         .set_set_identifier(set.key.identifier.clone())
         .set_health_check_id(set.health_check.clone());
-    api = match &set.data {
+    builder = match &set.data {
         RecordData::Values { ttl, values } => {
             for value in values {
                 let record = ResourceRecord::builder().value(value).build()?;
-                api = api.resource_records(record);
+                builder = builder.resource_records(record);
             }
-            api.ttl(i64::from(*ttl))
+            builder.ttl(i64::from(*ttl))
         }
         RecordData::Alias { zone, target } => {
             let target = AliasTarget::builder()
@@ -100,17 +100,17 @@ fn write(set: &RecordSet) -> Result<ResourceRecordSet, BuildError> {
                 .dns_name(target)
                 .evaluate_target_health(true)
                 .build()?;
-            api.alias_target(target)
+            builder.alias_target(target)
         }
     };
-    api = match set.policy {
-        Policy::Simple | Policy::Other => api,
-        Policy::Multivalue => api.multi_value_answer(true),
-        Policy::Weighted(weight) => api.weight(i64::from(weight)),
-        Policy::Primary => api.failover(ResourceRecordSetFailover::Primary),
-        Policy::Secondary => api.failover(ResourceRecordSetFailover::Secondary),
+    builder = match set.policy {
+        Policy::Simple | Policy::Other => builder,
+        Policy::Multivalue => builder.multi_value_answer(true),
+        Policy::Weighted(weight) => builder.weight(i64::from(weight)),
+        Policy::Primary => builder.failover(ResourceRecordSetFailover::Primary),
+        Policy::Secondary => builder.failover(ResourceRecordSetFailover::Secondary),
     };
-    api.build()
+    builder.build()
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
         let simple = |name: &str, record_type, value: &str| {
             RecordSet::simple(name, record_type, 30, [value.to_owned()])
         };
-        let with = |policy: Policy| RecordSet {
+        let with_policy = |policy: Policy| RecordSet {
             key: RecordKey::new("w.test", RecordType::A).with_identifier("hafleet-shop-a"),
             policy,
             health_check: Some("hc".into()),
@@ -131,11 +131,11 @@ mod tests {
             simple("*.w.test", RecordType::Aaaa, "2001:db8::1"),
             simple("_hafleet.w.test", RecordType::Txt, "\"a b\""),
             simple("c.test", RecordType::Cname, "w.test"),
-            with(Policy::Multivalue),
-            with(Policy::Weighted(0)),
-            with(Policy::Weighted(255)),
-            with(Policy::Primary),
-            with(Policy::Secondary),
+            with_policy(Policy::Multivalue),
+            with_policy(Policy::Weighted(0)),
+            with_policy(Policy::Weighted(255)),
+            with_policy(Policy::Primary),
+            with_policy(Policy::Secondary),
             RecordSet {
                 data: RecordData::Alias {
                     zone: "Z1".into(),
@@ -147,14 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn record_sets_round_trip() {
         for set in sets() {
             assert_eq!(read(&write(&set).unwrap(), "Z1"), set);
         }
     }
 
     #[test]
-    fn sets_of_other_kinds_are_never_taken_for_ours() {
+    fn unsupported_sets_get_policy_other() {
         let builder = || {
             ResourceRecordSet::builder()
                 .name("\\052.w.test.")
@@ -162,16 +162,16 @@ mod tests {
                 .set_identifier("x")
         };
         let by_region = builder().region("eu-west-1".into()).weight(1).build();
-        let of_no_kind = builder().build();
-        for set in [by_region, of_no_kind] {
-            let found = read(&set.unwrap(), "Z1");
+        let without_policy = builder().build();
+        for set in [by_region, without_policy] {
+            let converted = read(&set.unwrap(), "Z1");
             assert_eq!(
-                (found.policy, found.key.name.as_str()),
+                (converted.policy, converted.key.name.as_str()),
                 (Policy::Other, "*.w.test")
             );
         }
-        let elsewhere = sets().into_iter().last().unwrap();
-        let found = read(&write(&elsewhere).unwrap(), "Z2");
-        assert_eq!(found.policy, Policy::Other);
+        let alias = sets().into_iter().last().unwrap();
+        let converted = read(&write(&alias).unwrap(), "Z2");
+        assert_eq!(converted.policy, Policy::Other);
     }
 }

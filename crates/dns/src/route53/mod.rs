@@ -1,7 +1,8 @@
-//! Amazon Route 53 as a provider.
+//! The Amazon Route 53 provider.
 //!
-//! A client finds zones ([`Route53::zone`]); each zone is a [`Provider`](crate::Provider). The SDK retries nothing but what gets
-//! credentials: the publisher pauses, looks again, and decides anew. Every request spends a token of a [`Budget`].
+//! [`Route53::zone`] looks up a hosted zone and returns its [`Provider`](crate::Provider). SDK retries are disabled
+//! except for loading credentials, because the publisher backs off, rereads the zone and replans instead. Every request
+//! spends a token from a [`Budget`].
 
 mod call;
 mod checks;
@@ -23,27 +24,28 @@ use call::Api;
 use checks::Checks;
 use zone::Route53Zone;
 
-/// Health checks can be made each two seconds, and 50 in one stroke, in the whole account (Amazon Route 53 Developer Guide, "API
-/// request throttling"). Half of the stroke is left to others.
+/// An account can create one health check every two seconds, with a burst of 50 (Amazon Route 53 Developer Guide, "API
+/// request throttling"). Half of the burst is left for other clients.
 const CREATE_EACH: Duration = Duration::from_secs(2);
 const CREATE_AT_ONCE: u32 = 25;
 
-/// Requests about health checks in a second. Those about records have a budget of their own.
+/// The rate limit for health check requests, which is separate from the budget for record requests.
 const CHECKS_PER_SECOND: u16 = 2;
 
-/// How Route53 is asked. The default leaves all to the SDK's own sources, as for EC2.
+/// Settings of the Route 53 client. By default the SDK finds its own configuration, as for EC2.
 #[derive(Debug, Clone)]
 pub struct Route53Settings {
-    /// How long one request may take.
+    /// The timeout for one request.
     pub timeout: Duration,
-    /// Where Route53 is, in place of the SDK's `AWS_ENDPOINT_URL_ROUTE_53` and of AWS itself.
+    /// An endpoint URL that overrides `AWS_ENDPOINT_URL_ROUTE_53` and the default endpoint.
     pub endpoint: Option<String>,
-    /// Says which partition of AWS is asked, and where credentials come from, in place of the environment's, the profile's or
-    /// the instance's.
+    /// The region that selects the AWS partition and the credential endpoints. Overrides the environment, the profile
+    /// and the instance metadata.
     pub region: Option<String>,
-    /// A key in place of the SDK's own sources.
+    /// An access key that overrides the SDK's credential chain.
     pub key: Option<StaticKey>,
-    /// Record sets on a page, 1 to 300 (Amazon Route 53 API Reference, `ListResourceRecordSets`, `MaxItems`).
+    /// The number of record sets per page, from 1 to 300 (Amazon Route 53 API Reference, `ListResourceRecordSets`,
+    /// `MaxItems`).
     pub page_size: u16,
 }
 
@@ -59,18 +61,18 @@ impl Default for Route53Settings {
     }
 }
 
-/// A client of Route53. Cheap to clone; clones share connections, credentials and the budget.
+/// A Route 53 client. Clones are cheap and share connections, credentials and budgets.
 #[derive(Debug, Clone)]
 pub struct Route53 {
     settings: Route53Settings,
     budget: Budget,
-    /// For requests about health checks, and for new ones.
+    /// The budgets for all health check requests, and for creating checks.
     checks: (Budget, Budget),
     client: Arc<Reloadable<Client>>,
 }
 
 impl Route53 {
-    /// One that has asked nothing yet.
+    /// Creates a client without sending any request.
     pub fn new(settings: Route53Settings, budget: Budget) -> Self {
         Self {
             settings,
@@ -83,11 +85,10 @@ impl Route53 {
         }
     }
 
-    /// The zone of that id or name.
+    /// Returns the hosted zone with the given ID or name.
     ///
     /// # Errors
-    /// When there is none of that name, or more than one: then its id has to be given. That there is none of an id shows when it
-    /// is read.
+    /// Fails if no zone or several zones have the name. An unknown ID is not detected until the zone is read.
     pub async fn zone(&self, zone: &str) -> Result<Route53Zone, ProviderError> {
         let id = match DnsProvider::Route53.zone_id(zone) {
             Some(id) => id.to_owned(),
@@ -112,16 +113,16 @@ impl Route53 {
             .await
             .list_hosted_zones_by_name()
             .dns_name(normal(name));
-        let found = api.ask("ListHostedZonesByName", request.send()).await?;
-        // They begin at the name, in the order of names.
-        let zones: Vec<_> = found
+        let response = api.ask("ListHostedZonesByName", request.send()).await?;
+        // The list starts at the requested name and continues with other zones in name order.
+        let zones: Vec<_> = response
             .hosted_zones()
             .iter()
             .filter(|zone| normal(zone.name()) == normal(name))
             .collect();
-        let id = |id: &str| id.trim_start_matches("/hostedzone/").to_owned();
+        let bare_id = |bare_id: &str| bare_id.trim_start_matches("/hostedzone/").to_owned();
         match zones.as_slice() {
-            [zone] => Ok(id(zone.id())),
+            [zone] => Ok(bare_id(zone.id())),
             [] => Err(ProviderError::Zone {
                 what: name.to_owned(),
                 why: "Route 53 has no hosted zone with this name".to_owned(),
@@ -132,7 +133,7 @@ impl Route53 {
                     .map(|zone| {
                         let is_private = zone.config().is_some_and(HostedZoneConfig::private_zone);
                         let kind = if is_private { "private" } else { "public" };
-                        format!("{} ({kind})", id(zone.id()))
+                        format!("{} ({kind})", bare_id(zone.id()))
                     })
                     .collect();
                 Err(ProviderError::Zone {

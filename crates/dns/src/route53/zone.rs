@@ -1,4 +1,4 @@
-//! One hosted zone.
+//! The [`Provider`] implementation for a Route 53 hosted zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::checks::{Kept, WantedCheck};
 use crate::provider::{Change, ChangeId, ChangeStatus, Excerpt, Provider, ProviderError};
 use crate::record::{RecordSet, normal};
 
-/// A hosted zone.
+/// A client for one hosted zone.
 #[derive(Debug, Clone)]
 pub struct Route53Zone {
     api: Api,
@@ -22,7 +22,7 @@ pub struct Route53Zone {
     page_size: u16,
 }
 
-/// Where a page begins.
+/// The position at which a page of record sets starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Page {
     name: Option<String>,
@@ -46,8 +46,8 @@ impl Route53Zone {
         }
     }
 
-    /// The sets of the page that begins at `page`, and where the next one does.
-    async fn page(&self, page: &Page) -> Result<(Vec<RecordSet>, Option<Page>), ProviderError> {
+    /// Returns the page that starts at `cursor`, and the cursor of the next page.
+    async fn page(&self, cursor: &Page) -> Result<(Vec<RecordSet>, Option<Page>), ProviderError> {
         let request = self
             .api
             .client()
@@ -55,33 +55,33 @@ impl Route53Zone {
             .list_resource_record_sets()
             .hosted_zone_id(&self.id)
             .max_items(i32::from(self.page_size.clamp(1, 300)))
-            .set_start_record_name(page.name.clone())
-            .set_start_record_type(page.record_type.clone())
-            .set_start_record_identifier(page.identifier.clone());
-        let answer = self
+            .set_start_record_name(cursor.name.clone())
+            .set_start_record_type(cursor.record_type.clone())
+            .set_start_record_identifier(cursor.identifier.clone());
+        let response = self
             .api
             .ask("ListResourceRecordSets", request.send())
             .await?;
-        let next = answer.is_truncated().then_some(Page {
-            name: answer.next_record_name,
-            record_type: answer.next_record_type,
-            identifier: answer.next_record_identifier,
+        let next = response.is_truncated().then_some(Page {
+            name: response.next_record_name,
+            record_type: response.next_record_type,
+            identifier: response.next_record_identifier,
         });
         if next
             .as_ref()
-            .is_some_and(|next| next.name.is_none() || next == page)
+            .is_some_and(|next| next.name.is_none() || next == cursor)
         {
             return Err(self.unknown("the record set list is truncated but has no valid next marker"));
         }
-        let sets = answer.resource_record_sets.iter();
+        let sets = response.resource_record_sets.iter();
         let sets = sets.map(|set| convert::read(set, &self.id));
         Ok((sets.collect(), next))
     }
 
-    fn unknown(&self, why: &str) -> ProviderError {
+    fn unknown(&self, reason: &str) -> ProviderError {
         ProviderError::Unknown {
             what: self.api.zone.clone(),
-            why: why.to_owned(),
+            why: reason.to_owned(),
         }
     }
 }
@@ -93,44 +93,45 @@ impl Provider for Route53Zone {
     }
 
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
-        // A set that a page begins with is not always new: sets may have come and gone in between.
+        // Pages can overlap if the zone changes between requests.
         let mut records = BTreeMap::new();
-        let mut page = Some(Page::default());
-        while let Some(at) = page {
-            let (sets, next) = self.page(&at).await?;
+        let mut next_page = Some(Page::default());
+        while let Some(cursor) = next_page {
+            let (sets, next) = self.page(&cursor).await?;
             records.extend(sets.into_iter().map(|set| (set.key.clone(), set)));
-            page = next;
+            next_page = next;
         }
         Ok(records.into_values().collect())
     }
 
-    /// What is below a name comes right after it (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
+    /// Relies on descendants being listed directly after their name (Amazon Route 53 API Reference,
+    /// `ListResourceRecordSets`, "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<Excerpt, ProviderError> {
-        let (mut sets, rest) = self.page(&Page::default()).await?;
-        let is_whole = rest.is_none();
-        for name in names.iter().filter(|_| !is_whole) {
-            let mut page = Some(Page {
+        let (mut sets, second_page) = self.page(&Page::default()).await?;
+        let is_complete = second_page.is_none();
+        for name in names.iter().filter(|_| !is_complete) {
+            let mut next_page = Some(Page {
                 name: Some(name.clone()),
                 ..Page::default()
             });
-            while let Some(at) = page.take_if(|page| page.is_at(name)) {
-                let (more, next) = self.page(&at).await?;
-                sets.extend(more);
-                page = next;
+            while let Some(cursor) = next_page.take_if(|page| page.is_at(name)) {
+                let (page_sets, next) = self.page(&cursor).await?;
+                sets.extend(page_sets);
+                next_page = next;
             }
         }
-        Ok(Excerpt { sets, is_whole })
+        Ok(Excerpt { sets, is_whole: is_complete })
     }
 
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
         let changes: Result<Vec<_>, _> = batch.iter().map(convert::change).collect();
-        let built = changes.and_then(|changes| {
+        let change_batch = changes.and_then(|changes| {
             ChangeBatch::builder()
                 .comment("hafleet")
                 .set_changes(Some(changes))
                 .build()
         });
-        let built = built.map_err(|error| ProviderError::Rejected {
+        let change_batch = change_batch.map_err(|error| ProviderError::Rejected {
             what: self.api.zone.clone(),
             why: error.to_string(),
         })?;
@@ -140,20 +141,20 @@ impl Provider for Route53Zone {
             .await
             .change_resource_record_sets()
             .hosted_zone_id(&self.id)
-            .change_batch(built);
-        let answer = self
+            .change_batch(change_batch);
+        let response = self
             .api
             .ask("ChangeResourceRecordSets", request.send())
             .await?;
-        let id = answer.change_info().map(|info| info.id().to_owned());
+        let id = response.change_info().map(|info| info.id().to_owned());
         id.map(ChangeId)
             .ok_or_else(|| self.unknown("the response contains no change ID"))
     }
 
     async fn status(&self, change: &ChangeId) -> Result<ChangeStatus, ProviderError> {
         let request = self.api.client().await.get_change().id(&change.0);
-        let answer = self.api.ask("GetChange", request.send()).await?;
-        let status = answer.change_info().map(|info| info.status().clone());
+        let response = self.api.ask("GetChange", request.send()).await?;
+        let status = response.change_info().map(|info| info.status().clone());
         Ok(match status {
             Some(ApiStatus::Insync) => ChangeStatus::InSync,
             _ => ChangeStatus::Pending,
@@ -171,9 +172,9 @@ impl Provider for Route53Zone {
     async fn keep_checks(
         &self,
         fleet: &FleetName,
-        wanted: &[WantedCheck],
+        desired: &[WantedCheck],
     ) -> Result<Kept, ProviderError> {
-        self.keep(fleet, wanted).await
+        self.keep(fleet, desired).await
     }
 
     async fn drop_checks(
