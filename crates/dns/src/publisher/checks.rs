@@ -144,8 +144,8 @@ impl CheckKeeper {
     }
 
     fn failed(&mut self, error: &ProviderError) {
-        tracing::warn!(%error, "health checks are not as wanted");
-        self.error = Some(format!("health checks are not as wanted: {error}"));
+        tracing::warn!(%error, "failed to update health checks");
+        self.error = Some(format!("failed to update health checks: {error}"));
         self.not_before = Some(Instant::now() + self.pauses.failed());
     }
 

@@ -214,7 +214,7 @@ impl Facts<'_> {
         let mut primary = primary.iter();
         let has_primary = primary.any(|id| service.published.contains(id));
         (has_primary && checks.of_primaries.is_none()).then(|| {
-            "the primary nodes wait for their health check, without which Route53 does not take them"
+            "waiting for the primary nodes' health check, which Route 53 requires"
                 .to_owned()
         })
     }
@@ -223,12 +223,12 @@ impl Facts<'_> {
         let most = match published.routing {
             Routing::Multivalue | Routing::Weighted => format!("{} nodes", self.room.sets),
             Routing::Simple | Routing::Failover { .. } => {
-                format!("{} addresses in a set", self.room.values)
+                format!("{} addresses per record set", self.room.values)
             }
         };
         (!left_out.is_empty()).then(|| {
             format!(
-                "a name has room for {most} with this `routing`, and {} left out: give them a name of their own",
+                "a name supports at most {most} with this `routing`, so {} not published; use an additional name",
                 are(left_out)
             )
         })
@@ -240,7 +240,8 @@ impl Facts<'_> {
         let inside: Vec<_> = inside.into_iter().cloned().collect();
         let inside = (!inside.is_empty()).then(|| {
             format!(
-                "{} without a health check: these are made from outside, and reach no private address",
+                "{} published without a health check, because checks come from the internet and \
+                 cannot reach private addresses",
                 are(&inside)
             )
         });
@@ -268,7 +269,7 @@ impl Facts<'_> {
         let may_write = lease.may_write() && (self.input.claimant.has_majority || !has_vanished);
         if lease.may_write() && !may_write {
             held_back.push(
-                "its ownership record is gone, and only a leader with a majority makes another"
+                "the ownership record was deleted, and only a leader with a quorum can recreate it"
                     .to_owned(),
             );
         }
@@ -278,9 +279,9 @@ impl Facts<'_> {
             Ok(changes) if !wanted.is_empty() => changes,
             Ok(_) => {
                 held_back.push(match present.sets.is_empty() {
-                    true => "no node in service has such an address yet".to_owned(),
+                    true => "no node in service has an address of the requested kind yet".to_owned(),
                     false => {
-                        "no node in service has such an address: what is published stays".to_owned()
+                        "no node in service has an address of the requested kind; keeping the current records".to_owned()
                     }
                 });
                 Vec::new()

@@ -255,7 +255,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(5)).await;
         memory.saw(Some(&ownership(1)), begun);
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(memory.unchanged(), Duration::ZERO, "nobody looked");
+        assert_eq!(memory.unchanged(), Duration::ZERO, "time without a read must not count");
         memory.saw(Some(&ownership(1)), Instant::now());
         assert_eq!(memory.unchanged().as_secs(), 60);
         memory.saw(Some(&ownership(2)), Instant::now());

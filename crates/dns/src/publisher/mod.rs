@@ -212,7 +212,7 @@ impl Publisher {
     fn not_opened(&mut self, index: usize, error: &ProviderError) {
         let chance = f64::from(self.rng.next_u32()) / f64::from(u32::MAX);
         if let Some(known) = self.spec_zones.get_mut(index) {
-            tracing::warn!(zone = known.spec_zone.zone, %error, "a zone is not found");
+            tracing::warn!(zone = known.spec_zone.zone, %error, "zone lookup failed");
             known.pause.begin(error, chance);
         }
     }

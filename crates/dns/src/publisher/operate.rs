@@ -17,7 +17,7 @@ use crate::record::normal;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperateError {
     /// The spec has no such name, or its zone was not found.
-    #[error("{name} is not among the names that the spec publishes, or its zone is not found")]
+    #[error("{name} is not a DNS name in the spec, or its zone was not found")]
     NoSuchName {
         /// The name.
         name: String,
@@ -153,7 +153,7 @@ impl ZoneKeeper {
             return Err(OperateError::NotOurs {
                 name: name.to_owned(),
                 why: format!(
-                    "it belongs to the fleet {}: give it up there with `hafleet dns release`, or remove {}",
+                    "the name belongs to another fleet ({}); run `hafleet dns release` in that fleet, or delete {}",
                     ownership.fleet,
                     crate::Ownership::record_name(name)
                 ),
@@ -217,7 +217,7 @@ impl ZoneKeeper {
             if let Some(holder) = holder.filter(|_| !lease.may_write()) {
                 return Err(OperateError::NotOurs {
                     name,
-                    why: format!("{} has it in term {}", holder.leader, holder.term.0),
+                    why: format!("{} holds the lease in term {}", holder.leader, holder.term.0),
                 });
             }
             let batch = plan::released(&name, &present, fleet)?.changes;

@@ -8,10 +8,10 @@ use crate::lease::Lease;
 /// That somebody else changed records, and what becomes of that.
 pub(super) fn drifted(drift: Drift) -> String {
     let then = match drift {
-        Drift::Report => "they are left so, since `drift` is report",
-        Drift::Repair => "they are put right",
+        Drift::Report => "not reverting them, because `drift` is `report`",
+        Drift::Repair => "reverting them",
     };
-    format!("somebody else changed its records: {then}")
+    format!("records were modified externally; {then}")
 }
 
 /// Describes a name that is hidden by the NS records of `subzone`.
@@ -24,7 +24,8 @@ pub(super) fn delegated(subzone: &str) -> String {
 /// That this happens again and again.
 pub(super) fn contested(times: usize) -> String {
     format!(
-        "somebody else keeps changing its records, which were put right {times} times within an hour: find the program that writes them too, such as Terraform or external-dns"
+        "records are repeatedly modified externally (reverted {times} times within an hour); check \
+         for another program that manages them, such as Terraform or external-dns"
     )
 }
 
@@ -42,7 +43,7 @@ pub(super) fn are(nodes: &[NodeId]) -> String {
 
 /// That the provider refused it.
 pub(super) fn not_taken(why: &str) -> String {
-    format!("the provider does not take it: {why}")
+    format!("the provider rejected the change: {why}")
 }
 
 /// Why a leader with that lease writes nothing.
@@ -50,18 +51,19 @@ pub(super) fn why_not(lease: &Lease) -> Option<String> {
     match lease {
         Lease::Held | Lease::Free | Lease::Take => None,
         Lease::Wait(wait) => Some(format!(
-            "another leader wrote it last, and this one has no majority: it may take the name when nobody has written for {} s more",
+            "another leader holds the lease and this leader has no quorum; it can take over after \
+             another {} s without writes",
             wait.as_secs()
         )),
         Lease::Tied { leader } => Some(format!(
-            "{leader} writes it in the same term: one of the two has to claim a higher one"
+            "{leader} holds the lease in the same term; one of the two leaders must claim a higher term"
         )),
         Lease::Superseded { term, leader } => Some(format!(
-            "{leader} publishes in term {}, which is higher than the own",
+            "{leader} publishes in term {}, which is higher than this leader's term",
             term.0
         )),
         Lease::Foreign { fleet } => Some(format!(
-            "it belongs to the fleet {fleet}, which is another one: `hafleet dns release` there gives it up"
+            "the name belongs to another fleet ({fleet}); run `hafleet dns release` in that fleet"
         )),
     }
 }

@@ -231,14 +231,14 @@ impl ZoneKeeper {
         if is_change {
             memory.changed(id.cloned());
             let zone = self.provider().zone();
-            tracing::info!(name = decision.name, zone, "published");
+            tracing::info!(name = decision.name, zone, "published DNS records");
         }
         is_change
     }
 
     fn refuse(&mut self, decision: &Decision, why: String) {
         let name = &decision.name;
-        tracing::warn!(name, why, "not taken; other names go on");
+        tracing::warn!(name, why, "DNS change rejected; continuing with other names");
         let (time, target) = match decision.is_removal() {
             true => (REMOVAL_REFUSED_FOR, decision.target().unwrap_or_default()),
             false => (REFUSED_FOR, decision.wanted.clone()),
