@@ -1,4 +1,4 @@
-//! The nodes that a name publishes, read from its records. Pure.
+//! Derives a name's published nodes and health checks from its current records. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::record::{Policy, RecordData, RecordSet};
 use crate::service::NodeEvidence;
 use crate::wanted::{HealthChecks, identifier};
 
-/// The nodes to which `sets` send clients: those whose addresses are in them, and those for whom they were made.
+/// Returns the nodes that `sets` direct clients to, matched by address or by set identifier.
 pub(super) fn published_now(
     sets: &[RecordSet],
     fleet: &FleetName,
@@ -19,13 +19,13 @@ pub(super) fn published_now(
         .filter(|set| set.policy != Policy::Weighted(0))
         .collect::<Vec<_>>();
     let is_published = |id: &NodeId, node: &NodeEvidence| {
-        let own = Some(identifier(fleet, id.as_str()));
+        let node_identifier = Some(identifier(fleet, id.as_str()));
         serving.iter().any(|set| {
             let has_address = |values: &BTreeSet<String>| {
                 let mut addresses = node.addresses.values();
                 addresses.any(|address| values.contains(&address.to_string()))
             };
-            set.key.identifier == own
+            set.key.identifier == node_identifier
                 || matches!(&set.data, RecordData::Values { values, .. } if has_address(values))
         })
     };
@@ -33,15 +33,15 @@ pub(super) fn published_now(
     published.map(|(id, _)| id.clone()).collect()
 }
 
-/// The health checks on which `sets` depend.
+/// Returns the IDs of the health checks that `sets` use.
 pub(super) fn checks_now(
     sets: &[RecordSet],
     fleet: &FleetName,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
 ) -> HealthChecks {
     let mut checks = HealthChecks::default();
-    let own = nodes.keys().map(|id| (identifier(fleet, id.as_str()), id));
-    let own: BTreeMap<_, _> = own.collect();
+    let by_identifier = nodes.keys().map(|id| (identifier(fleet, id.as_str()), id));
+    let by_identifier: BTreeMap<_, _> = by_identifier.collect();
     for set in sets {
         let Some(check) = set.health_check.clone() else {
             continue;
@@ -49,7 +49,7 @@ pub(super) fn checks_now(
         let identifier = set.key.identifier.as_ref();
         if set.policy == Policy::Primary {
             checks.of_primaries = Some(check);
-        } else if let Some(node) = identifier.and_then(|identifier| own.get(identifier)) {
+        } else if let Some(node) = identifier.and_then(|identifier| by_identifier.get(identifier)) {
             checks.of_nodes.insert((*node).clone(), check);
         }
     }
@@ -64,8 +64,8 @@ mod tests {
     use crate::record::RecordType;
 
     fn nodes(ids: &[(&str, u8)]) -> BTreeMap<NodeId, NodeEvidence> {
-        let node = |last: u8| NodeEvidence {
-            addresses: [(NodeAddress::Public, [192, 0, 2, last].into())].into(),
+        let node = |last_octet: u8| NodeEvidence {
+            addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
             weight: 1,
             is_live: true,
             is_serving: true,
@@ -75,15 +75,15 @@ mod tests {
         };
         let nodes = ids.iter();
         nodes
-            .map(|(id, last)| (NodeId::new(*id).unwrap(), node(*last)))
+            .map(|(id, last_octet)| (NodeId::new(*id).unwrap(), node(*last_octet)))
             .collect()
     }
 
     #[test]
-    fn nodes_are_known_by_address_or_identifier_and_not_while_their_weight_is_0() {
+    fn nodes_match_by_address_or_identifier_unless_weight_is_zero() {
         let fleet = FleetName::new("shop").unwrap();
-        let of = |identifier: &str, last: u8, weight| {
-            let set = RecordSet::simple("w.test", RecordType::A, 30, [format!("192.0.2.{last}")]);
+        let weighted_set = |identifier: &str, last_octet: u8, weight| {
+            let set = RecordSet::simple("w.test", RecordType::A, 30, [format!("192.0.2.{last_octet}")]);
             RecordSet {
                 key: set.key.with_identifier(identifier),
                 policy: Policy::Weighted(weight),
@@ -91,16 +91,16 @@ mod tests {
             }
         };
         let sets = [
-            of("hafleet-shop-a", 9, 1),
-            of("hafleet-shop-b", 2, 0),
-            of("other", 3, 1),
+            weighted_set("hafleet-shop-a", 9, 1),
+            weighted_set("hafleet-shop-b", 2, 0),
+            weighted_set("other", 3, 1),
         ];
-        let found = published_now(
+        let published = published_now(
             &sets,
             &fleet,
             &nodes(&[("a", 1), ("b", 2), ("c", 3), ("d", 4)]),
         );
-        let found: Vec<_> = found.iter().map(NodeId::as_str).collect();
-        assert_eq!(found, ["a", "c"]);
+        let published: Vec<_> = published.iter().map(NodeId::as_str).collect();
+        assert_eq!(published, ["a", "c"]);
     }
 }

@@ -1,5 +1,5 @@
-//! The health checks of a zone. They are made apart from the records, which never wait for them: what the account allows of
-//! the one is little, and what the other has to do is urgent.
+//! Reconciles the health checks of a zone in a background task. Record changes are urgent, so they never wait for
+//! health check requests, which have a low rate limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,26 +16,26 @@ use crate::checks::{CheckKey, Kept, WantedCheck};
 use crate::lease::Lease;
 use crate::provider::{Provider, ProviderError};
 
-/// How often health checks are looked at when nothing about them changes.
+/// The interval at which health checks are verified while the desired checks are unchanged.
 const CHECKS_EVERY: Duration = Duration::from_secs(3600);
 
-/// The first pause after a check could not be made; each next one is twice as long.
+/// The delay after the first failure. Each further failure doubles it.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 
-/// The longest one. Who lifts a quota or mends a policy waits no longer.
+/// The maximum delay, which bounds how long a raised quota or a corrected IAM policy goes unnoticed.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
-/// How soon the outcome of work that is under way is looked for.
+/// The interval at which a running task is polled for its result.
 const SOON: Duration = Duration::from_millis(250);
 
-/// Keeps the health checks of one zone.
+/// Creates, updates and deletes the health checks of one zone.
 pub(super) struct CheckKeeper {
-    /// The checks that were wanted when `ids` were learned.
+    /// The desired checks at the time of the last sync.
     wanted: Vec<WantedCheck>,
-    /// The checks that there are; none while that is not known.
+    /// The IDs of the existing checks, or `None` while they are unknown.
     ids: Option<BTreeMap<CheckKey, String>>,
     looked_at: Option<Instant>,
-    /// Whether there may be checks on which nothing depends any more.
+    /// Whether unused checks may exist.
     has_leftovers: bool,
     work: Option<Work>,
     pauses: Backoff,
@@ -43,7 +43,7 @@ pub(super) struct CheckKeeper {
     error: Option<String>,
 }
 
-/// Something that is being done. It ends with whoever leads.
+/// A background task that is aborted on drop, so that it stops when the node loses leadership.
 struct Work {
     task: JoinHandle<Result<Done, ProviderError>>,
 }
@@ -75,22 +75,22 @@ impl Default for CheckKeeper {
 }
 
 impl CheckKeeper {
-    /// The checks that there are; none if that is not known.
+    /// Returns the IDs of the existing checks, or `None` while they are unknown.
     pub(super) fn ids(&self) -> Option<&BTreeMap<CheckKey, String>> {
         self.ids.as_ref()
     }
 
-    /// Why checks are missing.
+    /// Returns the reason why checks are missing.
     pub(super) fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
 
-    /// Has them looked at anew: one that somebody removed may be why records are not taken.
+    /// Forces a resync, because a deleted check may be the reason why records were rejected.
     pub(super) fn doubt(&mut self) {
         self.looked_at = None;
     }
 
-    /// When there is something to see or to do.
+    /// Returns the time at which to poll the running task or to retry.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         match &self.work {
             Some(_) => Some(now + SOON),
@@ -98,42 +98,42 @@ impl CheckKeeper {
         }
     }
 
-    /// Takes what was done since the last time. Says whether decisions may be others now.
+    /// Collects the result of a finished task. Returns whether decisions may have to be recomputed.
     pub(super) fn look(&mut self) -> bool {
-        let Some(work) = &mut self.work else {
+        let Some(running) = &mut self.work else {
             return false;
         };
-        let Some(ended) = (&mut work.task).now_or_never() else {
+        let Some(outcome) = (&mut running.task).now_or_never() else {
             return false;
         };
         self.work = None;
-        match ended {
-            Ok(Ok(Done::Kept(wanted, kept))) => self.kept(wanted, kept),
+        match outcome {
+            Ok(Ok(Done::Kept(desired, result))) => self.kept(desired, result),
             Ok(Ok(Done::Dropped)) => {
                 self.has_leftovers = false;
                 self.went_well();
             }
             Ok(Err(error)) => self.failed(&error),
-            // It was ended, or it panicked: then it is begun anew.
+            // The task was aborted or panicked, so start it again later.
             Err(_) => self.not_before = Some(Instant::now() + FIRST_PAUSE),
         }
         true
     }
 
-    fn kept(&mut self, wanted: Vec<WantedCheck>, kept: Kept) {
-        let is_whole = wanted.iter().all(|check| kept.ids.contains_key(&check.key));
-        self.wanted = wanted;
-        self.ids = Some(kept.ids);
+    fn kept(&mut self, desired: Vec<WantedCheck>, result: Kept) {
+        let is_complete = desired.iter().all(|check| result.ids.contains_key(&check.key));
+        self.wanted = desired;
+        self.ids = Some(result.ids);
         self.looked_at = Some(Instant::now());
         self.has_leftovers = true;
-        match &kept.trouble {
+        match &result.trouble {
             Some(error) => self.failed(error),
             None => self.went_well(),
         }
-        let rest = kept.rest_after.or((!is_whole).then_some(FIRST_PAUSE));
-        if let Some(rest) = rest {
-            let at = Instant::now() + rest;
-            self.not_before = Some(self.not_before.map_or(at, |before| before.max(at)));
+        let delay = result.rest_after.or((!is_complete).then_some(FIRST_PAUSE));
+        if let Some(delay) = delay {
+            let at = Instant::now() + delay;
+            self.not_before = Some(self.not_before.map_or(at, |earlier| earlier.max(at)));
         }
     }
 
@@ -149,69 +149,70 @@ impl CheckKeeper {
         self.not_before = Some(Instant::now() + self.pauses.failed());
     }
 
-    /// Notes checks of an earlier leader, whose spec had some, before the records change that tell of them.
+    /// Schedules pruning if the records use health checks from an earlier leader's spec. Call this before writing,
+    /// because the write removes the references to those checks.
     pub(super) fn note(&mut self, decisions: &Decisions) {
-        let has_none = decisions.checks.is_empty() && self.ids.is_none();
-        if has_none && are_published(&decisions.names) {
+        let has_no_checks = decisions.checks.is_empty() && self.ids.is_none();
+        if has_no_checks && are_published(&decisions.names) {
             self.ids = Some(BTreeMap::new());
             self.has_leftovers = true;
         }
     }
 
-    /// Begins what there is to do, and waits for none of it.
+    /// Starts a sync or a pruning task if one is needed, without waiting for it.
     pub(super) fn go_on(
         &mut self,
         provider: &Arc<dyn Provider>,
         fleet: &FleetName,
         decisions: &Decisions,
     ) {
-        let wanted = &decisions.checks;
+        let desired = &decisions.checks;
         if let Some(ids) = &mut self.ids {
-            // Those that nobody needs any more go after the records that depend on them.
-            let before = ids.len();
-            ids.retain(|key, _| wanted.iter().any(|check| check.key == *key));
-            self.has_leftovers |= ids.len() < before;
+            // Obsolete checks are deleted later, after the records that use them.
+            let previous_count = ids.len();
+            ids.retain(|key, _| desired.iter().any(|check| check.key == *key));
+            self.has_leftovers |= ids.len() < previous_count;
         }
         let now = Instant::now();
         if self.work.is_some() || self.not_before.is_some_and(|at| now < at) {
             return;
         }
         let (provider, fleet) = (Arc::clone(provider), fleet.clone());
-        if self.is_wanting(wanted, now) {
-            let wanted = wanted.clone();
-            let keeping = async move {
-                let kept = provider.keep_checks(&fleet, &wanted).await?;
-                Ok(Done::Kept(wanted, kept))
+        if self.is_wanting(desired, now) {
+            let desired = desired.clone();
+            let sync = async move {
+                let result = provider.keep_checks(&fleet, &desired).await?;
+                Ok(Done::Kept(desired, result))
             };
-            let task = tokio::spawn(keeping);
+            let task = tokio::spawn(sync);
             self.work = Some(Work { task });
         } else if self.has_leftovers && are_settled(&decisions.names) {
-            // Changes that are not taken for now leave records as they were, and those need their checks.
+            // Keep the checks that current records use, because a rejected change leaves those records in place.
             let sets = decisions.names.iter().flat_map(|name| &name.present.sets);
             let used = sets.filter_map(|set| set.health_check.clone());
             let ids = self.ids.iter().flat_map(BTreeMap::values);
             let keep = ids.cloned().chain(used).collect();
-            let dropping = async move {
+            let prune = async move {
                 provider.drop_checks(&fleet, &keep).await?;
                 Ok(Done::Dropped)
             };
-            let task = tokio::spawn(dropping);
+            let task = tokio::spawn(prune);
             self.work = Some(Work { task });
         }
     }
 
-    /// Whether one is missing, or other than it should be, or they were not looked at for long.
-    fn is_wanting(&self, wanted: &[WantedCheck], now: Instant) -> bool {
-        let is_old = |at: Instant| now.saturating_duration_since(at) >= CHECKS_EVERY;
-        let is_there = |check: &WantedCheck| {
+    /// Returns whether a desired check is missing or outdated, or a periodic resync is due.
+    fn is_wanting(&self, desired: &[WantedCheck], now: Instant) -> bool {
+        let is_stale = |at: Instant| now.saturating_duration_since(at) >= CHECKS_EVERY;
+        let is_synced = |check: &WantedCheck| {
             let ids = self.ids.as_ref();
             self.wanted.contains(check) && ids.is_some_and(|ids| ids.contains_key(&check.key))
         };
-        !wanted.is_empty() && (self.looked_at.is_none_or(is_old) || !wanted.iter().all(is_there))
+        !desired.is_empty() && (self.looked_at.is_none_or(is_stale) || !desired.iter().all(is_synced))
     }
 }
 
-/// Whether records that this leader may write depend on health checks.
+/// Returns whether any record that this leader may write uses a health check.
 fn are_published(names: &[Decision]) -> bool {
     names.iter().any(|decision| {
         let mut sets = decision.present.sets.iter();
@@ -219,7 +220,7 @@ fn are_published(names: &[Decision]) -> bool {
     })
 }
 
-/// Whether no record is about to change.
+/// Returns whether this leader controls all names and no change is pending.
 fn are_settled(names: &[Decision]) -> bool {
     names.iter().all(|decision| {
         matches!(decision.lease, Lease::Held | Lease::Free) && decision.action == Action::Rest

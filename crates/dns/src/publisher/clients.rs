@@ -1,4 +1,4 @@
-//! The clients of one zone. Records of a spec can name different keys for it, and each is changed by its own.
+//! The clients of one zone. Names in the same zone can specify different TSIG keys, and each key needs its own client.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use super::pause::Pause;
 use crate::provider::{Provider, ProviderError};
 use crate::record::RecordSet;
 
-/// All clients of one zone; there is always one.
+/// The non-empty set of a zone's clients.
 pub(super) struct ZoneClients {
     first: ZoneClient,
     others: Vec<ZoneClient>,
-    /// The one by which the zone was last read.
+    /// The client that last read the zone.
     reader: Arc<dyn Provider>,
 }
 
-/// A client of the zone, with a key of its own.
+/// A client with a distinct identity.
 pub(super) struct ZoneClient {
     pub(super) provider: Arc<dyn Provider>,
-    /// The spec's names for the zone that come with this key.
+    /// The spec zones that use this client's key.
     spec_zones: Vec<SpecZone>,
-    /// After it was refused, where there are others.
+    /// The backoff after a denial. It is only used if the zone has other clients.
     pub(super) pause: Pause,
 }
 
@@ -35,7 +35,7 @@ impl ZoneClient {
         }
     }
 
-    /// The error for which it pauses at `now`.
+    /// Returns the error message if the client is backing off at `now`.
     pub(super) fn refusal(&self, now: Instant) -> Option<String> {
         let (at, error) = self.pause.until()?;
         (now < at).then(|| error.to_string())
@@ -63,17 +63,16 @@ impl ZoneClients {
         self.others.is_empty()
     }
 
-    /// The client that reads the zone as a whole.
     pub(super) fn reader(&self) -> &Arc<dyn Provider> {
         &self.reader
     }
 
-    /// Adds `spec_zone`, which is changed by `provider`. Says whether that is a new client.
+    /// Registers `provider` as the client for `spec_zone`. Returns whether its identity is new.
     pub(super) fn open(&mut self, spec_zone: SpecZone, provider: Arc<dyn Provider>) -> bool {
-        let known = self
+        let existing = self
             .iter_mut()
             .find(|client| client.provider.identity() == provider.identity());
-        if let Some(client) = known {
+        if let Some(client) = existing {
             client.spec_zones.push(spec_zone);
             return false;
         }
@@ -83,10 +82,11 @@ impl ZoneClients {
         true
     }
 
-    /// Drops clients that the spec does not name any more, but for the last: names that are given up need one.
-    pub(super) fn close_unless(&mut self, leads_here: impl Fn(&SpecZone) -> bool) {
+    /// Drops the clients that the spec no longer uses. If it uses none, all are kept, because releasing names needs a
+    /// client.
+    pub(super) fn close_unless(&mut self, is_in_spec: impl Fn(&SpecZone) -> bool) {
         for client in self.iter_mut() {
-            client.spec_zones.retain(&leads_here);
+            client.spec_zones.retain(&is_in_spec);
         }
         if self.iter().all(|client| client.spec_zones.is_empty()) {
             return;
@@ -101,28 +101,27 @@ impl ZoneClients {
         }
     }
 
-    /// The error for which one of them pauses at `now`.
+    /// Returns the error of a client that is backing off at `now`.
     pub(super) fn trouble(&self, now: Instant) -> Option<ProviderError> {
-        let mut closed = self.iter().filter(|client| client.pause.lasts(now));
-        closed.find_map(|client| client.pause.until().map(|(_, error)| error.clone()))
+        let mut backing_off = self.iter().filter(|client| client.pause.lasts(now));
+        backing_off.find_map(|client| client.pause.until().map(|(_, error)| error.clone()))
     }
 
-    /// The client that a record of the spec names.
+    /// Returns the client for `spec_zone`, or the first client if there is none.
     pub(super) fn of(&self, spec_zone: &SpecZone) -> &ZoneClient {
         let mut clients = self.iter();
         let client = clients.find(|client| client.spec_zones.contains(spec_zone));
         client.unwrap_or(&self.first)
     }
 
-    /// The client of that identity.
     pub(super) fn named(&mut self, identity: &str) -> Option<&mut ZoneClient> {
         let mut clients = self.iter_mut();
         clients.find(|client| client.provider.identity() == identity)
     }
 
-    /// Reads the zone by the first client that may.
+    /// Reads the zone, falling back to the other clients if the current reader is denied.
     pub(super) async fn records(&mut self) -> Result<Vec<RecordSet>, ProviderError> {
-        let refused = match self.reader.records().await {
+        let denial = match self.reader.records().await {
             Err(error @ ProviderError::Refused { .. }) => error,
             other => return other,
         };
@@ -135,6 +134,6 @@ impl ZoneClients {
                 return Ok(records);
             }
         }
-        Err(refused)
+        Err(denial)
     }
 }

@@ -1,4 +1,4 @@
-//! Decisions about each name of a zone. Pure but for the time, which comes in.
+//! Decides what to do with each name in a zone. Performs no I/O and takes the time as an input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,64 +21,64 @@ use crate::room::{self, Room};
 use crate::service::{NodeEvidence, Service, service};
 use crate::wanted::{HealthChecks, wanted};
 
-/// The facts on which the decisions about one zone rest.
+/// The inputs to the decisions for one zone.
 pub(super) struct Facts<'a> {
     pub(super) input: &'a PublicationInput,
-    /// The names of the spec that are in this zone.
+    /// The spec's names in this zone.
     pub(super) goals: &'a [PublishedName],
-    /// Whether names that the spec has not may be given up: not while zones of it are not found.
+    /// Whether every zone in the spec has been looked up. Until then no name is released, because `spec_names` may be
+    /// incomplete.
     pub(super) are_goals_whole: bool,
-    /// The provider's name for the zone.
+    /// The provider's ID of the zone.
     pub(super) zone: &'a str,
-    /// The room that a name has there.
     pub(super) room: Room,
     pub(super) records: &'a [RecordSet],
-    /// The fleet's ownership of the highest term in the zone.
+    /// The fleet's ownership record with the highest term in the zone.
     pub(super) highest: Option<&'a Ownership>,
     /// The remaining time of another leader's lease on any name of the fleet.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: &'a BTreeMap<String, NameMemory>,
-    /// Names that were given up by hand.
+    /// Names that an operator released.
     pub(super) given_up: &'a BTreeSet<String>,
-    /// The health checks that are there; none if that could not be learned.
+    /// The IDs of the existing health checks, or `None` if they are not known.
     pub(super) checks: Option<&'a BTreeMap<CheckKey, String>>,
-    /// Why some are missing.
+    /// The reason why some health checks are missing.
     pub(super) checks_error: Option<&'a str>,
     pub(super) now: Instant,
 }
 
-/// The decision about one name.
+/// The current and desired state of one name, and the resulting action.
 #[derive(Debug, Clone)]
 pub(super) struct Decision {
     pub(super) name: String,
-    /// The zone as the record of the spec names it; none for names that the spec has not.
+    /// The zone as specified in the spec, or `None` if the name is no longer in the spec.
     pub(super) spec_zone: Option<SpecZone>,
     pub(super) present: Present,
     pub(super) lease: Lease,
     pub(super) wanted: Vec<RecordSet>,
     pub(super) action: Action,
+    /// The reasons why the name cannot reach its desired state, for status output.
     pub(super) held_back: Vec<String>,
 }
 
-/// An action at one name.
+/// The action to take for one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Nothing.
     Rest,
-    /// These changes, if any, behind a new ownership record.
+    /// Replaces the ownership record and applies `changes`, which may be empty.
     Write {
         changes: Vec<Change>,
-        /// Whether they take clients away from nodes, and do nothing else.
+        /// Whether the changes only remove addresses.
         is_removal: bool,
-        /// Whether they put right what somebody else has changed.
+        /// Whether the changes revert an external modification.
         is_repair: bool,
     },
-    /// The name's sets go, and its ownership record.
+    /// Deletes the name's record sets and its ownership record.
     Release,
 }
 
 impl Decision {
-    /// The changes of its sets, without a release.
+    /// Returns the record changes of a write. Other actions have none.
     pub(super) fn changes(&self) -> &[Change] {
         match &self.action {
             Action::Write { changes, .. } => changes,
@@ -95,7 +95,7 @@ impl Decision {
         matches!(self.action, Action::Write { is_removal, .. } if is_removal)
     }
 
-    /// The sets that are there after it; none where those are not as wanted, and nothing is changed.
+    /// Returns the name's record sets after the action, or `None` if the action leaves undesired sets unchanged.
     pub(super) fn target(&self) -> Option<Vec<RecordSet>> {
         if self.action == Action::Release {
             return Some(Vec::new());
@@ -105,54 +105,54 @@ impl Decision {
     }
 }
 
-/// All that is to be done in a zone.
+/// The decisions for all names in a zone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Decisions {
     pub(super) names: Vec<Decision>,
-    /// The health checks of the names that this leader may write.
+    /// The desired health checks of the names that this leader may write.
     pub(super) checks: Vec<WantedCheck>,
 }
 
 impl Facts<'_> {
     pub(super) fn decide(&self) -> Decisions {
-        let mut all = Decisions::default();
+        let mut decisions = Decisions::default();
         for published in self.goals {
-            self.goal(published, &mut all);
+            self.goal(published, &mut decisions);
         }
-        let known = all.names.iter().map(|decision| decision.name.clone());
-        let known: BTreeSet<_> = known.collect();
+        let decided_names = decisions.names.iter().map(|decision| decision.name.clone());
+        let decided_names: BTreeSet<_> = decided_names.collect();
         if self.are_goals_whole {
-            let owned = plan::owned(|found| self.input.claimant.owns(found), self.records);
-            let gone = owned.into_iter().filter(|name| !known.contains(name));
-            all.names.extend(gone.map(|name| self.gone(name)));
+            let owned = plan::owned(|ownership| self.input.claimant.owns(ownership), self.records);
+            let obsolete = owned.into_iter().filter(|name| !decided_names.contains(name));
+            decisions.names.extend(obsolete.map(|name| self.gone(name)));
         }
-        all
+        decisions
     }
 
-    fn goal(&self, published: &PublishedName, all: &mut Decisions) {
+    fn goal(&self, published: &PublishedName, decisions: &mut Decisions) {
         let PublicationInput {
             claimant, nodes, ..
         } = self.input;
         let fleet = &claimant.fleet;
-        let main = plan::present(&published.name, self.records);
-        let mut before = published_now(&main.sets, fleet, nodes);
-        if before.is_empty()
+        let current = plan::present(&published.name, self.records);
+        let mut previous = published_now(&current.sets, fleet, nodes);
+        if previous.is_empty()
             && let Some(sets) = self.memory(&published.name).sets()
         {
-            before = published_now(sets, fleet, nodes);
+            previous = published_now(sets, fleet, nodes);
         }
-        let mut service = service(nodes, &before, published.min_published);
-        let left_out = room::fit(published, nodes, &before, &mut service, self.room);
-        let checks = self.checks(published, &main);
-        let waits = self.waits_for_check(published, &service, &checks);
+        let mut selection = service(nodes, &previous, published.min_published);
+        let excluded = room::fit(published, nodes, &previous, &mut selection, self.room);
+        let checks = self.checks(published, &current);
+        let wait_reason = self.waits_for_check(published, &selection, &checks);
         let main_name = crate::record::normal(&published.name);
-        let mut serving = addresses(&service.published, nodes);
+        let mut serving = addresses(&selection.published, nodes);
         serving.extend(published.moving.iter().map(ToString::to_string));
-        let staying = Staying {
+        let allowed = Staying {
             serving,
-            draining: addresses(&service.draining, nodes),
+            draining: addresses(&selection.draining, nodes),
         };
-        for (name, mut sets) in wanted(published, fleet, nodes, &service, &checks) {
+        for (name, mut sets) in wanted(published, fleet, nodes, &selection, &checks) {
             if self.given_up.contains(&name) {
                 continue;
             }
@@ -162,110 +162,111 @@ impl Facts<'_> {
                 }
             }
             let is_main = name == main_name;
-            // An alias has to have something to stand for.
-            let waits = waits.clone().filter(|_| is_main || main.sets.is_empty());
+            // An alias has to wait only while its target does not exist.
+            let wait_reason = wait_reason.clone().filter(|_| is_main || current.sets.is_empty());
             let spec_zone = SpecZone::of(published);
-            let mut decision = self.name(name, spec_zone, sets, &staying, waits);
+            let mut decision = self.name(name, spec_zone, sets, &allowed, wait_reason);
             if is_main {
-                decision.held_back.extend(service.held_back.clone());
+                decision.held_back.extend(selection.held_back.clone());
                 decision
                     .held_back
-                    .extend(self.no_room(published, &left_out));
+                    .extend(self.no_room(published, &excluded));
                 if decision.lease.may_write() {
-                    let checks = wanted_checks(published, nodes, &service, &self.input.tls_ports);
-                    all.checks.extend(checks);
+                    let checks = wanted_checks(published, nodes, &selection, &self.input.tls_ports);
+                    decisions.checks.extend(checks);
                     decision
                         .held_back
-                        .extend(self.unchecked(published, &service));
+                        .extend(self.unchecked(published, &selection));
                 }
             }
-            all.names.push(decision);
+            decisions.names.push(decision);
         }
     }
 
-    /// The health checks on which the name's records can depend: until a new one is there, the one that they have.
-    fn checks(&self, published: &PublishedName, main: &Present) -> HealthChecks {
+    /// Returns the health checks that the name's records can use. A record keeps its current check until the
+    /// replacement exists.
+    fn checks(&self, published: &PublishedName, current: &Present) -> HealthChecks {
         if published.health_check.is_none() {
             return HealthChecks::default();
         }
         let PublicationInput {
             claimant, nodes, ..
         } = self.input;
-        let mut checks = checks_now(&main.sets, &claimant.fleet, nodes);
+        let mut checks = checks_now(&current.sets, &claimant.fleet, nodes);
         if let Some(ids) = self.checks {
-            let found = checks_of(&published.name, ids);
-            checks.of_nodes.extend(found.of_nodes);
-            checks.of_primaries = found.of_primaries.or(checks.of_primaries);
+            let synced = checks_of(&published.name, ids);
+            checks.of_nodes.extend(synced.of_nodes);
+            checks.of_primaries = synced.of_primaries.or(checks.of_primaries);
         }
         checks
     }
 
-    /// Why a name with primary nodes cannot be published yet: Route53 takes no primary set without a health check (Amazon Route 53
-    /// API Reference, `ResourceRecordSet`, `Failover`).
+    /// Returns a message if a failover name has to wait, because Route 53 rejects a primary set without a health check
+    /// (Amazon Route 53 API Reference, `ResourceRecordSet`, `Failover`).
     fn waits_for_check(
         &self,
         published: &PublishedName,
-        service: &Service,
+        selection: &Service,
         checks: &HealthChecks,
     ) -> Option<String> {
         let Routing::Failover { primary } = &published.routing else {
             return None;
         };
         let mut primary = primary.iter();
-        let has_primary = primary.any(|id| service.published.contains(id));
+        let has_primary = primary.any(|id| selection.published.contains(id));
         (has_primary && checks.of_primaries.is_none()).then(|| {
             "waiting for the primary nodes' health check, which Route 53 requires"
                 .to_owned()
         })
     }
 
-    fn no_room(&self, published: &PublishedName, left_out: &[NodeId]) -> Option<String> {
-        let most = match published.routing {
+    fn no_room(&self, published: &PublishedName, excluded: &[NodeId]) -> Option<String> {
+        let limit = match published.routing {
             Routing::Multivalue | Routing::Weighted => format!("{} nodes", self.room.sets),
             Routing::Simple | Routing::Failover { .. } => {
                 format!("{} addresses per record set", self.room.values)
             }
         };
-        (!left_out.is_empty()).then(|| {
+        (!excluded.is_empty()).then(|| {
             format!(
-                "a name supports at most {most} with this `routing`, so {} not published; use an additional name",
-                are(left_out)
+                "a name supports at most {limit} with this `routing`, so {} not published; use an additional name",
+                are(excluded)
             )
         })
     }
 
-    /// The health checks that are missing, with the reason.
-    fn unchecked(&self, published: &PublishedName, service: &Service) -> Vec<String> {
-        let inside = uncheckable(published, &self.input.nodes, service);
-        let inside: Vec<_> = inside.into_iter().cloned().collect();
-        let inside = (!inside.is_empty()).then(|| {
+    /// Returns messages that explain missing health checks.
+    fn unchecked(&self, published: &PublishedName, selection: &Service) -> Vec<String> {
+        let private_nodes = uncheckable(published, &self.input.nodes, selection);
+        let private_nodes: Vec<_> = private_nodes.into_iter().cloned().collect();
+        let message = (!private_nodes.is_empty()).then(|| {
             format!(
                 "{} published without a health check, because checks come from the internet and \
                  cannot reach private addresses",
-                are(&inside)
+                are(&private_nodes)
             )
         });
         let error = self
             .checks_error
             .filter(|_| published.health_check.is_some());
-        inside.into_iter().chain(error.map(str::to_owned)).collect()
+        message.into_iter().chain(error.map(str::to_owned)).collect()
     }
 
-    /// A name that the spec has. `waits` says why nothing may come there yet.
+    /// Decides the action for one name or alias in the spec. If `wait_reason` is set, only removals are made.
     fn name(
         &self,
         name: String,
         spec_zone: SpecZone,
-        wanted: Vec<RecordSet>,
-        staying: &Staying,
-        waits: Option<String>,
+        desired: Vec<RecordSet>,
+        allowed: &Staying,
+        wait_reason: Option<String>,
     ) -> Decision {
-        let memory = self.memory(&name);
-        let present = plan::present(&name, self.records);
-        let lease = self.lease(&present, memory);
+        let state = self.memory(&name);
+        let current = plan::present(&name, self.records);
+        let lease = self.lease(&current, state);
         let mut held_back: Vec<_> = why_not(&lease).into_iter().collect();
         held_back.extend(plan::delegation(&name, self.records).map(delegated));
-        let has_vanished = present.ownership_record.is_none() && memory.was_ours();
+        let has_vanished = current.ownership_record.is_none() && state.was_ours();
         let may_write = lease.may_write() && (self.input.claimant.has_majority || !has_vanished);
         if lease.may_write() && !may_write {
             held_back.push(
@@ -274,11 +275,11 @@ impl Facts<'_> {
             );
         }
         let fleet = &self.input.claimant.fleet;
-        let difference = plan::difference(&name, &present, &wanted, fleet);
-        let changes = match difference {
-            Ok(changes) if !wanted.is_empty() => changes,
+        let diff = plan::difference(&name, &current, &desired, fleet);
+        let changes = match diff {
+            Ok(changes) if !desired.is_empty() => changes,
             Ok(_) => {
-                held_back.push(match present.sets.is_empty() {
+                held_back.push(match current.sets.is_empty() {
                     true => "no node in service has an address of the requested kind yet".to_owned(),
                     false => {
                         "no node in service has an address of the requested kind; keeping the current records".to_owned()
@@ -286,40 +287,40 @@ impl Facts<'_> {
                 });
                 Vec::new()
             }
-            // The lease of what is ours is kept all the same.
-            Err(refusal) => {
-                held_back.push(refusal.to_string());
+            // The lease on a name that the fleet owns is still renewed.
+            Err(error) => {
+                held_back.push(error.to_string());
                 Vec::new()
             }
         };
-        let changes = match waits {
-            Some(why) if !changes.is_empty() => {
-                held_back.push(why);
+        let changes = match wait_reason {
+            Some(reason) if !changes.is_empty() => {
+                held_back.push(reason);
                 Vec::new()
             }
             _ => changes,
         };
-        let changes = self.unless_refused(memory, &wanted, changes, &mut held_back);
-        let drift = self.drift(memory, &present, &wanted, &changes);
+        let changes = self.unless_refused(state, &desired, changes, &mut held_back);
+        let drift = self.drift(state, &current, &desired, &changes);
         held_back.extend(drift.map(drifted));
         let (changes, is_removal) = match drift {
             Some(Drift::Report) => (Vec::new(), false),
             _ => self.first(
-                memory,
+                state,
                 changes,
-                plan::retreat(&present, staying, fleet),
-                &present,
+                plan::retreat(&current, allowed, fleet),
+                &current,
             ),
         };
-        held_back.extend(memory.contested(self.now).map(contested));
+        held_back.extend(state.contested(self.now).map(contested));
         let is_due = match lease {
-            Lease::Held => !changes.is_empty() || self.is_renewal_due(memory),
+            Lease::Held => !changes.is_empty() || self.is_renewal_due(state),
             Lease::Take => true,
             _ => !changes.is_empty(),
         };
-        // Refused changes are remembered by their records; this is about the ownership record alone.
-        let is_barred = changes.is_empty() && memory.is_barred(self.now);
-        let action = match may_write && is_due && !is_barred {
+        // Rejected record changes were filtered out above, so this only suspends writes of the ownership record alone.
+        let is_suspended = changes.is_empty() && state.is_barred(self.now);
+        let action = match may_write && is_due && !is_suspended {
             true => Action::Write {
                 changes,
                 is_removal,
@@ -330,56 +331,56 @@ impl Facts<'_> {
         Decision {
             name,
             spec_zone: Some(spec_zone),
-            present,
+            present: current,
             lease,
-            wanted,
+            wanted: desired,
             action,
             held_back,
         }
     }
 
-    /// The changes to make now, and whether these are `removals` alone: they go first where the rest cannot be made, or where
-    /// something was not taken of late.
+    /// Returns the changes to make now, and whether they are only `removals`. Removals are sent on their own if no
+    /// other change is possible, or if the provider recently rejected a change to the name.
     fn first(
         &self,
-        memory: &NameMemory,
+        state: &NameMemory,
         changes: Vec<Change>,
         removals: Vec<Change>,
-        present: &Present,
+        current: &Present,
     ) -> (Vec<Change>, bool) {
-        let is_all = changes.iter().collect::<BTreeSet<_>>() == removals.iter().collect();
-        let target = plan::after(present.sets.clone(), &removals);
-        let go_first = (changes.is_empty() || is_all || memory.is_wary(self.now))
-            && memory.refusal(&target, self.now).is_none();
-        match go_first && !removals.is_empty() {
+        let only_removals = changes.iter().collect::<BTreeSet<_>>() == removals.iter().collect();
+        let target = plan::after(current.sets.clone(), &removals);
+        let removals_first = (changes.is_empty() || only_removals || state.is_wary(self.now))
+            && state.refusal(&target, self.now).is_none();
+        match removals_first && !removals.is_empty() {
             true => (removals, true),
             false => (changes, false),
         }
     }
 
-    /// A name that is ours, and that the spec has no more or that was given up.
+    /// Decides the action for a name that the fleet owns, but that was removed from the spec or released.
     fn gone(&self, name: String) -> Decision {
-        let present = plan::present(&name, self.records);
-        let lease = self.lease(&present, self.memory(&name));
+        let current = plan::present(&name, self.records);
+        let lease = self.lease(&current, self.memory(&name));
         let mut held_back: Vec<_> = why_not(&lease).into_iter().collect();
         let fleet = &self.input.claimant.fleet;
-        let is_clean = match plan::released(&name, &present, fleet) {
+        let is_releasable = match plan::released(&name, &current, fleet) {
             Ok(_) => true,
-            Err(refusal) => {
-                held_back.push(refusal.to_string());
+            Err(error) => {
+                held_back.push(error.to_string());
                 false
             }
         };
-        let refusal = self.memory(&name).refusal(&[], self.now);
-        held_back.extend(refusal.map(not_taken));
-        let action = match is_clean && refusal.is_none() && lease.may_write() {
+        let rejection = self.memory(&name).refusal(&[], self.now);
+        held_back.extend(rejection.map(not_taken));
+        let action = match is_releasable && rejection.is_none() && lease.may_write() {
             true => Action::Release,
             false => Action::Rest,
         };
         Decision {
             name,
             spec_zone: None,
-            present,
+            present: current,
             lease,
             wanted: Vec::new(),
             action,
@@ -389,52 +390,52 @@ impl Facts<'_> {
 
     fn unless_refused(
         &self,
-        memory: &NameMemory,
-        wanted: &[RecordSet],
+        state: &NameMemory,
+        desired: &[RecordSet],
         changes: Vec<Change>,
         held_back: &mut Vec<String>,
     ) -> Vec<Change> {
-        match memory.refusal(wanted, self.now) {
-            Some(why) if !changes.is_empty() => {
-                held_back.push(not_taken(why));
+        match state.refusal(desired, self.now) {
+            Some(reason) if !changes.is_empty() => {
+                held_back.push(not_taken(reason));
                 Vec::new()
             }
             _ => changes,
         }
     }
 
-    /// Whether `changes` only undo what somebody else did, and what the spec wants of those then: drift that is shown only is
-    /// left until something else is wanted.
+    /// Returns the spec's drift policy if `changes` would only revert an external modification. With `report`, the
+    /// drift remains until the desired records change.
     fn drift(
         &self,
-        memory: &NameMemory,
-        present: &Present,
-        wanted: &[RecordSet],
+        state: &NameMemory,
+        current: &Present,
+        desired: &[RecordSet],
         changes: &[Change],
     ) -> Option<Drift> {
         let is_drift = !changes.is_empty()
-            && memory.is_ours(present.ownership.as_ref())
-            && memory
+            && state.is_ours(current.ownership.as_ref())
+            && state
                 .sets()
-                .is_some_and(|sets| is_same(sets, wanted) && !is_same(sets, &present.sets));
+                .is_some_and(|sets| is_same(sets, desired) && !is_same(sets, &current.sets));
         is_drift.then_some(self.input.publication.drift)
     }
 
-    fn is_renewal_due(&self, memory: &NameMemory) -> bool {
+    fn is_renewal_due(&self, state: &NameMemory) -> bool {
         let renewal = renewal_interval(self.input.publication.lease_ttl.duration());
-        memory
+        state
             .written()
             .is_none_or(|written| self.now.saturating_duration_since(written) >= renewal)
     }
 
-    /// A leader that was superseded at one name of a zone is so at all of them: also at those that its successor has not come to
-    /// yet, or has given up.
-    fn lease(&self, present: &Present, memory: &NameMemory) -> Lease {
+    /// Evaluates the lease on a name. A leader that is superseded at one name is superseded in the entire zone,
+    /// including names that its successor has released or not yet written.
+    fn lease(&self, current: &Present, state: &NameMemory) -> Lease {
         let claimant = &self.input.claimant;
         let lease = lease(
             claimant,
-            present.ownership.as_ref(),
-            memory.unchanged(),
+            current.ownership.as_ref(),
+            state.unchanged(),
             self.input.publication.lease_ttl.duration(),
         );
         match self.highest {
@@ -459,9 +460,9 @@ impl Facts<'_> {
     }
 }
 
-/// The addresses of `nodes`, as records have them.
-fn addresses(nodes: &BTreeSet<NodeId>, known: &BTreeMap<NodeId, NodeEvidence>) -> BTreeSet<String> {
-    let known = nodes.iter().filter_map(|id| known.get(id));
-    let addresses = known.flat_map(|node| node.addresses.values());
+/// Returns the addresses of `nodes`, formatted as record values.
+fn addresses(nodes: &BTreeSet<NodeId>, observations: &BTreeMap<NodeId, NodeEvidence>) -> BTreeSet<String> {
+    let observations = nodes.iter().filter_map(|id| observations.get(id));
+    let addresses = observations.flat_map(|node| node.addresses.values());
     addresses.map(ToString::to_string).collect()
 }

@@ -1,4 +1,4 @@
-//! One zone: read, decide, write, and what is remembered in between.
+//! The control loop of one zone: read, decide and write, with the state that persists between rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,35 +21,38 @@ use crate::plan;
 use crate::provider::{ChangeId, ChangeStatus, Provider, ProviderError};
 use crate::record::RecordSet;
 
-/// How old the known state of a zone may become: drift is found within a minute.
+/// The interval between full reads of a zone, chosen so that drift is detected within a minute.
 const READ_EVERY: Duration = Duration::from_secs(55);
 
-/// How soon a zone is looked at again that a round did not finish.
+/// The minimum delay until a zone's next round, which is also the delay after an unfinished round.
 const SOON: Duration = Duration::from_millis(500);
 
-/// How often one round decides and writes: after a batch that was refused, removals go before the rest.
+/// The maximum number of decide-and-write passes per round. After a rejected batch, removals and other changes need
+/// separate passes.
 const PASSES: usize = 4;
 
-/// Keeps one zone.
+/// Reconciles the fleet's records and health checks in one zone.
 pub(super) struct ZoneKeeper {
     pub(super) clients: ZoneClients,
-    /// The zone's record sets, as last read, with the own writes since. None while that is not known.
+    /// The record sets from the last read, with this leader's later writes applied. `None` while the zone's state is
+    /// unknown.
     pub(super) records: Option<Vec<RecordSet>>,
-    /// When the whole zone was last read.
+    /// The start of the last full read.
     read_at: Option<Instant>,
     pub(super) last_read: Option<LastRead>,
-    /// Since when a member has been unreachable.
+    /// The time since which some member has been unreachable.
     pub(super) degraded_since: Option<Instant>,
     /// The remaining time of another leader's lease on any of the fleet's names, in any zone, while this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: BTreeMap<String, NameMemory>,
+    /// Names that an operator released. They are not published again until they are adopted.
     pub(super) given_up: BTreeSet<String>,
     pub(super) pause: Pause,
     pub(super) progress: Progress,
     pub(super) decisions: Decisions,
-    /// The identities by which something was written in this round.
+    /// The client identities that wrote successfully in this round.
     pub(super) allowed: BTreeSet<String>,
-    /// Whether the last writes were not all made: somebody else wrote in between, or a batch was refused.
+    /// Whether changes remain because of a concurrent writer, a rejected batch or the time limit.
     pub(super) is_unfinished: bool,
     pub(super) checks: CheckKeeper,
     rng: StdRng,
@@ -76,17 +79,17 @@ impl ZoneKeeper {
         }
     }
 
-    /// One round. What goes wrong is in the pause that follows.
+    /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`.
     pub(super) async fn round(
         &mut self,
         input: &PublicationInput,
-        goals: &[PublishedName],
-        are_goals_whole: bool,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
     ) {
         if self.pause.lasts(Instant::now()) {
             return;
         }
-        match self.work(input, goals, are_goals_whole).await {
+        match self.work(input, spec_names, all_zones_open).await {
             Ok(()) => {
                 self.pause.end();
                 let provider = Arc::clone(self.provider());
@@ -100,8 +103,8 @@ impl ZoneKeeper {
     pub(super) async fn longest_lease(
         &mut self,
         input: &PublicationInput,
-        goals: &[PublishedName],
-        are_goals_whole: bool,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
     ) -> Option<Duration> {
         if !self.pause.lasts(Instant::now())
             && self.is_read_due(input)
@@ -110,7 +113,7 @@ impl ZoneKeeper {
             self.pause(&error);
         }
         self.rival_lease = None;
-        self.decide(input, goals, are_goals_whole);
+        self.decide(input, spec_names, all_zones_open);
         let leases = self
             .decisions
             .names
@@ -140,23 +143,23 @@ impl ZoneKeeper {
         owners.any(|ownership| input.claimant.owns(ownership))
     }
 
-    /// The client that reads the zone as a whole.
+    /// Returns the client that reads the zone.
     pub(super) fn provider(&self) -> &Arc<dyn Provider> {
         self.clients.reader()
     }
 
     pub(super) fn pause(&mut self, error: &ProviderError) {
         tracing::warn!(zone = self.provider().zone(), %error, "DNS updates are paused");
-        let chance = self.chance();
-        self.pause.begin(error, chance);
+        let jitter = self.chance();
+        self.pause.begin(error, jitter);
     }
 
-    /// From 0 to 1, drawn anew.
+    /// Returns a random number from 0 to 1.
     pub(super) fn chance(&mut self) -> f64 {
         self.rng.random_range(0.0..1.0)
     }
 
-    /// Drawn for one try of one write.
+    /// Returns a fresh nonce for one write attempt.
     pub(super) fn nonce(&mut self) -> u64 {
         self.rng.next_u64()
     }
@@ -164,8 +167,8 @@ impl ZoneKeeper {
     async fn work(
         &mut self,
         input: &PublicationInput,
-        goals: &[PublishedName],
-        are_goals_whole: bool,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
     ) -> Result<(), ProviderError> {
         self.allowed.clear();
         let is_degraded = input.nodes.values().any(|node| !node.is_live);
@@ -175,32 +178,32 @@ impl ZoneKeeper {
         if is_fresh {
             self.read().await?;
         }
-        self.decide(input, goals, are_goals_whole);
+        self.decide(input, spec_names, all_zones_open);
         if !is_fresh && self.rests_on_others() {
             self.read().await?;
-            self.decide(input, goals, are_goals_whole);
+            self.decide(input, spec_names, all_zones_open);
         }
         if self.checks.look() {
-            self.decide(input, goals, are_goals_whole);
+            self.decide(input, spec_names, all_zones_open);
         }
         self.checks.note(&self.decisions);
         for _ in 0..PASSES {
-            let mut due = self.decisions.names.clone();
-            due.retain(|decision| decision.action != Action::Rest);
-            if due.is_empty() {
+            let mut pending = self.decisions.names.clone();
+            pending.retain(|decision| decision.action != Action::Rest);
+            if pending.is_empty() {
                 break;
             }
-            self.write(input, due).await?;
-            // Statuses speak of what is there now; and what waited for removals can follow them.
-            self.decide(input, goals, are_goals_whole);
+            self.write(input, pending).await?;
+            // Decide again, so that the status is current and changes that waited for removals can follow.
+            self.decide(input, spec_names, all_zones_open);
         }
-        // This comes after the writes, which are more urgent.
+        // Verify after writing, because writes are more urgent.
         if self
             .read_back_due(input)
             .is_some_and(|at| at <= Instant::now())
         {
             self.read_back().await?;
-            self.decide(input, goals, are_goals_whole);
+            self.decide(input, spec_names, all_zones_open);
             let mut decisions = self.decisions.names.iter();
             self.is_unfinished |= decisions.any(|decision| decision.action != Action::Rest);
         }
@@ -210,7 +213,7 @@ impl ZoneKeeper {
         Ok(())
     }
 
-    /// Reads the zone anew, and what became of writes whose answers were lost.
+    /// Reads the entire zone, which also resolves writes whose responses were lost.
     pub(super) async fn read(&mut self) -> Result<(), ProviderError> {
         let started = Instant::now();
         let records = self.clients.records().await;
@@ -220,12 +223,12 @@ impl ZoneKeeper {
         Ok(())
     }
 
-    /// Records the result of a read that began at `started`.
+    /// Records the result of a read that started at `started`.
     pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
-        for (name, memory) in &mut self.names {
-            let present = plan::present(name, &records);
-            if memory.saw(present.ownership.as_ref(), started) {
-                memory.changed(None);
+        for (name, state) in &mut self.names {
+            let current = plan::present(name, &records);
+            if state.saw(current.ownership.as_ref(), started) {
+                state.changed(None);
             }
         }
         self.last_read = Some(LastRead {
@@ -240,17 +243,17 @@ impl ZoneKeeper {
     pub(super) fn decide(
         &mut self,
         input: &PublicationInput,
-        goals: &[PublishedName],
-        are_goals_whole: bool,
+        spec_names: &[PublishedName],
+        all_zones_open: bool,
     ) {
         let Some(records) = &self.records else {
             return;
         };
-        let highest = plan::highest(|found| input.claimant.owns(found), records);
+        let highest = plan::highest(|ownership| input.claimant.owns(ownership), records);
         let mut decisions = Facts {
             input,
-            goals,
-            are_goals_whole,
+            goals: spec_names,
+            are_goals_whole: all_zones_open,
             zone: self.provider().zone(),
             room: self.provider().room(),
             records,
@@ -264,33 +267,33 @@ impl ZoneKeeper {
         }
         .decide();
         let read_at = self.read_at.unwrap_or_else(Instant::now);
-        let known: BTreeSet<_> = decisions
+        let decided_names: BTreeSet<_> = decisions
             .names
             .iter()
             .map(|decision| decision.name.clone())
             .collect();
-        self.names.retain(|name, _| known.contains(name));
+        self.names.retain(|name, _| decided_names.contains(name));
         for decision in &mut decisions.names {
             let is_new = !self.names.contains_key(&decision.name);
-            let memory = self.names.entry(decision.name.clone()).or_default();
+            let state = self.names.entry(decision.name.clone()).or_default();
             if is_new {
-                memory.saw(decision.present.ownership.as_ref(), read_at);
+                state.saw(decision.present.ownership.as_ref(), read_at);
             }
             let now = Instant::now();
-            if decision.action == Action::Rest && !memory.has_refusal(now) {
-                memory.doubts = 0;
+            if decision.action == Action::Rest && !state.has_refusal(now) {
+                state.doubts = 0;
             }
             let client = decision
                 .spec_zone
                 .as_ref()
                 .map(|spec_zone| self.clients.of(spec_zone));
-            let refused = client.and_then(|client| client.refusal(now));
-            decision.held_back.extend(refused);
+            let denial = client.and_then(|client| client.refusal(now));
+            decision.held_back.extend(denial);
         }
         self.decisions = decisions;
     }
 
-    /// Whether the known state is too old, or a lease may have run out.
+    /// Returns whether the cached records are missing or stale, or another leader's lease may have expired.
     fn is_read_due(&self, input: &PublicationInput) -> bool {
         self.records.is_none() || self.read_due(input).is_none_or(|at| Instant::now() >= at)
     }
@@ -303,32 +306,33 @@ impl ZoneKeeper {
             .iter()
             .filter(|decision| matches!(decision.lease, Lease::Wait(_)));
         let expiries = waiting.filter_map(|decision| {
-            let memory = self.names.get(&decision.name)?;
-            memory.expires(lease_ttl)
+            let state = self.names.get(&decision.name)?;
+            state.expires(lease_ttl)
         });
         let read_at = self.read_at?;
         let mut expiries = expiries.peekable();
-        // A leader that waits has to see early when the other one wrote last.
-        let every = match expiries.peek() {
+        // Read more often while waiting for a lease, because its expiry is measured from when the last write was first
+        // observed.
+        let interval = match expiries.peek() {
             Some(_) => READ_EVERY.min(lease_ttl / 4),
             None => READ_EVERY,
         };
-        // An expiry that a read did not confirm was not the end of the lease.
+        // Ignore expiries before the last read, which did not confirm them.
         let expiries = expiries.filter(|at| *at > read_at);
-        expiries.chain([read_at + every]).min()
+        expiries.chain([read_at + interval]).min()
     }
 
-    /// Whether a write would replace an ownership record that is not known to be the own last one.
+    /// Returns whether a pending write would replace an ownership record other than this leader's last write.
     fn rests_on_others(&self) -> bool {
         self.decisions.names.iter().any(|decision| {
-            let memory = self.names.get(&decision.name);
+            let state = self.names.get(&decision.name);
             let is_ours =
-                memory.is_some_and(|memory| memory.is_ours(decision.present.ownership.as_ref()));
+                state.is_some_and(|state| state.is_ours(decision.present.ownership.as_ref()));
             decision.action != Action::Rest && !is_ours
         })
     }
 
-    /// When the next round is due for this zone.
+    /// Returns the time at which this zone needs its next round.
     pub(super) fn due(&self, input: &PublicationInput) -> Instant {
         let now = Instant::now();
         if let Some((at, _)) = self.pause.until().filter(|(at, _)| *at > now) {
@@ -344,29 +348,29 @@ impl ZoneKeeper {
             .iter()
             .filter(|decision| decision.lease == Lease::Held)
             .filter_map(|decision| self.names.get(&decision.name));
-        let written = held
-            .filter(|memory| !memory.is_barred(now))
+        let write_times = held
+            .filter(|state| !state.is_barred(now))
             .filter_map(NameMemory::written);
-        let renewals = written.map(|written| written + renewal);
-        let all = renewals
+        let renewals = write_times.map(|written_at| written_at + renewal);
+        let deadlines = renewals
             .chain(self.checks.due(now))
             .chain(self.read_due(input))
             .chain(self.read_back_due(input))
             .chain(self.progress.due());
-        all.min().map_or(now + SOON, |at| at.max(now + SOON))
+        deadlines.min().map_or(now + SOON, |at| at.max(now + SOON))
     }
 }
 
-/// The first time to ask; Route53 usually needs up to a minute (Amazon Route 53 API Reference, `ChangeResourceRecordSets`).
+/// The delay before the first status poll. Route 53 usually needs up to a minute (Amazon Route 53 API Reference,
+/// `ChangeResourceRecordSets`).
 const FIRST: Duration = Duration::from_secs(2);
 
-/// The longest time between two questions.
 const LONGEST: Duration = Duration::from_secs(16);
 
-/// After so many questions nobody asks any more.
+/// The number of polls after which a change is no longer tracked.
 const MOST: u32 = 40;
 
-/// The changes of one zone that are under way.
+/// The accepted changes of a zone that have not yet propagated to all name servers.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pending: Vec<Pending>,
@@ -380,7 +384,7 @@ struct Pending {
 }
 
 impl Progress {
-    /// A change was accepted.
+    /// Starts tracking an accepted change.
     pub(super) fn began(&mut self, id: ChangeId) {
         self.pending.push(Pending {
             id,
@@ -389,27 +393,27 @@ impl Progress {
         });
     }
 
-    /// Asks for those that are due. What cannot be asked is asked again later.
+    /// Polls the status of the changes that are due. Failed polls are retried later.
     pub(super) async fn ask(
         &mut self,
         provider: &dyn Provider,
         names: &mut BTreeMap<String, NameMemory>,
     ) {
-        // A later change of the same names tells as much.
+        // Stop tracking changes that later changes to the same names have superseded.
         self.pending
-            .retain(|pending| names.values().any(|memory| memory.awaits(&pending.id)));
+            .retain(|pending| names.values().any(|state| state.awaits(&pending.id)));
         let now = Instant::now();
         for pending in self
             .pending
             .iter_mut()
             .filter(|pending| pending.next <= now)
         {
-            let answer = provider.status(&pending.id).await;
+            let result = provider.status(&pending.id).await;
             pending.asked += 1;
             pending.next = Instant::now() + (FIRST * 2u32.pow(pending.asked.min(8))).min(LONGEST);
-            if let Ok(status) = answer {
-                for memory in names.values_mut() {
-                    memory.learned(&pending.id, status);
+            if let Ok(status) = result {
+                for state in names.values_mut() {
+                    state.learned(&pending.id, status);
                 }
                 if status == ChangeStatus::InSync {
                     pending.asked = MOST;
@@ -419,7 +423,6 @@ impl Progress {
         self.pending.retain(|pending| pending.asked < MOST);
     }
 
-    /// When to ask next.
     pub(super) fn due(&self) -> Option<Instant> {
         self.pending.iter().map(|pending| pending.next).min()
     }

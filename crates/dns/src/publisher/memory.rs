@@ -1,4 +1,4 @@
-//! A leader's memory of one name between rounds: the fence as it was read, and the own writes.
+//! The state that a leader keeps for each name between rounds: the observed ownership, its own writes, and rejections.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,41 +9,42 @@ use crate::fence::Ownership;
 use crate::provider::{ChangeId, ChangeStatus};
 use crate::record::RecordSet;
 
-/// So many refusals are remembered of one name.
+/// The maximum number of rejections recorded per name.
 const MOST_REFUSED: usize = 8;
 
-/// Within this time, so many repairs mean that another program writes the same records.
+/// `CONTESTED_REPAIR_COUNT` repairs within this time indicate that another program manages the same records.
 const REPAIRS_WITHIN: Duration = Duration::from_secs(3600);
 const CONTESTED: usize = 3;
 
-/// One name.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NameMemory {
-    /// The ownership as last seen or written.
+    /// The ownership that was last read or written.
     seen: Option<Ownership>,
-    /// When that was known first.
+    /// The time at which `observed` was first known.
     since: Option<Instant>,
-    /// When somebody last began to read it and found it so.
+    /// The start of the last request that confirmed `observed`.
     confirmed: Option<Instant>,
-    /// The own write that was last known to be applied, and when it was sent.
+    /// The ownership from this leader's last applied write, and the time at which it was sent.
     ours: Option<(Ownership, Instant)>,
-    /// Successors that were sent and whose fate is open, each with what it would replace.
+    /// Writes with an unknown outcome, as pairs of the expected ownership and its successor.
     tried: Vec<(Option<Ownership>, Ownership)>,
-    /// The record sets of the own last write.
+    /// The record sets after this leader's last write.
     sets: Option<Vec<RecordSet>>,
-    /// Record sets that the provider does not take, each with why, and until when they are not tried again.
+    /// Record sets that the provider rejected, each with the reason and the earliest time for a retry.
     refused: Vec<(Vec<RecordSet>, String, Instant)>,
-    /// When records that somebody else had changed were put right.
+    /// The times at which external modifications were reverted.
     repairs: Vec<Instant>,
-    /// Until when not even the ownership is written, since that was not taken.
+    /// The earliest time to retry a rejected write that changed only the ownership record.
     barred: Option<Instant>,
-    /// How far it may share a batch with other names: at 0 it may, at 1 only removals do, from 2 on it goes alone.
+    /// Limits batching with other names: 0 allows it, 1 allows it only for removals, and 2 or more forces a separate
+    /// batch.
     pub(super) doubts: usize,
+    /// This leader's last record change, with its ID while propagation is being polled.
     change: Option<(Option<ChangeId>, LastChange)>,
 }
 
 impl NameMemory {
-    /// Of a name that was not seen yet.
+    /// The state of a name that has not been read yet.
     pub(super) const NOTHING: Self = Self {
         seen: None,
         since: None,
@@ -58,54 +59,56 @@ impl NameMemory {
         change: None,
     };
 
-    /// `ownership` was there when a read began at `begun`, and the read is over now. Says whether a write of this leader whose
-    /// answer was lost turns out to have been applied.
-    pub(super) fn saw(&mut self, ownership: Option<&Ownership>, begun: Instant) -> bool {
+    /// Records the `ownership` returned by a read that started at `started` and has just finished. Returns whether this
+    /// shows that one of this leader's unresolved writes was applied.
+    pub(super) fn saw(&mut self, ownership: Option<&Ownership>, started: Instant) -> bool {
         if self.seen.as_ref() != ownership || self.since.is_none() {
             self.seen = ownership.cloned();
             self.since = Some(Instant::now());
         }
-        self.confirmed = Some(begun);
+        self.confirmed = Some(started);
         let applied = self
             .tried
             .iter()
             .find(|(_, next)| Some(next) == ownership)
             .map(|(_, next)| next.clone());
-        // A successor of an ownership that is not there any more can never be applied.
+        // A write can never be applied once the ownership that it expects has been replaced.
         self.tried.retain(|(base, _)| base.as_ref() == ownership);
         if let Some(next) = &applied {
-            self.ours = Some((next.clone(), begun));
+            self.ours = Some((next.clone(), started));
         }
         applied.is_some()
     }
 
-    /// A successor is about to be sent.
+    /// Records a write that is about to be sent, which replaces `base` with `next`.
     pub(super) fn tries(&mut self, base: Option<Ownership>, next: Ownership) {
         self.tried.push((base, next));
     }
 
-    /// A write that was sent at `sent` is applied. No `next`: the name was given up. `sets` are what is there after it; none if
-    /// it was about ownership alone and others had changed them.
+    /// Records an applied write.
+    ///
+    /// `next` is `None` if the name was released. `sets` are the resulting record sets, or `None` if the write changed
+    /// only the ownership record and left undesired sets in place.
     pub(super) fn wrote(
         &mut self,
         next: Option<Ownership>,
         sets: Option<Vec<RecordSet>>,
-        sent: Instant,
+        sent_at: Instant,
     ) {
         self.tried.clear();
         self.seen.clone_from(&next);
         self.since = Some(Instant::now());
-        self.confirmed = Some(sent);
-        self.ours = next.map(|next| (next, sent));
+        self.confirmed = Some(sent_at);
+        self.ours = next.map(|next| (next, sent_at));
         self.barred = None;
         if let Some(sets) = sets {
             self.refused
-                .retain(|(refused, ..)| !is_same(refused, &sets));
+                .retain(|(rejected, ..)| !is_same(rejected, &sets));
             self.sets = Some(sets);
         }
     }
 
-    /// Records that somebody else had changed are as they were published again.
+    /// Records that an external modification was reverted.
     pub(super) fn repaired(&mut self) {
         let now = Instant::now();
         self.repairs.push(now);
@@ -113,14 +116,14 @@ impl NameMemory {
             .retain(|at| now.saturating_duration_since(*at) < REPAIRS_WITHIN);
     }
 
-    /// How often that was necessary within the last hour, if it was again and again.
+    /// Returns the number of repairs in the last hour, if it is high enough to report.
     pub(super) fn contested(&self, now: Instant) -> Option<usize> {
         let repairs = self.repairs.iter();
-        let lately = repairs.filter(|at| now.saturating_duration_since(**at) < REPAIRS_WITHIN);
-        Some(lately.count()).filter(|count| *count >= CONTESTED)
+        let recent = repairs.filter(|at| now.saturating_duration_since(**at) < REPAIRS_WITHIN);
+        Some(recent.count()).filter(|count| *count >= CONTESTED)
     }
 
-    /// Records of it changed with that write.
+    /// Records that a write changed the name's records.
     pub(super) fn changed(&mut self, id: Option<ChangeId>) {
         let change = LastChange {
             at: SystemTime::now(),
@@ -129,60 +132,61 @@ impl NameMemory {
         self.change = Some((id, change));
     }
 
-    /// How far the change `id` is.
+    /// Records the propagation status of the change `id`.
     pub(super) fn learned(&mut self, id: &ChangeId, status: ChangeStatus) {
-        if let Some((known, change)) = &mut self.change
-            && known.as_ref() == Some(id)
+        if let Some((pending_id, change)) = &mut self.change
+            && pending_id.as_ref() == Some(id)
             && status == ChangeStatus::InSync
         {
             change.in_sync_at = Some(SystemTime::now());
-            *known = None;
+            *pending_id = None;
         }
     }
 
-    /// Whether it waits to hear of the change `id`.
+    /// Returns whether the propagation of the change `id` is still being polled.
     pub(super) fn awaits(&self, id: &ChangeId) -> bool {
         matches!(&self.change, Some((Some(known), _)) if known == id)
     }
 
-    /// The provider does not take `sets`; they are not tried again before `until`.
-    pub(super) fn refuse(&mut self, sets: Vec<RecordSet>, why: String, until: Instant) {
+    /// Records that the provider rejected `sets`, which are not retried before `until`.
+    pub(super) fn refuse(&mut self, sets: Vec<RecordSet>, reason: String, until: Instant) {
         self.refused
-            .retain(|(refused, ..)| !is_same(refused, &sets));
-        self.refused.push((sets, why, until));
-        // The oldest are wanted no more.
+            .retain(|(rejected, ..)| !is_same(rejected, &sets));
+        self.refused.push((sets, reason, until));
+        // Drop the oldest entries, which are no longer desired.
         let surplus = self.refused.len().saturating_sub(MOST_REFUSED);
         self.refused.drain(..surplus);
     }
 
-    /// The provider does not take a new ownership record alone; none is tried before `until`.
+    /// Suspends writes that change only the ownership record, after the provider rejected one.
     pub(super) fn bar(&mut self, until: Instant) {
         self.barred = Some(until);
     }
 
-    /// Whether nothing at all is tried.
+    /// Returns whether writes that change only the ownership record are suspended.
     pub(super) fn is_barred(&self, now: Instant) -> bool {
         self.barred.is_some_and(|until| now < until)
     }
 
-    /// Why `sets` are not tried.
+    /// Returns the provider's reason if it recently rejected `sets`.
     pub(super) fn refusal(&self, sets: &[RecordSet], now: Instant) -> Option<&str> {
-        let mut refused = self.refused.iter();
-        let refused = refused.find(|(refused, _, until)| now < *until && is_same(refused, sets));
-        refused.map(|(_, why, _)| why.as_str())
+        let mut rejections = self.refused.iter();
+        let refused = rejections.find(|(refused, _, until)| now < *until && is_same(refused, sets));
+        refused.map(|(_, reason, _)| reason.as_str())
     }
 
-    /// Whether anything was not taken of late: then removals do not go with other changes.
+    /// Returns whether a recent rejection requires removals to be sent separately from other changes.
     pub(super) fn is_wary(&self, now: Instant) -> bool {
         self.doubts > 0 || self.has_refusal(now)
     }
 
-    /// Whether anything of it is not tried for now, since it was not taken.
+    /// Returns whether any rejected record sets are waiting for a retry.
     pub(super) fn has_refusal(&self, now: Instant) -> bool {
         self.refused.iter().any(|(.., until)| now < *until)
     }
 
-    /// For how long the ownership is known not to have changed: up to when it was last read, not up to now.
+    /// Returns how long the ownership is known to have been unchanged, measured up to the last read rather than up to
+    /// now.
     pub(super) fn unchanged(&self) -> Duration {
         match (self.since, self.confirmed) {
             (Some(since), Some(confirmed)) => confirmed.saturating_duration_since(since),
@@ -190,45 +194,43 @@ impl NameMemory {
         }
     }
 
-    /// When it will have been unchanged for `lease_ttl`, if it is read again then.
+    /// Returns the earliest time at which a read can show that the lease has expired.
     pub(super) fn expires(&self, lease_ttl: Duration) -> Option<Instant> {
         self.since.map(|since| since + lease_ttl)
     }
 
-    /// Whether `ownership` is what this leader wrote last.
+    /// Returns whether `ownership` is from this leader's last write.
     pub(super) fn is_ours(&self, ownership: Option<&Ownership>) -> bool {
         matches!((&self.ours, ownership), (Some((ours, _)), Some(found)) if ours == found)
     }
 
-    /// Whether it had an owner when it was last looked at, and this leader was it.
+    /// Returns whether this leader has written the name and not released it since.
     pub(super) fn was_ours(&self) -> bool {
         self.ours.is_some()
     }
 
-    /// When the own last write was sent.
+    /// Returns the time at which this leader's last write was sent.
     pub(super) fn written(&self) -> Option<Instant> {
-        self.ours.as_ref().map(|(_, sent)| *sent)
+        self.ours.as_ref().map(|(_, sent_at)| *sent_at)
     }
 
-    /// The record sets of the own last write.
     pub(super) fn sets(&self) -> Option<&[RecordSet]> {
         self.sets.as_deref()
     }
 
-    /// The own last change.
     pub(super) fn last_change(&self) -> Option<LastChange> {
         self.change.as_ref().map(|(_, change)| *change)
     }
 }
 
-/// Whether the same sets are in both, in whichever order.
-pub(super) fn is_same(one: &[RecordSet], other: &[RecordSet]) -> bool {
+/// Returns whether both slices contain the same sets, in any order.
+pub(super) fn is_same(left: &[RecordSet], right: &[RecordSet]) -> bool {
     let sorted = |sets| {
         let mut sorted = Vec::from_iter(sets);
         sorted.sort_unstable();
         sorted
     };
-    one.len() == other.len() && sorted(one) == sorted(other)
+    left.len() == right.len() && sorted(left) == sorted(right)
 }
 
 #[cfg(test)]
@@ -249,28 +251,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn time_counts_from_the_end_of_one_read_to_the_start_of_another() {
-        let mut memory = NameMemory::default();
-        let begun = Instant::now();
+    async fn unchanged_time_runs_from_end_of_first_read_to_start_of_last() {
+        let mut state = NameMemory::default();
+        let started = Instant::now();
         tokio::time::advance(Duration::from_secs(5)).await;
-        memory.saw(Some(&ownership(1)), begun);
+        state.saw(Some(&ownership(1)), started);
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(memory.unchanged(), Duration::ZERO, "time without a read must not count");
-        memory.saw(Some(&ownership(1)), Instant::now());
-        assert_eq!(memory.unchanged().as_secs(), 60);
-        memory.saw(Some(&ownership(2)), Instant::now());
-        assert_eq!(memory.unchanged(), Duration::ZERO);
+        assert_eq!(state.unchanged(), Duration::ZERO, "time without a read must not count");
+        state.saw(Some(&ownership(1)), Instant::now());
+        assert_eq!(state.unchanged().as_secs(), 60);
+        state.saw(Some(&ownership(2)), Instant::now());
+        assert_eq!(state.unchanged(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_without_an_answer_is_known_by_any_of_its_tries() {
-        let mut memory = NameMemory::default();
-        memory.saw(Some(&ownership(1)), Instant::now());
-        memory.tries(Some(ownership(1)), ownership(2));
-        memory.tries(Some(ownership(1)), ownership(3));
-        assert!(!memory.saw(Some(&ownership(1)), Instant::now()));
-        assert!(memory.saw(Some(&ownership(2)), Instant::now()));
-        assert!(memory.is_ours(Some(&ownership(2))));
-        assert!(!memory.saw(Some(&ownership(3)), Instant::now()));
+    async fn read_recognises_any_unresolved_attempt() {
+        let mut state = NameMemory::default();
+        state.saw(Some(&ownership(1)), Instant::now());
+        state.tries(Some(ownership(1)), ownership(2));
+        state.tries(Some(ownership(1)), ownership(3));
+        assert!(!state.saw(Some(&ownership(1)), Instant::now()));
+        assert!(state.saw(Some(&ownership(2)), Instant::now()));
+        assert!(state.is_ours(Some(&ownership(2))));
+        assert!(!state.saw(Some(&ownership(3)), Instant::now()));
     }
 }

@@ -1,8 +1,9 @@
-//! The impure half: one [`Publisher`] keeps all zones of a spec, a round at a time.
+//! The [`Publisher`], which reconciles all zones of a spec in rounds.
 //!
-//! A round reads where it has to, decides (pure, in `decide`), writes behind the fence, and remembers. Rounds are driven from
-//! outside, whenever what is known of the nodes changes and at the latest after [`Round::next`]. A round may be dropped at any
-//! point: what it had under way counts as unknown, and is read by the next one.
+//! A round reads each zone if necessary, decides what to change (see `decide`), writes fenced batches and records the
+//! results. The caller runs a round whenever the state of a node changes, and at the latest after
+//! [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the outcome of an
+//! interrupted write.
 
 mod before;
 mod checks;
@@ -37,20 +38,19 @@ use pause::Pause;
 pub use operate::OperateError;
 pub use status::{LastChange, NamePlan, NameStatus, Rival, Round};
 
-/// All that a round is given. It has to be of now: a claimant that was looked at before a pause may lead no more.
+/// The input of one round. Build it immediately before the round, because a stale claimant may no longer be the leader.
 #[derive(Debug, Clone)]
 pub struct PublicationInput {
-    /// The leader that publishes.
     pub claimant: Claimant,
-    /// All nodes that the fleet knows, also those that are dead. A node that is missing here is not held in DNS.
+    /// All members of the fleet, including dead ones. A node that is missing here is not kept in DNS.
     pub nodes: BTreeMap<NodeId, NodeEvidence>,
     /// The `dns` section of the spec.
     pub publication: Publication,
-    /// The ports at which the nodes' HAProxies speak TLS.
+    /// The ports on which HAProxy terminates TLS.
     pub tls_ports: BTreeSet<u16>,
 }
 
-/// A zone as a spec names it.
+/// A zone as specified in the spec. Several of these can refer to the same provider zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpecZone {
     pub(super) provider: DnsProvider,
@@ -66,9 +66,10 @@ impl SpecZone {
     }
 }
 
-/// Keeps the names of a spec in DNS equal to the nodes in service, while the node that it runs on leads.
+/// Keeps the spec's DNS records in sync with the nodes in service.
 ///
-/// One is made when a node begins to lead, and dropped when it leads no more: what it remembers is of one term.
+/// The state is valid for one term: create a publisher when the node becomes leader, and drop it when the node loses
+/// leadership.
 pub struct Publisher {
     zones: Arc<dyn Zones>,
     budget: Budget,
@@ -77,23 +78,23 @@ pub struct Publisher {
     rng: StdRng,
 }
 
-/// A zone as a spec names it, and what became of finding it.
+/// A zone in the spec and the state of its lookup.
 struct OpenedZone {
     spec_zone: SpecZone,
-    /// The provider's name for it; none while it is not found.
+    /// The provider's ID of the zone, or `None` until the lookup succeeds.
     zone: Option<String>,
     pause: Pause,
 }
 
 impl Publisher {
-    /// One that has looked at nothing yet. `budget` is the one that the providers of `zones` spend; rounds set it to what the
-    /// spec says.
+    /// Creates a publisher. `budget` must be the budget that the providers from `zones` use; each round sets its rate
+    /// from the spec.
     pub fn new(zones: Arc<dyn Zones>, budget: Budget) -> Self {
         Self::seeded(zones, budget, rand::random())
     }
 
-    /// The same with all that is drawn following from `seed`. No two writers may have the same one: what tells their writes
-    /// apart is drawn. For simulations.
+    /// Creates a deterministic publisher for simulations. Each writer needs a different `seed`, because the random
+    /// nonces distinguish their writes.
     pub fn seeded(zones: Arc<dyn Zones>, budget: Budget, seed: u64) -> Self {
         Self {
             zones,
@@ -104,44 +105,44 @@ impl Publisher {
         }
     }
 
-    /// Looks at all zones, and changes what has to be changed. Never fails as a whole: what goes wrong is said of the names that
-    /// it holds back.
+    /// Reconciles all zones once. Errors are reported for the affected names and zones, so the round itself never
+    /// fails.
     pub async fn round(&mut self, input: &PublicationInput) -> Round {
-        let goals = self.prepare(input).await;
-        let is_whole = self.is_whole();
-        let nothing = Vec::new();
+        let spec_names = self.prepare(input).await;
+        let all_zones_open = self.is_whole();
+        let no_names = Vec::new();
         let mut rival_lease = None;
         if !input.claimant.has_majority {
-            let leases = self.keepers.iter_mut().map(|(zone, keeper)| {
-                keeper.longest_lease(input, goals.get(zone).unwrap_or(&nothing), is_whole)
+            let leases = self.keepers.iter_mut().map(|(zone, reconciler)| {
+                reconciler.longest_lease(input, spec_names.get(zone).unwrap_or(&no_names), all_zones_open)
             });
             rival_lease = join_all(leases).await.into_iter().flatten().max();
         }
-        let rounds = self.keepers.iter_mut().map(|(zone, keeper)| {
-            let goals = goals.get(zone).unwrap_or(&nothing);
-            keeper.rival_lease = rival_lease;
-            keeper.round(input, goals, is_whole)
+        let reconciliations = self.keepers.iter_mut().map(|(zone, reconciler)| {
+            let spec_names = spec_names.get(zone).unwrap_or(&no_names);
+            reconciler.rival_lease = rival_lease;
+            reconciler.round(input, spec_names, all_zones_open)
         });
-        join_all(rounds).await;
-        self.report(input, &goals)
+        join_all(reconciliations).await;
+        self.report(input, &spec_names)
     }
 
-    /// Finds the zones of the spec that are not known yet, and sorts its names by them.
+    /// Opens any new zones of the spec, and returns the spec's names grouped by zone ID.
     async fn prepare(&mut self, input: &PublicationInput) -> BTreeMap<String, Vec<PublishedName>> {
         let records = &input.publication.records;
         self.budget.set(input.publication.requests_per_second);
-        let is_wanted = |spec_zone: &SpecZone| {
+        let is_in_spec = |spec_zone: &SpecZone| {
             records
                 .iter()
                 .any(|record| SpecZone::of(record) == *spec_zone)
         };
-        self.spec_zones.retain(|known| is_wanted(&known.spec_zone));
+        self.spec_zones.retain(|entry| is_in_spec(&entry.spec_zone));
         for record in records {
             let spec_zone = SpecZone::of(record);
             if !self
                 .spec_zones
                 .iter()
-                .any(|known| known.spec_zone == spec_zone)
+                .any(|entry| entry.spec_zone == spec_zone)
             {
                 self.spec_zones.push(OpenedZone {
                     spec_zone,
@@ -153,56 +154,56 @@ impl Publisher {
         for index in 0..self.spec_zones.len() {
             self.open(index).await;
         }
-        // A zone that has left the spec is kept only until the fleet's names there are released.
-        self.keepers.retain(|zone, keeper| {
-            let mut known = self.spec_zones.iter();
-            known.any(|known| known.zone.as_ref() == Some(zone))
-                || (keeper.has_owned_names(input) && !keeper.is_deleted())
+        // A zone that was removed from the spec is kept only until the fleet's names in it are released.
+        self.keepers.retain(|zone, reconciler| {
+            let mut entries = self.spec_zones.iter();
+            entries.any(|entry| entry.zone.as_ref() == Some(zone))
+                || (reconciler.has_owned_names(input) && !reconciler.is_deleted())
         });
-        for keeper in self.keepers.values_mut() {
-            keeper.clients.close_unless(is_wanted);
+        for reconciler in self.keepers.values_mut() {
+            reconciler.clients.close_unless(is_in_spec);
         }
-        let mut goals: BTreeMap<String, Vec<PublishedName>> = BTreeMap::new();
+        let mut spec_names: BTreeMap<String, Vec<PublishedName>> = BTreeMap::new();
         for record in records {
             let spec_zone = SpecZone::of(record);
-            let known = self
+            let entry = self
                 .spec_zones
                 .iter()
-                .find(|known| known.spec_zone == spec_zone);
-            if let Some(zone) = known.and_then(|known| known.zone.clone()) {
-                goals.entry(zone).or_default().push(record.clone());
+                .find(|entry| entry.spec_zone == spec_zone);
+            if let Some(zone) = entry.and_then(|entry| entry.zone.clone()) {
+                spec_names.entry(zone).or_default().push(record.clone());
             }
         }
-        goals
+        spec_names
     }
 
     async fn open(&mut self, index: usize) {
-        let Some(known) = self.spec_zones.get_mut(index) else {
+        let Some(entry) = self.spec_zones.get_mut(index) else {
             return;
         };
         let now = Instant::now();
         // A hosted zone that was deleted and created again has a new ID, so the name is looked up again before each retry.
-        let keeper = known.zone.as_ref().and_then(|zone| self.keepers.get(zone));
-        let is_stale = keeper.is_some_and(|keeper| keeper.is_deleted() && !keeper.pause.lasts(now));
-        if (known.zone.is_some() && !is_stale) || known.pause.lasts(now) {
+        let reconciler = entry.zone.as_ref().and_then(|zone| self.keepers.get(zone));
+        let is_stale = reconciler.is_some_and(|reconciler| reconciler.is_deleted() && !reconciler.pause.lasts(now));
+        if (entry.zone.is_some() && !is_stale) || entry.pause.lasts(now) {
             return;
         }
-        let opened = self
+        let lookup = self
             .zones
-            .open(&known.spec_zone.provider, &known.spec_zone.zone);
-        match opened.await {
-            Ok(provider) if known.zone.as_deref() == Some(provider.zone()) => {}
+            .open(&entry.spec_zone.provider, &entry.spec_zone.zone);
+        match lookup.await {
+            Ok(provider) if entry.zone.as_deref() == Some(provider.zone()) => {}
             Ok(provider) => {
                 let zone = provider.zone().to_owned();
-                known.zone = Some(zone.clone());
-                known.pause.end();
-                let spec_zone = known.spec_zone.clone();
+                entry.zone = Some(zone.clone());
+                entry.pause.end();
+                let spec_zone = entry.spec_zone.clone();
                 let seed = self.rng.next_u64();
-                let keeper = || ZoneKeeper::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
-                let keeper = self.keepers.entry(zone).or_insert_with(keeper);
-                if keeper.clients.open(spec_zone, provider) {
-                    // This client may have rights that the others lack.
-                    keeper.pause.end();
+                let new_reconciler = || ZoneKeeper::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
+                let reconciler = self.keepers.entry(zone).or_insert_with(new_reconciler);
+                if reconciler.clients.open(spec_zone, provider) {
+                    // The new client may have permissions that the others lack, so retry immediately.
+                    reconciler.pause.end();
                 }
             }
             Err(error) => self.not_opened(index, &error),
@@ -210,14 +211,14 @@ impl Publisher {
     }
 
     fn not_opened(&mut self, index: usize, error: &ProviderError) {
-        let chance = f64::from(self.rng.next_u32()) / f64::from(u32::MAX);
-        if let Some(known) = self.spec_zones.get_mut(index) {
-            tracing::warn!(zone = known.spec_zone.zone, %error, "zone lookup failed");
-            known.pause.begin(error, chance);
+        let jitter = f64::from(self.rng.next_u32()) / f64::from(u32::MAX);
+        if let Some(entry) = self.spec_zones.get_mut(index) {
+            tracing::warn!(zone = entry.spec_zone.zone, %error, "zone lookup failed");
+            entry.pause.begin(error, jitter);
         }
     }
 
     fn is_whole(&self) -> bool {
-        self.spec_zones.iter().all(|known| known.zone.is_some())
+        self.spec_zones.iter().all(|entry| entry.zone.is_some())
     }
 }

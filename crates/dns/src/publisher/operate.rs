@@ -1,4 +1,4 @@
-//! Operators' requests: a plan, names taken over, names given up.
+//! The operator commands `hafleet dns plan`, `dns adopt` and `dns release`.
 
 use std::collections::BTreeSet;
 
@@ -13,45 +13,43 @@ use crate::plan::{self, Present, Refusal};
 use crate::provider::{Change, ProviderError};
 use crate::record::normal;
 
-/// Why an operator's wish was not done.
+/// A failure to adopt or release a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperateError {
-    /// The spec has no such name, or its zone was not found.
+    /// The name is not in the spec, or its zone was not found.
     #[error("{name} is not a DNS name in the spec, or its zone was not found")]
     NoSuchName {
-        /// The name.
         name: String,
     },
-    /// Its records are such that nobody but their owner may change them.
+    /// The name has records that hafleet must not modify.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Another leader or another fleet has it, or it has been there already.
+    /// Another leader or fleet holds the name.
     #[error("{name}: {why}")]
     NotOurs {
-        /// The name.
         name: String,
-        /// The leader or fleet that has it.
+        /// A message that identifies the holder.
         why: String,
     },
-    /// The provider did not do it. After an answer that was lost it may have.
+    /// The request to the provider failed. If the response was lost, the change may still have been applied.
     #[error(transparent)]
     Provider(#[from] ProviderError),
 }
 
 impl Publisher {
-    /// The changes that a round would make now. All zones are read; nothing is written.
+    /// Returns the changes that a round would make now. Reads all zones and writes nothing.
     ///
     /// # Errors
-    /// When a zone cannot be read.
+    /// Fails if a zone cannot be read.
     pub async fn plan(&mut self, input: &PublicationInput) -> Result<Vec<NamePlan>, ProviderError> {
-        let goals = self.prepare(input).await;
-        let is_whole = self.is_whole();
-        let nothing = Vec::new();
+        let spec_names = self.prepare(input).await;
+        let all_zones_open = self.is_whole();
+        let no_names = Vec::new();
         let mut plans = Vec::new();
-        for (zone, keeper) in &mut self.keepers {
-            keeper.read().await?;
-            keeper.decide(input, goals.get(zone).unwrap_or(&nothing), is_whole);
-            for decision in &keeper.decisions.names {
+        for (zone, reconciler) in &mut self.keepers {
+            reconciler.read().await?;
+            reconciler.decide(input, spec_names.get(zone).unwrap_or(&no_names), all_zones_open);
+            for decision in &reconciler.decisions.names {
                 let changes = match &decision.action {
                     Action::Rest => Vec::new(),
                     Action::Write { changes, .. } => changes.clone(),
@@ -71,24 +69,24 @@ impl Publisher {
         Ok(plans)
     }
 
-    /// Takes over a name whose records somebody else made: they get an ownership record, and the next round makes them be as
-    /// wanted. Done in each zone in which the spec has the name.
+    /// Takes over a name with existing records by creating its ownership record, in every zone where the spec has the
+    /// name. The next round replaces the records.
     ///
     /// # Errors
-    /// When the name is not in the spec, belongs to another fleet, or has records that are never touched.
+    /// Fails if the name is not in the spec, belongs to another fleet, or has records that hafleet never modifies.
     pub async fn adopt(
         &mut self,
         input: &PublicationInput,
         name: &str,
     ) -> Result<(), OperateError> {
         let name = normal(name);
-        let goals = self.prepare(input).await;
+        let spec_names = self.prepare(input).await;
         let mut is_found = false;
-        for (zone, keeper) in &mut self.keepers {
-            let goals = goals.get(zone).map(Vec::as_slice).unwrap_or_default();
-            if goals.iter().any(|goal| has_name(goal, &name)) {
+        for (zone, reconciler) in &mut self.keepers {
+            let spec_names = spec_names.get(zone).map(Vec::as_slice).unwrap_or_default();
+            if spec_names.iter().any(|spec_name| has_name(spec_name, &name)) {
                 is_found = true;
-                keeper.adopt(input, goals, &name).await?;
+                reconciler.adopt(input, spec_names, &name).await?;
             }
         }
         match is_found {
@@ -97,41 +95,44 @@ impl Publisher {
         }
     }
 
-    /// Gives names up: their records go, and those of ownership. None named: all that the fleet has in the spec's zones. This
-    /// publisher does not publish them again until they are adopted; a later leader does, unless the spec has them no more.
+    /// Deletes the records and ownership records of `names`, or of all the fleet's names in the spec's zones if `names`
+    /// is empty.
+    ///
+    /// This publisher does not publish the names again until they are adopted. A later leader does, unless they are
+    /// removed from the spec.
     ///
     /// # Errors
-    /// At the first name that could not be given up; those before it are.
+    /// Stops at the first name that cannot be released. Earlier names remain released.
     pub async fn release(
         &mut self,
         input: &PublicationInput,
         names: &[String],
     ) -> Result<Vec<String>, OperateError> {
         self.prepare(input).await;
-        let asked: BTreeSet<_> = names.iter().map(|name| normal(name)).collect();
+        let requested: BTreeSet<_> = names.iter().map(|name| normal(name)).collect();
         let mut released = BTreeSet::new();
-        for keeper in self.keepers.values_mut() {
-            released.extend(keeper.release(input, &asked).await?);
+        for reconciler in self.keepers.values_mut() {
+            released.extend(reconciler.release(input, &requested).await?);
         }
-        match asked.difference(&released).next() {
+        match requested.difference(&released).next() {
             Some(name) => Err(OperateError::NoSuchName { name: name.clone() }),
             None => Ok(released.into_iter().collect()),
         }
     }
 }
 
-/// Whether a record of the spec is about `name`.
-fn has_name(goal: &PublishedName, name: &str) -> bool {
-    let mut aliases = goal.aliases.iter();
-    normal(&goal.name) == name || aliases.any(|alias| normal(&alias.name) == name)
+/// Returns whether `name` is the main name or an alias of `spec_name`.
+fn has_name(spec_name: &PublishedName, name: &str) -> bool {
+    let mut aliases = spec_name.aliases.iter();
+    normal(&spec_name.name) == name || aliases.any(|alias| normal(&alias.name) == name)
 }
 
 impl ZoneKeeper {
-    /// Through which record of the spec the name was written last.
+    /// Returns the spec zone from the last decision for `name`, which selects the client to use.
     fn spec_zone_of(&self, name: &str) -> Option<SpecZone> {
         let mut decisions = self.decisions.names.iter();
         decisions
-            .find(|found| found.name == name)?
+            .find(|decision| decision.name == name)?
             .spec_zone
             .clone()
     }
@@ -139,14 +140,14 @@ impl ZoneKeeper {
     async fn adopt(
         &mut self,
         input: &PublicationInput,
-        goals: &[PublishedName],
+        spec_names: &[PublishedName],
         name: &str,
     ) -> Result<(), OperateError> {
         self.given_up.remove(name);
         self.read().await?;
         let records = self.records.as_deref().unwrap_or_default();
-        let present = plan::present(name, records);
-        if let Some(ownership) = &present.ownership {
+        let current = plan::present(name, records);
+        if let Some(ownership) = &current.ownership {
             if input.claimant.owns(ownership) {
                 return Ok(());
             }
@@ -167,18 +168,18 @@ impl ZoneKeeper {
             });
         }
         let next = self.successor(None, &input.claimant);
-        let as_ours = Present {
+        let adopted = Present {
             ownership: Some(next.clone()),
-            ..present.clone()
+            ..current.clone()
         };
-        if present.ownership_record.is_some() {
-            plan::difference(name, &present, &[], &input.claimant.fleet)?;
+        if current.ownership_record.is_some() {
+            plan::difference(name, &current, &[], &input.claimant.fleet)?;
         }
-        plan::difference(name, &as_ours, &[], &input.claimant.fleet)?;
+        plan::difference(name, &adopted, &[], &input.claimant.fleet)?;
         self.records = None;
-        let batch = plan::fenced(name, &present, Vec::new(), &next).changes;
-        let goals = goals.iter().filter(|goal| has_name(goal, name));
-        let spec_zone = goals.map(SpecZone::of).next();
+        let batch = plan::fenced(name, &current, Vec::new(), &next).changes;
+        let spec_names = spec_names.iter().filter(|spec_name| has_name(spec_name, name));
+        let spec_zone = spec_names.map(SpecZone::of).next();
         let provider = match &spec_zone {
             Some(spec_zone) => &self.clients.of(spec_zone).provider,
             None => self.provider(),
@@ -190,19 +191,19 @@ impl ZoneKeeper {
     async fn release(
         &mut self,
         input: &PublicationInput,
-        asked: &BTreeSet<String>,
+        requested: &BTreeSet<String>,
     ) -> Result<Vec<String>, OperateError> {
         let fleet = &input.claimant.fleet;
         self.read().await?;
         let records = self.records.clone().unwrap_or_default();
-        let owned = plan::owned(|found| input.claimant.owns(found), &records);
+        let owned = plan::owned(|ownership| input.claimant.owns(ownership), &records);
         let mut released = Vec::new();
         for name in owned
             .into_iter()
-            .filter(|name| asked.is_empty() || asked.contains(name))
+            .filter(|name| requested.is_empty() || requested.contains(name))
         {
-            let present = plan::present(&name, &records);
-            let holder = present.ownership.as_ref();
+            let current = plan::present(&name, &records);
+            let holder = current.ownership.as_ref();
             let unchanged = self
                 .names
                 .get(&name)
@@ -220,7 +221,7 @@ impl ZoneKeeper {
                     why: format!("{} holds the lease in term {}", holder.leader, holder.term.0),
                 });
             }
-            let batch = plan::released(&name, &present, fleet)?.changes;
+            let batch = plan::released(&name, &current, fleet)?.changes;
             self.records = None;
             self.given_up.insert(name.clone());
             let spec_zone = self.spec_zone_of(&name);

@@ -1,4 +1,4 @@
-//! Pauses of a zone after errors.
+//! Exponential backoff after provider errors.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use tokio::time::Instant;
 
 use crate::provider::ProviderError;
 
-/// The first pause after an error. It is short even after a denial, because reloaded credentials may succeed.
+/// The delay after the first error. It is short even after a denial, because reloaded credentials may succeed.
 const FIRST: Duration = Duration::from_secs(1);
 
-/// The longest pause.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// The pause of one zone.
+/// The backoff state of a zone or client.
 #[derive(Debug, Clone)]
 pub(super) struct Pause {
     backoff: Backoff,
+    /// The time of the next retry and the error that caused the delay.
     ends: Option<(Instant, ProviderError)>,
 }
 
@@ -30,24 +30,23 @@ impl Default for Pause {
 }
 
 impl Pause {
-    /// Something went wrong. `chance` is from 0 to 1: half of the pause is left to it, so that leaders and zones do not return
-    /// together.
-    pub(super) fn begin(&mut self, error: &ProviderError, chance: f64) {
-        let pause = spread(self.backoff.failed(), chance);
-        self.ends = Some((Instant::now() + pause, error.clone()));
+    /// Starts the next backoff. `jitter`, from 0 to 1, randomises half of the delay, so that leaders and zones do not
+    /// retry simultaneously.
+    pub(super) fn begin(&mut self, error: &ProviderError, jitter: f64) {
+        let delay = spread(self.backoff.failed(), jitter);
+        self.ends = Some((Instant::now() + delay, error.clone()));
     }
 
-    /// All is well again.
     pub(super) fn end(&mut self) {
         *self = Self::default();
     }
 
-    /// When it is over, and why it is made; none if there is none.
+    /// Returns the retry time and the error of the last failure, or `None` after a success.
     pub(super) fn until(&self) -> Option<(Instant, &ProviderError)> {
-        self.ends.as_ref().map(|(at, why)| (*at, why))
+        self.ends.as_ref().map(|(at, error)| (*at, error))
     }
 
-    /// Whether nothing is to be asked at `now`.
+    /// Returns whether requests must still be delayed at `now`.
     pub(super) fn lasts(&self, now: Instant) -> bool {
         self.until().is_some_and(|(at, _)| now < at)
     }
@@ -58,24 +57,24 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pauses_grow_up_to_a_limit_and_begin_small_again() {
+    async fn backoff_grows_to_max_and_resets() {
         let error = ProviderError::Throttled {
             what: "z".into(),
             why: "y".into(),
         };
-        let mut pause = Pause::default();
-        let mut lengths = Vec::new();
+        let mut retry = Pause::default();
+        let mut delays = Vec::new();
         for _ in 0..8 {
-            pause.begin(&error, 1.0);
-            let (at, _) = pause.until().unwrap();
-            lengths.push(at.duration_since(Instant::now()).as_secs());
+            retry.begin(&error, 1.0);
+            let (at, _) = retry.until().unwrap();
+            delays.push(at.duration_since(Instant::now()).as_secs());
         }
-        assert_eq!(lengths, [1, 2, 4, 8, 16, 30, 30, 30]);
-        pause.end();
-        assert!(!pause.lasts(Instant::now()));
-        pause.begin(&error, 0.0);
-        let (at, why) = pause.until().unwrap();
+        assert_eq!(delays, [1, 2, 4, 8, 16, 30, 30, 30]);
+        retry.end();
+        assert!(!retry.lasts(Instant::now()));
+        retry.begin(&error, 0.0);
+        let (at, last_error) = retry.until().unwrap();
         assert_eq!(at.duration_since(Instant::now()).as_millis(), 500);
-        assert_eq!(why, &error);
+        assert_eq!(last_error, &error);
     }
 }

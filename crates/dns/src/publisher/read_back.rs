@@ -1,4 +1,4 @@
-//! Reads of a zone that verify what the provider really has. Status reports these, not the leader's own writes.
+//! Verification reads of a zone. Status reports their results rather than the leader's own writes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -23,7 +23,7 @@ pub(super) struct LastRead {
     pub(super) records: Vec<RecordSet>,
     pub(super) at: Instant,
     pub(super) wall_time: SystemTime,
-    /// Whether this leader has changed a name since.
+    /// Whether this leader has changed a name since the read.
     pub(super) is_outdated: bool,
 }
 
@@ -60,13 +60,13 @@ impl ZoneKeeper {
         let names = names.flat_map(|name| [name.clone(), Ownership::record_name(name)]);
         let names: BTreeSet<_> = names.collect();
         let started = Instant::now();
-        let mut found = self.provider().records_at(&names).await?.sets;
-        found.retain(|set| names.contains(&set.key.name));
+        let mut fresh = self.provider().records_at(&names).await?.sets;
+        fresh.retain(|set| names.contains(&set.key.name));
         // Pages may overlap.
-        found.sort();
-        found.dedup_by(|one, other| one.key == other.key);
+        fresh.sort();
+        fresh.dedup_by(|left, right| left.key == right.key);
         records.retain(|set| !names.contains(&set.key.name));
-        records.extend(found);
+        records.extend(fresh);
         self.record_read(records, started);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The state of names in DNS, as a round leaves it.
+//! The report that a round produces: the status of each name, zone errors and competing leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -18,50 +18,47 @@ use crate::plan::present;
 use crate::provider::{Change, ProviderError};
 use crate::record::{RecordSet, normal};
 
-/// The result of a round.
+/// The result of one round of the publisher.
 #[derive(Debug, Clone, Default)]
 pub struct Round {
-    /// Every name that the spec has, its aliases, and names that are being given up.
+    /// The status of the spec's names and aliases, and of names that are being released.
     pub names: Vec<NameStatus>,
-    /// The leader of the highest term that holds a name, where that is not this one. Whoever sees it leads no more, or has to
-    /// claim above its term.
+    /// The competing leader with the highest term, if one holds a name. This node must then step down or claim a higher
+    /// term.
     pub rival: Option<Rival>,
-    /// Errors that keep whole zones from being read or written, by the zone's name in the spec. A leader that is refused everywhere
-    /// ([`ProviderError::Refused`]) cannot publish, and another may be able to.
+    /// Errors that affect an entire zone, keyed by the zone's name in the spec. If every zone reports
+    /// [`ProviderError::Denied`], this leader cannot publish, but another node might.
     pub troubles: BTreeMap<String, ProviderError>,
-    /// When the next round is due if nothing changes until then.
+    /// The delay until the next round, unless the input changes first.
     pub next: Duration,
 }
 
-/// A leader that another one was stopped by.
+/// Another leader whose ownership record blocks this leader's writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rival {
-    /// Its term. It may equal the own one.
+    /// The rival's term, which may equal this leader's.
     pub term: Term,
-    /// Its id.
     pub leader: NodeId,
 }
 
-/// How a name stands.
+/// The desired and observed state of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameStatus {
-    /// The zone, as the provider calls it; as the spec does while it was not found.
+    /// The provider's ID of the zone, or the name from the spec until the lookup succeeds.
     pub zone: String,
-    /// The name.
     pub name: String,
-    /// The sets that should be there.
     pub wanted: Vec<RecordSet>,
     /// The record sets that were last read from the provider.
     pub published: Vec<RecordSet>,
     /// The time of that read.
     pub read_at: Option<SystemTime>,
-    /// The nodes that are published there with a weight above 0; for aliases none.
+    /// The nodes that are published with a non-zero weight. Empty for aliases.
     pub nodes: BTreeSet<NodeId>,
-    /// The write that changed it last, by this leader.
+    /// This leader's last change to the records.
     pub last_change: Option<LastChange>,
-    /// The holder of the lease, with its term.
+    /// The ownership record, which identifies the lease holder and its term.
     pub holder: Option<Ownership>,
-    /// What is held back, and why. Empty: it is as it should be, or becomes so with the next write.
+    /// The reasons why changes are held back. If empty, the records are as desired or will be after the next write.
     pub held_back: Vec<String>,
 }
 
@@ -72,25 +69,24 @@ impl NameStatus {
     }
 }
 
-/// A write that was accepted. The times are for people to read.
+/// The wall-clock times of an accepted change, for display only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastChange {
-    /// When it was accepted.
+    /// The time at which the provider accepted the change.
     pub at: SystemTime,
-    /// When all name servers had it; none if that is not known yet.
+    /// The time at which the change was found to have reached all name servers.
     pub in_sync_at: Option<SystemTime>,
 }
 
 /// The changes that a round would make at a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamePlan {
-    /// The zone, as the provider calls it.
+    /// The provider's ID of the zone.
     pub zone: String,
-    /// The name.
     pub name: String,
-    /// Changes of its records, without those of ownership.
+    /// The record changes, excluding the ownership record.
     pub changes: Vec<Change>,
-    /// Reasons for which something is held back.
+    /// The reasons why other changes are held back.
     pub held_back: Vec<String>,
 }
 
@@ -98,68 +94,68 @@ impl Publisher {
     pub(super) fn report(
         &self,
         input: &PublicationInput,
-        goals: &BTreeMap<String, Vec<PublishedName>>,
+        spec_names: &BTreeMap<String, Vec<PublishedName>>,
     ) -> Round {
         let now = Instant::now();
-        let mut round = Round::default();
-        let mut due = Vec::new();
-        for (zone, keeper) in &self.keepers {
-            let trouble = keeper.pause.until().map(|(_, error)| error.clone());
-            let paused = trouble.as_ref().map(ToString::to_string);
-            let trouble = trouble.or_else(|| keeper.clients.trouble(now));
-            for known in self
+        let mut report = Round::default();
+        let mut deadlines = Vec::new();
+        for (zone, reconciler) in &self.keepers {
+            let zone_error = reconciler.pause.until().map(|(_, error)| error.clone());
+            let backoff_reason = zone_error.as_ref().map(ToString::to_string);
+            let zone_error = zone_error.or_else(|| reconciler.clients.trouble(now));
+            for entry in self
                 .spec_zones
                 .iter()
-                .filter(|known| known.zone.as_ref() == Some(zone))
+                .filter(|entry| entry.zone.as_ref() == Some(zone))
             {
-                let name = &known.spec_zone.zone;
-                round
+                let name = &entry.spec_zone.zone;
+                report
                     .troubles
-                    .extend(trouble.clone().map(|error| (name.clone(), error)));
+                    .extend(zone_error.clone().map(|error| (name.clone(), error)));
             }
-            let names = keeper.names_of(input, zone);
-            let unread = goals.get(zone).into_iter().flatten();
+            let names = reconciler.names_of(input, zone);
+            let unread = spec_names.get(zone).into_iter().flatten();
             let unread = unread
                 .filter(|record| !names.iter().any(|name| name.name == normal(&record.name)))
                 .map(|record| unknown(zone, record));
-            let all = names.iter().cloned().chain(unread).collect::<Vec<_>>();
-            for mut name in all {
-                name.held_back.extend(paused.clone());
-                round.names.push(name);
+            let statuses = names.iter().cloned().chain(unread).collect::<Vec<_>>();
+            for mut name in statuses {
+                name.held_back.extend(backoff_reason.clone());
+                report.names.push(name);
             }
-            round.rival = round
+            report.rival = report
                 .rival
                 .into_iter()
-                .chain(keeper.rival())
+                .chain(reconciler.rival())
                 .max_by_key(|rival| rival.term);
-            due.push(keeper.due(input));
+            deadlines.push(reconciler.due(input));
         }
-        for known in self.spec_zones.iter().filter(|known| known.zone.is_none()) {
-            let trouble = known.pause.until().map(|(_, error)| error.clone());
-            let why = trouble.as_ref().map(ToString::to_string);
-            let zone = &known.spec_zone.zone;
-            round
+        for entry in self.spec_zones.iter().filter(|entry| entry.zone.is_none()) {
+            let zone_error = entry.pause.until().map(|(_, error)| error.clone());
+            let reason = zone_error.as_ref().map(ToString::to_string);
+            let zone = &entry.spec_zone.zone;
+            report
                 .troubles
-                .extend(trouble.map(|error| (zone.clone(), error)));
+                .extend(zone_error.map(|error| (zone.clone(), error)));
             let records = input.publication.records.iter();
-            for record in records.filter(|record| SpecZone::of(record) == known.spec_zone) {
+            for record in records.filter(|record| SpecZone::of(record) == entry.spec_zone) {
                 let mut name = unknown(&record.zone, record);
-                name.held_back.extend(why.clone());
-                round.names.push(name);
+                name.held_back.extend(reason.clone());
+                report.names.push(name);
             }
-            due.extend(known.pause.until().map(|(at, _)| at));
+            deadlines.extend(entry.pause.until().map(|(at, _)| at));
         }
-        let idle = input.publication.lease_ttl.duration();
-        round.next = due
+        let max_delay = input.publication.lease_ttl.duration();
+        report.next = deadlines
             .into_iter()
             .map(|at| at.saturating_duration_since(now))
             .min()
-            .map_or(idle, |next| next.min(idle));
-        round
+            .map_or(max_delay, |next| next.min(max_delay));
+        report
     }
 }
 
-/// Of a name that was not looked at yet.
+/// Returns the status of a name whose zone has not been read yet.
 fn unknown(zone: &str, record: &PublishedName) -> NameStatus {
     NameStatus {
         zone: zone.to_owned(),
@@ -178,25 +174,25 @@ impl ZoneKeeper {
     fn names_of(&self, input: &PublicationInput, zone: &str) -> Vec<NameStatus> {
         let status = |decision: &Decision| {
             let last_read = self.last_read.as_ref();
-            let present = last_read.map(|read| present(&decision.name, &read.records));
-            let present = present.unwrap_or_default();
-            let memory = self.names.get(&decision.name);
+            let current = last_read.map(|read| present(&decision.name, &read.records));
+            let current = current.unwrap_or_default();
+            let state = self.names.get(&decision.name);
             NameStatus {
                 zone: zone.to_owned(),
                 name: decision.name.clone(),
                 wanted: decision.wanted.clone(),
-                nodes: published_now(&present.sets, &input.claimant.fleet, &input.nodes),
-                published: present.sets,
+                nodes: published_now(&current.sets, &input.claimant.fleet, &input.nodes),
+                published: current.sets,
                 read_at: last_read.map(|read| read.wall_time),
-                last_change: memory.and_then(NameMemory::last_change),
-                holder: present.ownership,
+                last_change: state.and_then(NameMemory::last_change),
+                holder: current.ownership,
                 held_back: decision.held_back.clone(),
             }
         };
         self.decisions.names.iter().map(status).collect()
     }
 
-    /// The leader of the highest term that stops this one.
+    /// Returns the leader with the highest term among those that block this leader.
     fn rival(&self) -> Option<Rival> {
         let rivals = self.decisions.names.iter().filter_map(|decision| {
             let (term, leader) = match (&decision.lease, &decision.present.ownership) {

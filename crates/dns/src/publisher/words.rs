@@ -1,17 +1,17 @@
-//! Messages about names that are not as wanted.
+//! Status messages for names whose records differ from the desired state.
 
 use hafleet_model::NodeId;
 use hafleet_model::spec::Drift;
 
 use crate::lease::Lease;
 
-/// That somebody else changed records, and what becomes of that.
+/// Describes an external change to a name's records, and the response to it.
 pub(super) fn drifted(drift: Drift) -> String {
-    let then = match drift {
+    let response = match drift {
         Drift::Report => "not reverting them, because `drift` is `report`",
         Drift::Repair => "reverting them",
     };
-    format!("records were modified externally; {then}")
+    format!("records were modified externally; {response}")
 }
 
 /// Describes a name that is hidden by the NS records of `subzone`.
@@ -21,7 +21,7 @@ pub(super) fn delegated(subzone: &str) -> String {
     )
 }
 
-/// That this happens again and again.
+/// Describes repeated external changes.
 pub(super) fn contested(times: usize) -> String {
     format!(
         "records are repeatedly modified externally (reverted {times} times within an hour); check \
@@ -29,24 +29,23 @@ pub(super) fn contested(times: usize) -> String {
     )
 }
 
-/// "lb1 is", "lb1, lb2 and 7 more are".
+/// Formats `nodes` as the subject and verb of a sentence: "lb1 is", or "lb1, lb2 and 7 more are".
 pub(super) fn are(nodes: &[NodeId]) -> String {
     const NAMED: usize = 8;
-    let named: Vec<_> = nodes.iter().take(NAMED).map(NodeId::as_str).collect();
-    let named = named.join(", ");
+    let listed: Vec<_> = nodes.iter().take(NAMED).map(NodeId::as_str).collect();
+    let listed = listed.join(", ");
     match (nodes.len(), nodes.len().saturating_sub(NAMED)) {
-        (1, _) => format!("{named} is"),
-        (_, 0) => format!("{named} are"),
-        (_, more) => format!("{named} and {more} more are"),
+        (1, _) => format!("{listed} is"),
+        (_, 0) => format!("{listed} are"),
+        (_, more) => format!("{listed} and {more} more are"),
     }
 }
 
-/// That the provider refused it.
-pub(super) fn not_taken(why: &str) -> String {
-    format!("the provider rejected the change: {why}")
+pub(super) fn not_taken(reason: &str) -> String {
+    format!("the provider rejected the change: {reason}")
 }
 
-/// Why a leader with that lease writes nothing.
+/// Explains why `lease` does not allow a write, or returns `None` if it does.
 pub(super) fn why_not(lease: &Lease) -> Option<String> {
     match lease {
         Lease::Held | Lease::Free | Lease::Take => None,

@@ -1,8 +1,8 @@
-//! Writing behind the fence, in batches, and the search for the name at fault when a batch is not taken.
+//! Sends fenced batches, and isolates the name that causes a batch to be rejected.
 //!
-//! Names go together as long as all is taken. The names of a batch that was refused go by themselves from then on: first the
-//! removals among them, in one batch, then each other change alone. What is decided between two passes follows from what is
-//! there by then, so that nothing has to be kept of the batch.
+//! Names share batches as long as the provider accepts them. After a rejection, the batch's names are isolated: their
+//! removals are sent first in one batch, and then each remaining change separately. Every pass decides again from the
+//! current records, so the rejected batch need not be stored.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -20,21 +20,21 @@ use crate::plan::{self, NameChanges};
 use crate::provider::{Change, ChangeId, Provider, ProviderError};
 use crate::record::RecordData;
 
-/// For how long a name whose records are not taken is left alone while it wants the same ones.
+/// The delay before rejected records are retried, unless the desired records change.
 const REFUSED_FOR: Duration = Duration::from_secs(300);
 
-/// The same of a removal, which has nothing in it that could be wrong.
+/// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REMOVAL_REFUSED_FOR: Duration = Duration::from_secs(30);
 
-/// For how long names are sent alone, one after the other. Those that are left wait for a look at the nodes: another may have
-/// died.
+/// The time limit for sending names one by one. The remaining names wait for fresh input, because another node may have
+/// failed meanwhile.
 const ALONE_FOR: Duration = Duration::from_secs(1);
 
-/// One name of a batch, with the successor that was drawn for this batch alone.
+/// The fenced changes for one name, with a nonce that is unique to this attempt.
 struct Attempt {
     decision: Decision,
     changes: NameChanges,
-    /// The ownership afterwards; none: the name is given up.
+    /// The ownership after the write, or `None` if the name is released.
     next: Option<Ownership>,
 }
 
@@ -45,7 +45,7 @@ impl Borrow<NameChanges> for Attempt {
 }
 
 impl ZoneKeeper {
-    /// Sends what was decided, by the client that each name has.
+    /// Executes `decisions`, each through the client that the spec configures for its name.
     pub(super) async fn write(
         &mut self,
         input: &PublicationInput,
@@ -58,10 +58,10 @@ impl ZoneKeeper {
             let provider = spec_zone.map_or(self.provider(), |spec_zone| {
                 &self.clients.of(spec_zone).provider
             });
-            let all = by_client
+            let group = by_client
                 .entry(provider.identity().to_owned())
                 .or_insert_with(|| (Arc::clone(provider), Vec::new()));
-            all.1.push(decision);
+            group.1.push(decision);
         }
         for (identity, (provider, decisions)) in by_client {
             let now = Instant::now();
@@ -69,17 +69,17 @@ impl ZoneKeeper {
             if client.is_some_and(|client| client.pause.lasts(now)) {
                 continue;
             }
-            let written = self
+            let result = self
                 .write_through(&*provider, &input.claimant, decisions)
                 .await;
-            let chance = self.chance();
+            let jitter = self.chance();
             let has_others = !self.clients.is_only_one();
-            match (written, self.clients.named(&identity)) {
+            match (result, self.clients.named(&identity)) {
                 (Ok(()), Some(client)) => client.pause.end(),
                 (Ok(()), None) => {}
-                // A key that may not do something keeps no other from it.
+                // A denied key must not block names that use other keys.
                 (Err(error @ ProviderError::Refused { .. }), Some(client)) if has_others => {
-                    client.pause.begin(&error, chance);
+                    client.pause.begin(&error, jitter);
                 }
                 (Err(error), _) => return Err(error),
             }
@@ -93,28 +93,28 @@ impl ZoneKeeper {
         claimant: &Claimant,
         decisions: Vec<Decision>,
     ) -> Result<(), ProviderError> {
-        let until = Instant::now() + ALONE_FOR;
+        let deadline = Instant::now() + ALONE_FOR;
         let mut denied = Vec::new();
         for batch in self.batches(provider, claimant, decisions) {
-            if batch.len() == 1 && Instant::now() >= until {
+            if batch.len() == 1 && Instant::now() >= deadline {
                 self.is_unfinished = true;
                 break;
             }
-            let goes_on = match (self.send(provider, &batch).await, batch.as_slice()) {
+            let can_continue = match (self.send(provider, &batch).await, batch.as_slice()) {
                 (Ok(()), _) => {
                     self.allowed.insert(provider.identity().to_owned());
                     true
                 }
-                (Err(ProviderError::Rejected { why, .. }), _) => self.rejected(&batch, why).await?,
-                // Permissions can be for some names alone.
-                (Err(error @ ProviderError::Refused { .. }), [one]) => {
-                    denied.push((one.decision.clone(), error));
+                (Err(ProviderError::Rejected { why: reason, .. }), _) => self.rejected(&batch, reason).await?,
+                // Permissions can be restricted to specific names.
+                (Err(error @ ProviderError::Refused { .. }), [attempt]) => {
+                    denied.push((attempt.decision.clone(), error));
                     true
                 }
                 (Err(ProviderError::Refused { .. }), _) => self.doubt(&batch),
                 (Err(error), _) => return Err(error),
             };
-            if !goes_on {
+            if !can_continue {
                 self.is_unfinished = true;
                 break;
             }
@@ -128,64 +128,66 @@ impl ZoneKeeper {
         Ok(())
     }
 
-    /// A batch was not taken. Another writer may have come first; else one of its names is at fault. Says whether the next batch
-    /// can follow before all is decided anew.
-    async fn rejected(&mut self, batch: &[Attempt], why: String) -> Result<bool, ProviderError> {
+    /// Handles a rejected batch, which is caused by a concurrent writer or by one of its names. Returns whether the
+    /// next batch can be sent without replanning.
+    async fn rejected(&mut self, batch: &[Attempt], reason: String) -> Result<bool, ProviderError> {
         self.read().await?;
         let records = self.records.as_deref().unwrap_or_default();
-        let is_as_before =
-            |one: &Attempt| plan::present(&one.decision.name, records) == one.decision.present;
-        if !batch.iter().all(is_as_before) {
+        let is_unchanged =
+            |attempt: &Attempt| plan::present(&attempt.decision.name, records) == attempt.decision.present;
+        if !batch.iter().all(is_unchanged) {
             return Ok(false);
         }
-        let [one] = batch else {
+        let [attempt] = batch else {
             return Ok(self.doubt(batch));
         };
-        self.refuse(&one.decision, why);
+        self.refuse(&attempt.decision, reason);
         Ok(true)
     }
 
-    /// Has the names of a batch go by themselves from now on.
+    /// Raises the isolation level of the names in `batch`. Always returns `false`, because the remaining batches must
+    /// be replanned.
     fn doubt(&mut self, batch: &[Attempt]) -> bool {
-        for one in batch {
-            let memory = self.names.entry(one.decision.name.clone());
-            memory.or_default().doubts += 1;
+        for attempt in batch {
+            let state = self.names.entry(attempt.decision.name.clone());
+            state.or_default().doubts += 1;
         }
         false
     }
 
-    /// Sends one batch. Only an error that [leaves it open](ProviderError::leaves_open) can mean that something of it was done.
+    /// Sends one batch. After an [indeterminate](ProviderError::is_indeterminate) error, reads the zone to learn
+    /// whether the batch was applied.
     async fn send(
         &mut self,
         provider: &dyn Provider,
         batch: &[Attempt],
     ) -> Result<(), ProviderError> {
-        let changes = batch.iter().flat_map(|one| one.changes.changes.clone());
+        let changes = batch.iter().flat_map(|attempt| attempt.changes.changes.clone());
         let mut changes: Vec<_> = changes.collect();
-        // Changes are looked at in their order: an alias needs what it stands for.
+        // Providers apply changes in order, and an alias needs its target to exist.
         changes.sort_by_key(|change| match (change, &change.record().data) {
             (Change::Delete(_), _) => 0,
             (_, RecordData::Values { .. }) => 1,
             (_, RecordData::Alias { .. }) => 2,
         });
-        for one in batch {
-            let memory = self.names.entry(one.decision.name.clone()).or_default();
-            if let Some(next) = &one.next {
-                memory.tries(one.decision.present.ownership.clone(), next.clone());
+        for attempt in batch {
+            let state = self.names.entry(attempt.decision.name.clone()).or_default();
+            if let Some(next) = &attempt.next {
+                state.tries(attempt.decision.present.ownership.clone(), next.clone());
             }
         }
-        let sent = Instant::now();
-        // Until the answer is here nobody knows what is there, also when nobody waits for it any more.
+        let sent_at = Instant::now();
+        // The zone's state is unknown until the response arrives, and must stay unknown if this future is dropped.
         let records = self.records.take();
         match provider.change(&changes).await {
             Ok(id) => {
                 self.records = records.map(|records| plan::after(records, &changes));
                 if let Some(last_read) = &mut self.last_read {
-                    last_read.is_outdated |= !batch.iter().all(|one| one.decision.is_renewal());
+                    last_read.is_outdated |= !batch.iter().all(|attempt| attempt.decision.is_renewal());
                 }
                 let mut are_records_changed = false;
-                for one in batch {
-                    are_records_changed |= self.applied(one, Some(&id), sent);
+                for attempt in batch {
+                    are_records_changed |= self.applied(attempt, Some(&id), sent_at);
                 }
                 if are_records_changed {
                     self.progress.began(id);
@@ -197,12 +199,12 @@ impl ZoneKeeper {
                     return Err(error);
                 }
                 let records = self.records.as_deref().unwrap_or_default();
-                let is_applied = |one: &&Attempt| {
-                    plan::present(&one.decision.name, records).ownership == one.next
+                let is_applied = |attempt: &&Attempt| {
+                    plan::present(&attempt.decision.name, records).ownership == attempt.next
                 };
                 let applied: Vec<_> = batch.iter().filter(is_applied).collect();
-                for one in &applied {
-                    self.applied(one, None, sent);
+                for attempt in &applied {
+                    self.applied(attempt, None, sent_at);
                 }
                 match applied.len() == batch.len() {
                     true => Ok(()),
@@ -216,52 +218,53 @@ impl ZoneKeeper {
         }
     }
 
-    /// Notes what was done at one name. Says whether more than ownership changed.
-    fn applied(&mut self, one: &Attempt, id: Option<&ChangeId>, sent: Instant) -> bool {
-        let Attempt { decision, next, .. } = one;
-        let memory = self.names.entry(decision.name.clone()).or_default();
-        memory.wrote(next.clone(), decision.target(), sent);
+    /// Records a successful write to one name. Returns whether it changed more than the ownership record.
+    fn applied(&mut self, attempt: &Attempt, id: Option<&ChangeId>, sent_at: Instant) -> bool {
+        let Attempt { decision, next, .. } = attempt;
+        let state = self.names.entry(decision.name.clone()).or_default();
+        state.wrote(next.clone(), decision.target(), sent_at);
         if let Action::Write {
             is_repair: true, ..
         } = decision.action
         {
-            memory.repaired();
+            state.repaired();
         }
         let is_change = next.is_none() || !decision.changes().is_empty();
         if is_change {
-            memory.changed(id.cloned());
+            state.changed(id.cloned());
             let zone = self.provider().zone();
             tracing::info!(name = decision.name, zone, "published DNS records");
         }
         is_change
     }
 
-    fn refuse(&mut self, decision: &Decision, why: String) {
+    fn refuse(&mut self, decision: &Decision, reason: String) {
         let name = &decision.name;
-        tracing::warn!(name, why, "DNS change rejected; continuing with other names");
-        let (time, target) = match decision.is_removal() {
+        tracing::warn!(name, why = reason, "DNS change rejected; continuing with other names");
+        let (delay, target) = match decision.is_removal() {
             true => (REMOVAL_REFUSED_FOR, decision.target().unwrap_or_default()),
             false => (REFUSED_FOR, decision.wanted.clone()),
         };
         if target.iter().any(|set| set.health_check.is_some()) {
             self.checks.doubt();
         }
-        let until = Instant::now() + time;
-        let memory = self.names.entry(name.clone()).or_default();
-        let is_empty = decision.changes().is_empty();
-        if is_empty {
-            memory.bar(until);
+        let until = Instant::now() + delay;
+        let state = self.names.entry(name.clone()).or_default();
+        let is_ownership_only = decision.changes().is_empty();
+        if is_ownership_only {
+            state.bar(until);
         }
-        // A removal and a renewal are the same the next time. They must not hold others up then.
-        memory.doubts = if is_empty || decision.is_removal() {
+        // A removal or renewal will be retried unchanged, so keep it isolated from other names.
+        state.doubts = if is_ownership_only || decision.is_removal() {
             2
         } else {
             0
         };
-        memory.refuse(target, why, until);
+        state.refuse(target, reason, until);
     }
 
-    /// As few batches as the provider allows, in their order. Names in doubt go by themselves.
+    /// Returns the batches to send, in order, using as few as the provider's limits and the names' isolation levels
+    /// allow.
     fn batches(
         &mut self,
         provider: &dyn Provider,
@@ -281,41 +284,41 @@ impl ZoneKeeper {
             }
             attempts.extend(self.attempt(decision, claimant));
         }
-        // An alias that is alone in a batch needs what it stands for too.
-        attempts.sort_by_key(|one| {
-            let mut changes = one.changes.changes.iter();
+        // Send aliases last, so that their targets exist even if they are in separate batches.
+        attempts.sort_by_key(|attempt| {
+            let mut changes = attempt.changes.changes.iter();
             changes.any(|change| matches!(change.record().data, RecordData::Alias { .. }))
         });
-        let (mut removals, mut together, mut alone) = (Vec::new(), Vec::new(), Vec::new());
-        for one in attempts {
-            let memory = self.names.get(&one.decision.name);
-            match memory.map_or(0, |memory| memory.doubts) {
-                0 => together.push(one),
-                1 if one.decision.is_removal() => removals.push(one),
-                _ => alone.push(vec![one]),
+        let (mut removals, mut shared, mut isolated) = (Vec::new(), Vec::new(), Vec::new());
+        for attempt in attempts {
+            let state = self.names.get(&attempt.decision.name);
+            match state.map_or(0, |state| state.doubts) {
+                0 => shared.push(attempt),
+                1 if attempt.decision.is_removal() => removals.push(attempt),
+                _ => isolated.push(vec![attempt]),
             }
         }
-        let mut all = Vec::new();
-        for group in [removals, together].into_iter().chain(alone) {
+        let mut ordered = Vec::new();
+        for group in [removals, shared].into_iter().chain(isolated) {
             let (batches, too_large) = plan::batches(group, limits.0, limits.1);
-            all.extend(batches);
+            ordered.extend(batches);
             for Attempt { decision, .. } in too_large {
                 let name = decision.name.clone();
                 self.refuse(&decision, plan::Refusal::TooMany { name }.to_string());
             }
         }
-        all
+        ordered
     }
 
-    /// None where records of others came in between.
+    /// Adds the fence to a decision. Returns `None` if there is nothing to do, or if foreign records prevent a release.
     fn attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
-        let Decision { name, present, .. } = &decision;
+        let Decision { name, present: current, .. } = &decision;
         let (changes, next) = match &decision.action {
             Action::Rest => return None,
-            Action::Release => (plan::released(name, present, &claimant.fleet).ok()?, None),
+            Action::Release => (plan::released(name, current, &claimant.fleet).ok()?, None),
             Action::Write { changes, .. } => {
-                let next = self.successor(present.ownership.as_ref(), claimant);
-                let changes = plan::fenced(name, present, changes.clone(), &next);
+                let next = self.successor(current.ownership.as_ref(), claimant);
+                let changes = plan::fenced(name, current, changes.clone(), &next);
                 (changes, Some(next))
             }
         };
@@ -326,18 +329,18 @@ impl ZoneKeeper {
         })
     }
 
-    /// The successor of `present`, drawn anew at each call.
+    /// Returns the ownership that replaces `current`, with a fresh nonce.
     pub(super) fn successor(
         &mut self,
-        present: Option<&Ownership>,
+        current: Option<&Ownership>,
         claimant: &Claimant,
     ) -> Ownership {
         let nonce = self.nonce();
-        let authority = claimant.authorities.first().cloned();
-        match present {
-            Some(present) => Ownership {
-                authority,
-                ..present.successor(claimant.term, &claimant.node, nonce)
+        let ca_fingerprint = claimant.authorities.first().cloned();
+        match current {
+            Some(current) => Ownership {
+                authority: ca_fingerprint,
+                ..current.successor(claimant.term, &claimant.node, nonce)
             },
             None => Ownership {
                 fleet: claimant.fleet.clone(),
@@ -345,7 +348,7 @@ impl ZoneKeeper {
                 leader: claimant.node.clone(),
                 sequence: 1,
                 nonce,
-                authority,
+                authority: ca_fingerprint,
             },
         }
     }
