@@ -7,7 +7,7 @@ mod challenges;
     clippy::disallowed_methods,
     dead_code,
     unreachable_pub,
-    reason = "made for all tests; these need a part of it"
+    reason = "shared test helper, of which these tests use only a part"
 )]
 #[path = "../../../../tests/src/knot.rs"]
 mod knot;

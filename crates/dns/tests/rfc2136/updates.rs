@@ -117,8 +117,8 @@ async fn strangers_and_silence_are_told_apart() {
     let wrong = UpdateKey::new("fleet", "hmac-sha256", "d3Jvbmc=").unwrap();
     let other = UpdateKey::new("other", "hmac-sha256", SECRET).unwrap();
     let strangers = [
-        (None, "from nobody without a key"),
-        (Some(wrong), "the secret of the key fleet is another one"),
+        (None, "requires a TSIG key"),
+        (Some(wrong), "the secret of the key fleet does not match"),
         (Some(other), "does not know the key other"),
     ];
     for (key, words) in strangers {
@@ -135,7 +135,7 @@ async fn strangers_and_silence_are_told_apart() {
     let error = elsewhere.records().await.unwrap_err();
     assert!(matches!(error, ProviderError::Zone { .. }), "{error:?}");
     let error = error.to_string();
-    assert!(error.contains("not the primary of this zone"), "{error}");
+    assert!(error.contains("not the primary for this zone"), "{error}");
     let server = server(&knot);
     knot.stop();
     let error = server.records().await.unwrap_err();
@@ -233,7 +233,7 @@ async fn a_fleet_is_published_fenced_and_released() {
         round.names[0]
             .held_back
             .concat()
-            .contains("does not answer")
+            .contains("is unreachable")
     );
     knot.start_again();
     let end = tokio::time::Instant::now() + Duration::from_secs(60);
@@ -262,7 +262,7 @@ async fn a_key_that_is_corrected_is_used_from_the_next_round_on() {
     let scene = scene(&knot, "n1", 1, [true; 3]);
     let round = publisher.round(&with_key(scene.clone(), "updater")).await;
     let why = round.names[0].held_back.concat();
-    assert!(why.contains("the key updater, or does not let it"), "{why}");
+    assert!(why.contains("the key updater, or has not authorised it"), "{why}");
     assert_eq!(addresses(&knot).await, [""; 0]);
     publisher.round(&scene).await;
     assert_eq!(addresses(&knot).await.len(), 3);

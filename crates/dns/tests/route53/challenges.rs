@@ -51,7 +51,7 @@ async fn names_of_a_large_zone_are_proved_and_cleaned() {
     let (written, other) = tokio::join!(zone.put(&www), zone.put(&wild));
     other.unwrap();
     let written = written.unwrap();
-    until("all name servers have it", async || {
+    until("propagation to all name servers", async || {
         zone.is_ready(&written).await.then_some(())
     })
     .await;

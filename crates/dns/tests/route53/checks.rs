@@ -24,7 +24,7 @@ async fn sets(stage: &Stage) -> Vec<RecordSet> {
 
 /// Rounds until the checks that the records have are as wanted, and nobody else's are left.
 async fn settled(publisher: &mut Publisher, scene: &PublicationInput) -> Round {
-    until("checks are as wanted", async || {
+    until("health checks to settle", async || {
         let round = publisher.round(scene).await;
         let is_busy = round.next < Duration::from_secs(1);
         tokio::time::sleep(Duration::from_millis(20)).await;

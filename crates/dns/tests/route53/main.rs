@@ -6,7 +6,7 @@
     dead_code,
     unreachable_pub,
     unused_imports,
-    reason = "made for all tests; these need a part of it"
+    reason = "shared test helper, of which these tests use only a part"
 )]
 #[path = "../../../../tests/src/aws/mod.rs"]
 mod aws;

@@ -41,7 +41,7 @@ async fn dies(
     last: u8,
 ) -> (usize, String) {
     let address = format!("192.0.2.{last}");
-    assert!(values(stage).await.contains(&address), "{address} is there");
+    assert!(values(stage).await.contains(&address), "{address} must be published initially");
     scene
         .nodes
         .insert(id(&format!("n{last}")), node(last, false));
@@ -49,9 +49,9 @@ async fn dies(
     let round = publisher.round(scene).await;
     let took = begun.elapsed();
     let left = values(stage).await;
-    assert!(!left.contains(&address), "{address} is there yet");
+    assert!(!left.contains(&address), "{address} is still published");
     assert!(took < LIMIT, "{took:?}");
-    println!("n{last} is gone after {took:?}, {} are left", left.len());
+    println!("removed n{last} in {took:?}; {} addresses remain", left.len());
     let held = round.names.iter().flat_map(|name| name.held_back.clone());
     (left.len(), held.collect::<Vec<_>>().join("; "))
 }
@@ -67,14 +67,14 @@ async fn a_dead_node_leaves_while_each_addition_is_refused() {
 
     // The 101st node.
     let (count, held) = dies(&stage, &mut publisher, &mut scene, 7).await;
-    assert_eq!(count, 100, "its place is taken");
-    assert!(held.contains("room for 100 nodes"), "{held}");
+    assert_eq!(count, 100, "an excluded node must take the free slot");
+    assert!(held.contains("at most 100 nodes"), "{held}");
 
     // Another routing.
     scene.publication.records[0].routing = Routing::Weighted;
     let (count, held) = dies(&stage, &mut publisher, &mut scene, 8).await;
     assert_eq!(count, 99);
-    assert!(held.contains("does not take it"), "{held}");
+    assert!(held.contains("rejected the change"), "{held}");
     dies(&stage, &mut publisher, &mut scene, 20).await;
 
     // Health checks that cannot be made.
@@ -88,7 +88,7 @@ async fn a_dead_node_leaves_while_each_addition_is_refused() {
     dies(&stage, &mut publisher, &mut scene, 10).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     let (_, held) = dies(&stage, &mut publisher, &mut scene, 11).await;
-    assert!(held.contains("health checks are not as wanted"), "{held}");
+    assert!(held.contains("failed to update health checks"), "{held}");
 
     // The 401st address.
     scene.publication.records[0].health_check = None;
@@ -106,5 +106,5 @@ async fn a_dead_node_leaves_while_each_addition_is_refused() {
     }
     let (count, held) = dies(&stage, &mut publisher, &mut scene, 12).await;
     assert_eq!(count, 400);
-    assert!(held.contains("room for 400 addresses"), "{held}");
+    assert!(held.contains("at most 400 addresses"), "{held}");
 }

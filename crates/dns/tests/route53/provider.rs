@@ -132,7 +132,7 @@ async fn errors_of_four(setting: (&str, &str)) -> Vec<ProviderError> {
         .collect();
     let changes = batches.iter().map(|batch| zone.change(batch));
     let answers = futures_util::future::join_all(changes).await;
-    until("it is taken again", async || {
+    until("changes to be accepted again", async || {
         let batch = [Change::Upsert(a("x.example.com", "192.0.2.1"))];
         zone.change(&batch).await.ok()
     })
@@ -221,7 +221,7 @@ async fn half_an_answer_is_none() {
     };
     let error = zone(half).await.records().await.unwrap_err();
     assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
-    assert!(error.to_string().contains("ends in the middle"), "{error}");
+    assert!(error.to_string().contains("is truncated"), "{error}");
     let batch = [Change::Create(a("a.example.com", "192.0.2.1"))];
     let error = zone(accepted).await.change(&batch).await.unwrap_err();
     assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");

@@ -193,12 +193,12 @@ async fn after_route53_was_down_throttled_or_silent_all_is_as_wanted() {
             .insert(id(&format!("n{number}")), node(number, false));
         let round = publisher.round(&scene).await;
         assert!(
-            held_back(&round).contains("does not answer"),
+            held_back(&round).contains("is unreachable"),
             "{}",
             held_back(&round)
         );
         stage.gate.set(Fault::None);
-        until("published", async || {
+        until("the records to be published", async || {
             let round = publisher.round(&scene).await;
             let is_done = round.names[0].nodes.len() == 2 && round.names[0].held_back.is_empty();
             tokio::time::sleep(round.next.min(Duration::from_millis(100))).await;

@@ -89,7 +89,7 @@ pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(Instant::now() < end, "{what}: not within {LIMIT:?}");
+        assert!(Instant::now() < end, "timed out after {LIMIT:?} waiting for {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

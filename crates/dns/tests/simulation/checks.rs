@@ -35,7 +35,7 @@ async fn health_checks_never_hold_records_up() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
     old.round(&with_checks(scene("a", 1))).await;
-    assert_eq!(zone.values("each.test").len(), 3, "before any check");
+    assert_eq!(zone.values("each.test").len(), 3, "records must be published before any check exists");
     old.run(&with_checks(scene("a", 1)), A_MOMENT).await;
     assert_eq!(checks(&zone).len(), 3);
 
@@ -58,7 +58,7 @@ async fn health_checks_never_hold_records_up() {
     assert_eq!(zone.values("each.test"), ["192.0.2.1", "192.0.2.3"]);
     assert_eq!(checks(&zone), ["id of each.test n3"]);
     let round = new.run(&scene, A_MOMENT).await;
-    assert!(held_back(&round).contains("health checks are not as wanted"));
+    assert!(held_back(&round).contains("failed to update health checks"));
     assert!(round.troubles.is_empty());
 }
 
@@ -106,12 +106,12 @@ async fn primary_nodes_wait_for_their_check_and_the_dead_do_not() {
         primary: vec![id("n1"), id("n2")],
     };
     let round = stage.run(&scene, A_MOMENT).await;
-    assert!(held_back(&round).contains("wait for their health check"));
+    assert!(held_back(&round).contains("waiting for the primary nodes' health check"));
     assert_eq!(stage.zone.values("each.test"), [""; 0]);
     assert_eq!(
         stage.zone.writes(),
         0,
-        "nothing that would be refused is asked"
+        "a change that would be rejected must not be sent"
     );
     stage.access.set(Faults::default());
     stage.run(&scene, Duration::from_secs(30)).await;
@@ -135,7 +135,7 @@ async fn nodes_that_nobody_outside_reaches_are_published_without_a_check_and_nam
     assert_eq!(checks(&stage.zone).len(), 2);
     let why = &of(&round, "each.test").held_back;
     assert!(
-        why[0].starts_with("n2 is without a health check"),
+        why[0].starts_with("n2 is published without a health check"),
         "{why:?}"
     );
     assert!(

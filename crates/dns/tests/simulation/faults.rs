@@ -69,7 +69,7 @@ fn no_leader_ever_undoes_what_its_superseder_wrote() {
         "{} rounds, {} names written, {} rounds met a rival",
         all.rounds, all.writes, all.stopped
     );
-    assert!(all.stopped > 0, "faults that nobody meets show nothing");
+    assert!(all.stopped > 0, "no round met a rival, so the fence was not tested");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_provider_without_exact_deletes_is_found_out() {
     });
     let wrongs = wrongs.count();
     println!("{wrongs} of 40 seeds");
-    assert!(wrongs > 0, "the witness sees nothing");
+    assert!(wrongs > 0, "the invariant checks detected no violation");
 }
 
 /// Whether the last leader of that seed has a name less in its spec.

@@ -33,7 +33,7 @@ async fn assert_leaves(stage: &mut Stage, scene: PublicationInput, last: u8, mos
     assert!(is_there(stage));
     stage.access.calls();
     stage.round(&dead(scene, last)).await;
-    assert!(!is_there(stage), "it is there after a round");
+    assert!(!is_there(stage), "the node is still published after a round");
     let mut calls = stage.access.calls();
     // The read that verifies the result delays nothing.
     calls.pop_if(|call| *call == "records");
@@ -78,8 +78,8 @@ async fn the_101st_node_and_the_401st_address_are_left_out_and_named() {
     let round = stage.round(&scene).await;
     assert_eq!(stage.zone.values("each.test").len(), 100);
     let words = held_back(&round);
-    assert!(words.contains("room for 100 nodes"), "{words}");
-    assert!(words.contains("12 more are left out"), "{words}");
+    assert!(words.contains("at most 100 nodes"), "{words}");
+    assert!(words.contains("12 more are not published"), "{words}");
     // Its place is taken by one who waited.
     assert_leaves(&mut stage, scene.clone(), 7, 1).await;
     assert_eq!(stage.zone.values("each.test").len(), 100);
@@ -98,7 +98,7 @@ async fn the_101st_node_and_the_401st_address_are_left_out_and_named() {
     }
     let round = stage.round(&scene).await;
     assert_eq!(stage.zone.values("each.test").len(), 400);
-    assert!(held_back(&round).contains("room for 400 addresses"));
+    assert!(held_back(&round).contains("at most 400 addresses"));
     assert_leaves(&mut stage, scene, 8, 1).await;
 }
 
@@ -130,7 +130,7 @@ async fn who_dies_beside_a_change_that_is_refused_leaves_alone() {
         of(&round, "each.test")
             .held_back
             .iter()
-            .any(|why| why.contains("does not take it"))
+            .any(|why| why.contains("rejected the change"))
     );
     stage.run(&next, Duration::from_secs(250)).await;
     let calls = stage.access.calls();
@@ -188,7 +188,7 @@ async fn a_name_that_nobody_may_write_stops_no_other() {
         stage.zone.deny(name);
     }
     let round = stage.round(&without(scene, "n1")).await;
-    assert_eq!(round.troubles.len(), 1, "who may write nothing says so");
+    assert_eq!(round.troubles.len(), 1, "denial of all writes must be reported as a zone error");
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,7 +233,7 @@ async fn somebody_who_keeps_changing_a_name_is_reported() {
         let round = stage.run(&scene, Duration::from_secs(60)).await;
         let words = held_back(&round);
         assert_eq!(
-            words.contains("keeps changing its records"),
+            words.contains("repeatedly modified externally"),
             times >= 3,
             "{times}: {words}"
         );

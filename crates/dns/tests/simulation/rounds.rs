@@ -117,7 +117,7 @@ async fn at_rest_an_hour_takes_less_than_200_calls_and_the_fence_is_renewed() {
     let calls = stage.access.calls();
     let count = |call| calls.iter().filter(|made| **made == call).count();
     println!(
-        "an hour at rest: {} calls, {} of them reads",
+        "idle hour: {} calls, including {} reads",
         calls.len(),
         count("records")
     );
@@ -171,7 +171,7 @@ async fn a_bad_record_is_found_and_the_others_go_on() {
         };
         assert_eq!(stage.zone.values(&format!("w{number}.test")), expected);
     }
-    assert!(of(&round, "w4.test").held_back[0].contains("w4.test A is not a value"));
+    assert!(of(&round, "w4.test").held_back[0].contains("w4.test A has an invalid value"));
     let calls = stage.access.calls();
     assert!(calls.len() <= 13, "{calls:?}");
     // It is left alone from now on, but its ownership is renewed with the others'.
@@ -250,7 +250,7 @@ async fn without_a_majority_a_name_is_taken_only_when_nobody_writes_it() {
     for _ in 0..12 {
         old.round(&scene("a", 1)).await;
         let round = new.round(&minority).await;
-        assert!(held_back(&round).contains("no majority"));
+        assert!(held_back(&round).contains("no quorum"));
         advance(Duration::from_secs(20)).await;
     }
     let gone = Instant::now();
@@ -273,7 +273,7 @@ async fn names_that_the_spec_has_no_more_are_given_up() {
     assert_eq!(
         stage.zone.values("www.test").len(),
         3,
-        "a plan writes nothing"
+        "a plan must not write"
     );
     stage.round(&scene).await;
     assert_eq!(stage.zone.values("www.test"), [""; 0]);
@@ -312,7 +312,7 @@ async fn records_that_somebody_changed_are_put_right_within_a_minute_or_shown() 
         let round = stage.run(&scene, Duration::from_secs(60)).await;
         let is_right = stage.zone.values("www.test").len() == 3;
         assert_eq!(is_right, is_repaired);
-        assert_eq!(held_back(&round).contains("somebody else"), !is_repaired);
+        assert_eq!(held_back(&round).contains("modified externally"), !is_repaired);
         // A node that dies is more than drift.
         stage.round(&without(scene.clone(), "n1")).await;
         assert_eq!(stage.zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
@@ -339,7 +339,7 @@ async fn records_of_others_are_adopted_only_when_somebody_says_so() {
     let mut their_scene = scene.clone();
     their_scene.claimant.fleet = hafleet_model::FleetName::new("other").unwrap();
     let round = other.round(&their_scene).await;
-    assert!(held_back(&round).contains("belongs to the fleet shop"));
+    assert!(held_back(&round).contains("belongs to another fleet (shop)"));
     let error = other.publisher.adopt(&their_scene, "www.test").await;
     assert!(matches!(error, Err(OperateError::NotOurs { .. })));
     let text = RecordSet::simple("_hafleet.b.test", RecordType::Txt, 5, ["\"x\"".to_owned()]);
@@ -376,7 +376,7 @@ async fn nothing_empties_a_name() {
     assert!(held_back(&round).contains("min_published is 1"));
     scene.nodes.clear();
     let round = stage.round(&scene).await;
-    assert!(held_back(&round).contains("what is published stays"));
+    assert!(held_back(&round).contains("keeping the current records"));
     assert_eq!(stage.zone.values("www.test").len(), 3);
     assert_eq!(stage.zone.wrongs(), [""; 0]);
 }
@@ -430,7 +430,7 @@ async fn a_name_beside_strangers_keeps_its_lease() {
     stage.round(&scene).await;
     stage.put_stranger();
     let round = stage.run(&scene, Duration::from_secs(300)).await;
-    assert!(held_back(&round).contains("not hafleet's (each.test A theirs)"));
+    assert!(held_back(&round).contains("does not own (each.test A theirs)"));
     assert!(stage.zone.owner("each.test").unwrap().sequence > 6);
     assert!(
         stage

@@ -126,14 +126,14 @@ impl State {
         for change in batch {
             let set = change.record();
             if matches!(&set.data, RecordData::Values { values, .. } if values.contains(BAD)) {
-                return Err(format!("{} is not a value", set.key));
+                return Err(format!("{} has an invalid value", set.key));
             }
             match change {
                 Change::Delete(set) if !self.is_lax && work.get(&set.key) != Some(set) => {
-                    return Err(format!("{} is not as given", set.key));
+                    return Err(format!("{} does not match", set.key));
                 }
                 Change::Create(set) if !self.is_lax && work.contains_key(&set.key) => {
-                    return Err(format!("{} is there", set.key));
+                    return Err(format!("{} already exists", set.key));
                 }
                 Change::Delete(set) => {
                     work.remove(&set.key);
@@ -164,7 +164,7 @@ impl State {
                 continue;
             }
             if !self.owners.insert(ownership.to_string()) {
-                self.wrongs.push(format!("{name}: twice {ownership}"));
+                self.wrongs.push(format!("{name}: duplicate ownership {ownership}"));
             }
             let highest = self.terms.entry(name.clone()).or_default();
             if ownership.term < *highest {
@@ -204,10 +204,10 @@ fn fits(changed: &RecordSet, work: &BTreeMap<RecordKey, RecordSet>) -> Result<()
         .clone()
         .any(|other| !other.policy.goes_with(&set.policy))
     {
-        return Err(format!("{key} is beside sets of another routing"));
+        return Err(format!("{key} conflicts with another routing policy"));
     }
     if key.record_type == RecordType::Cname && beside.len() > 1 {
-        return Err(format!("{key} is beside other records"));
+        return Err(format!("{key} conflicts with other records"));
     }
     if set.policy == Policy::Primary && set.health_check.is_none() {
         return Err(format!("{key} has no health check"));
@@ -217,7 +217,7 @@ fn fits(changed: &RecordSet, work: &BTreeMap<RecordKey, RecordSet>) -> Result<()
             Err(format!("{key} has more than {} values", MOST.1))
         }
         RecordData::Alias { target, .. } if !work.keys().any(|key| key.name == *target) => {
-            Err(format!("{key} stands for nothing"))
+            Err(format!("{key} has no alias target"))
         }
         _ => Ok(()),
     }
@@ -291,7 +291,7 @@ impl Access {
             sleep(self.up_to(longest)).await;
         }
         match self.faults().is_down {
-            true => Err(unknown("it is down")),
+            true => Err(unknown("provider is down")),
             false => Ok(()),
         }
     }
@@ -358,11 +358,11 @@ impl Provider for Access {
                 sleep(late).await;
                 let _ = zone.state().apply(&batch);
             });
-            return Err(unknown("no answer, and it comes late"));
+            return Err(unknown("no response; the change is applied later"));
         }
         self.zone.state().take(batch, faults.busy)?;
         if self.happens(faults.lost) {
-            return Err(unknown("no answer"));
+            return Err(unknown("no response"));
         }
         self.way().await?;
         Ok(ChangeId(format!("C{}", self.zone.writes())))
