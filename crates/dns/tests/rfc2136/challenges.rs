@@ -1,4 +1,4 @@
-//! Names that are proved to issuers of certificates.
+//! DNS-01 challenge records on an RFC 2136 name server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ async fn zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
     opened.unwrap()
 }
 
-/// knot with these sets in its zone.
+/// Starts Knot with `sets` in its zone.
 async fn start(sets: &[(&str, RecordType, &str)]) -> (Knot, SharedServer) {
     let knot = Knot::start();
     let server = Arc::new(server(&knot));
@@ -56,30 +56,30 @@ fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }
 
-fn proofs(all: &[(&str, &[usize])]) -> Proofs {
-    let all = all.iter().map(|(name, digests)| {
+fn proofs(entries: &[(&str, &[usize])]) -> Proofs {
+    let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
         ((*name).to_owned(), digests.collect())
     });
-    all.collect()
+    entries.collect()
 }
 
-/// The texts of the zone by their names, without quotes.
+/// Returns the zone's unquoted TXT values, keyed by name.
 async fn texts(server: &SharedServer) -> BTreeMap<String, BTreeSet<String>> {
     let records = server.records().await.unwrap().into_iter();
-    let texts = records.filter(|set| set.key.record_type == RecordType::Txt);
-    let texts = texts.filter_map(|set| match set.data {
+    let txt_sets = records.filter(|set| set.key.record_type == RecordType::Txt);
+    let txt_sets = txt_sets.filter_map(|set| match set.data {
         RecordData::Values { values, .. } => {
             let values = values.iter().map(|text| text.trim_matches('"').to_owned());
             Some((set.key.name, values.collect()))
         }
         RecordData::Alias { .. } => None,
     });
-    texts.collect()
+    txt_sets.collect()
 }
 
 #[tokio::test]
-async fn proofs_come_beside_those_of_others_and_go_alone() {
+async fn challenge_records_preserve_foreign_values() {
     let (_knot, server) = start(&[
         (
             "_acme-challenge.example.com",
@@ -96,30 +96,30 @@ async fn proofs_come_beside_those_of_others_and_go_alone() {
     let zone = zone(&server, "shop").await;
     let order = proofs(&[("example.com", &[1, 2]), ("www.example.com", &[3])]);
     let written = zone.put(&order).await.unwrap();
-    let end = Instant::now() + LIMIT;
+    let deadline = Instant::now() + LIMIT;
     while !zone.is_ready(&written).await {
-        assert!(Instant::now() < end, "{:?}", texts(&server).await);
+        assert!(Instant::now() < deadline, "{:?}", texts(&server).await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let found = texts(&server).await;
-    let apex = &found["_acme-challenge.example.com"];
+    let values = texts(&server).await;
+    let apex = &values["_acme-challenge.example.com"];
     let expected = [digest(1), digest(2), "of another".to_owned()];
     assert!(expected.iter().all(|text| apex.contains(text)), "{apex:?}");
-    assert!(found["www.acme.example.com"].contains(&digest(3)));
+    assert!(values["www.acme.example.com"].contains(&digest(3)));
 
-    // Not all name servers have what somebody else took away.
+    // A write is no longer ready once one of its values has been removed.
     let www = proofs(&[("www.example.com", &[3])]);
     zone.remove(&www).await.unwrap();
     assert!(!zone.is_ready(&written).await);
     zone.remove(&order).await.unwrap();
     zone.remove(&order).await.unwrap();
-    let left = BTreeSet::from(["of another".to_owned()]);
-    let left = BTreeMap::from([("_acme-challenge.example.com".to_owned(), left)]);
-    assert_eq!(texts(&server).await, left);
+    let remaining = BTreeSet::from(["of another".to_owned()]);
+    let remaining = BTreeMap::from([("_acme-challenge.example.com".to_owned(), remaining)]);
+    assert_eq!(texts(&server).await, remaining);
 }
 
 #[tokio::test]
-async fn of_many_writers_none_loses_a_value() {
+async fn concurrent_writers_lose_no_values() {
     let (_knot, server) = start(&[]).await;
     let writers = (0..5).map(|writer| {
         let server = server.clone();
@@ -134,42 +134,42 @@ async fn of_many_writers_none_loses_a_value() {
     for writer in writers.collect::<Vec<_>>() {
         writer.await.unwrap();
     }
-    let found = texts(&server).await;
-    let found = &found["_acme-challenge.example.com"];
-    let lost = (0..20).filter(|number| !found.contains(&digest(*number)));
+    let values = texts(&server).await;
+    let values = &values["_acme-challenge.example.com"];
+    let lost = (0..20).filter(|number| !values.contains(&digest(*number)));
     assert_eq!(lost.collect::<Vec<_>>(), [0; 0]);
 }
 
 #[tokio::test]
-async fn a_new_leader_removes_what_a_dead_one_of_its_fleet_left() {
+async fn sweep_removes_only_stale_values_of_own_fleet() {
     let (_knot, server) = start(&[]).await;
-    let dead = zone(&server, "shop").await;
-    let other = zone(&server, "site").await;
-    let both = proofs(&[("example.com", &[1]), ("ns.example.com", &[2])]);
-    dead.put(&both).await.unwrap();
-    other.put(&proofs(&[("example.com", &[3])])).await.unwrap();
-    let next = zone(&server, "shop").await;
-    next.put(&proofs(&[("example.com", &[4])])).await.unwrap();
-    let swept = next.sweep(&[digest(4)].into()).await.unwrap();
+    let old_leader = zone(&server, "shop").await;
+    let other_fleet = zone(&server, "site").await;
+    let stale = proofs(&[("example.com", &[1]), ("ns.example.com", &[2])]);
+    old_leader.put(&stale).await.unwrap();
+    other_fleet.put(&proofs(&[("example.com", &[3])])).await.unwrap();
+    let new_leader = zone(&server, "shop").await;
+    new_leader.put(&proofs(&[("example.com", &[4])])).await.unwrap();
+    let swept = new_leader.sweep(&[digest(4)].into()).await.unwrap();
     assert_eq!(swept, 2);
-    let found = texts(&server).await;
-    assert_eq!(found.len(), 1, "{found:?}");
-    let found = &found["_acme-challenge.example.com"];
-    let digests = found.iter().filter(|text| text.len() == 43);
+    let values = texts(&server).await;
+    assert_eq!(values.len(), 1, "{values:?}");
+    let values = &values["_acme-challenge.example.com"];
+    let digests = values.iter().filter(|text| text.len() == 43);
     assert_eq!(digests.collect::<Vec<_>>(), [&digest(3), &digest(4)]);
-    assert_eq!(next.sweep(&[digest(4)].into()).await, Ok(0));
+    assert_eq!(new_leader.sweep(&[digest(4)].into()).await, Ok(0));
 }
 
 #[tokio::test]
-async fn a_proof_that_would_take_a_name_off_the_air_is_refused() {
+async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     let (_knot, server) = start(&[("*.example.com", RecordType::A, "192.0.2.1")]).await;
     let zone = zone(&server, "shop").await;
     let error = zone.put(&proofs(&[("www.example.com", &[1])])).await;
     let error = error.unwrap_err();
     assert!(matches!(error, ChallengeError::Hides { .. }), "{error}");
     assert!(error.to_string().contains("certificate for *.example.com"));
-    let wild = proofs(&[("example.com", &[1])]);
-    zone.put(&wild).await.unwrap();
+    let wildcard_order = proofs(&[("example.com", &[1])]);
+    zone.put(&wildcard_order).await.unwrap();
     let injected = BTreeSet::from(["\" \"x".to_owned()]);
     let error = zone
         .put(&[("example.com".to_owned(), injected)].into())

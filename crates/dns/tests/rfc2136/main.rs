@@ -1,4 +1,4 @@
-//! The provider for dynamic updates, and the publisher over it, against knot.
+//! Tests of the RFC 2136 provider and the publisher against Knot DNS.
 
 #![cfg(test)]
 

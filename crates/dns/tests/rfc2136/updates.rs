@@ -1,4 +1,4 @@
-//! What a provider promises, and the publisher over it.
+//! The provider contract and the publisher, tested with dynamic updates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,24 +38,24 @@ fn text(value: &str) -> RecordSet {
     set("_hafleet.www.example.com", RecordType::Txt, &[&quoted])
 }
 
-/// How many sets there are beside the zone's own.
+/// Counts the record sets, excluding those that the zone started with.
 async fn written(server: &NameServer) -> usize {
     let records = server.records().await.unwrap();
-    let own = |set: &RecordSet| {
+    let is_initial = |set: &RecordSet| {
         set.key.name == "ns.example.com" || matches!(set.key.record_type, RecordType::Other(_))
     };
-    records.iter().filter(|set| !own(set)).count()
+    records.iter().filter(|set| !is_initial(set)).count()
 }
 
-fn is_rejected<T>(answer: &Result<T, ProviderError>) -> bool {
-    matches!(answer, Err(ProviderError::Rejected { .. }))
+fn is_rejected<T>(result: &Result<T, ProviderError>) -> bool {
+    matches!(result, Err(ProviderError::Rejected { .. }))
 }
 
 #[tokio::test]
-async fn what_is_written_reads_back_and_goes_again() {
+async fn records_can_be_created_read_and_deleted() {
     let knot = Knot::start();
     let server = server(&knot);
-    let all = [
+    let sets = [
         set(
             "www.example.com",
             RecordType::A,
@@ -65,23 +65,23 @@ async fn what_is_written_reads_back_and_goes_again() {
         set("shop.example.com", RecordType::Cname, &["www.example.com"]),
         text("a b"),
     ];
-    let batch: Vec<_> = all.iter().cloned().map(Change::Create).collect();
+    let batch: Vec<_> = sets.iter().cloned().map(Change::Create).collect();
     server.change(&batch).await.unwrap();
     let records = server.records().await.unwrap();
-    for set in &all {
+    for set in &sets {
         assert!(records.contains(set), "{set:?} is not in {records:?}");
     }
-    let batch: Vec<_> = all.iter().cloned().map(Change::Delete).collect();
+    let batch: Vec<_> = sets.iter().cloned().map(Change::Delete).collect();
     server.change(&batch).await.unwrap();
     assert_eq!(written(&server).await, 0);
 
-    // Of whichever type its neighbours are.
-    let beside = set("mail.example.com", RecordType::Cname, &["www.example.com"]);
-    assert!(is_rejected(&server.change(&[Change::Create(beside)]).await));
+    // A CNAME conflicts with existing records of any type.
+    let conflicting = set("mail.example.com", RecordType::Cname, &["www.example.com"]);
+    assert!(is_rejected(&server.change(&[Change::Create(conflicting)]).await));
 }
 
 #[tokio::test]
-async fn of_two_that_read_the_same_one_writes_and_a_batch_is_one() {
+async fn updates_are_atomic_compare_and_swap() {
     let knot = Knot::start();
     let server = server(&knot);
     let www = |address| set("www.example.com", RecordType::A, &[address]);
@@ -99,40 +99,40 @@ async fn of_two_that_read_the_same_one_writes_and_a_batch_is_one() {
         &server.change(&swap("1", "3", "192.0.2.3")).await
     ));
     assert!(is_rejected(&server.change(&first).await));
-    let half = set(
+    let mismatched = set(
         "www.example.com",
         RecordType::A,
         &["192.0.2.2", "192.0.2.9"],
     );
-    assert!(is_rejected(&server.change(&[Change::Delete(half)]).await));
-    let beside = set("www.example.com", RecordType::Cname, &["x.example.com"]);
-    assert!(is_rejected(&server.change(&[Change::Create(beside)]).await));
+    assert!(is_rejected(&server.change(&[Change::Delete(mismatched)]).await));
+    let conflicting = set("www.example.com", RecordType::Cname, &["x.example.com"]);
+    assert!(is_rejected(&server.change(&[Change::Create(conflicting)]).await));
     let records = server.records().await.unwrap();
     assert!(records.contains(&www("192.0.2.2")) && records.contains(&text("2")));
 }
 
 #[tokio::test]
-async fn strangers_and_silence_are_told_apart() {
+async fn denial_wrong_zone_and_outage_are_distinguished() {
     let mut knot = Knot::start();
-    let wrong = UpdateKey::new("fleet", "hmac-sha256", "d3Jvbmc=").unwrap();
-    let other = UpdateKey::new("other", "hmac-sha256", SECRET).unwrap();
-    let strangers = [
+    let wrong_secret = UpdateKey::new("fleet", "hmac-sha256", "d3Jvbmc=").unwrap();
+    let unknown_key = UpdateKey::new("other", "hmac-sha256", SECRET).unwrap();
+    let cases = [
         (None, "requires a TSIG key"),
-        (Some(wrong), "the secret of the key fleet does not match"),
-        (Some(other), "does not know the key other"),
+        (Some(wrong_secret), "the secret of the key fleet does not match"),
+        (Some(unknown_key), "does not know the key other"),
     ];
-    for (key, words) in strangers {
-        let stranger = NameServer::new(knot.address(), "example.com", key).unwrap();
+    for (key, expected) in cases {
+        let client = NameServer::new(knot.address(), "example.com", key).unwrap();
         let change = [Change::Create(text("1"))];
-        let changed = stranger.change(&change).await.map(|_| ());
-        let read = stranger.records().await.map(|_| ());
+        let changed = client.change(&change).await.map(|_| ());
+        let read = client.records().await.map(|_| ());
         for error in [changed.unwrap_err(), read.unwrap_err()] {
             assert!(matches!(error, ProviderError::Refused { .. }), "{error:?}");
-            assert!(error.to_string().contains(words), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         }
     }
-    let elsewhere = NameServer::new(knot.address(), "example.org", Some(key())).unwrap();
-    let error = elsewhere.records().await.unwrap_err();
+    let wrong_zone = NameServer::new(knot.address(), "example.org", Some(key())).unwrap();
+    let error = wrong_zone.records().await.unwrap_err();
     assert!(matches!(error, ProviderError::Zone { .. }), "{error:?}");
     let error = error.to_string();
     assert!(error.contains("not the primary for this zone"), "{error}");
@@ -143,8 +143,8 @@ async fn strangers_and_silence_are_told_apart() {
 }
 
 fn scene(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
-    let node = |last: u8, is_up: bool| NodeEvidence {
-        addresses: [(NodeAddress::Public, [192, 0, 2, last].into())].into(),
+    let node = |last_octet: u8, is_up: bool| NodeEvidence {
+        addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
         weight: 1,
         is_live: is_up,
         is_serving: is_up,
@@ -180,7 +180,7 @@ fn scene(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInpu
         },
         nodes: (1..)
             .zip(up)
-            .map(|(last, is_up)| (NodeId::new(format!("n{last}")).unwrap(), node(last, is_up)))
+            .map(|(last_octet, is_up)| (NodeId::new(format!("n{last_octet}")).unwrap(), node(last_octet, is_up)))
             .collect(),
         publication: Publication {
             records: vec![record],
@@ -202,15 +202,15 @@ fn publisher() -> Publisher {
 async fn addresses(knot: &Knot) -> Vec<String> {
     let records = server(knot).records().await.unwrap();
     let www = set("www.example.com", RecordType::A, &[]).key;
-    let found = records.into_iter().find(|set| set.key == www);
-    match found.map(|set| set.data) {
+    let existing = records.into_iter().find(|set| set.key == www);
+    match existing.map(|set| set.data) {
         Some(hafleet_dns::RecordData::Values { values, .. }) => values.into_iter().collect(),
         _ => Vec::new(),
     }
 }
 
 #[tokio::test]
-async fn a_fleet_is_published_fenced_and_released() {
+async fn records_are_published_fenced_and_released() {
     let mut knot = Knot::start();
     let (mut old, mut new) = (publisher(), publisher());
     let round = old.round(&scene(&knot, "n1", 1, [true; 3])).await;
@@ -219,16 +219,16 @@ async fn a_fleet_is_published_fenced_and_released() {
         "{round:?}"
     );
     assert_eq!(addresses(&knot).await.len(), 3);
-    let two = scene(&knot, "n2", 2, [false, true, true]);
-    new.round(&two).await;
+    let two_up = scene(&knot, "n2", 2, [false, true, true]);
+    new.round(&two_up).await;
     let round = old.round(&scene(&knot, "n1", 1, [true, false, true])).await;
     assert_eq!(round.rival.unwrap().term, Term(2));
     assert_eq!(addresses(&knot).await, ["192.0.2.2", "192.0.2.3"]);
 
-    // It is down, and back.
+    // Publishing resumes after an outage of the name server.
     knot.stop();
-    let one = scene(&knot, "n2", 2, [false, true, false]);
-    let round = new.round(&one).await;
+    let one_up = scene(&knot, "n2", 2, [false, true, false]);
+    let round = new.round(&one_up).await;
     assert!(
         round.names[0]
             .held_back
@@ -236,51 +236,51 @@ async fn a_fleet_is_published_fenced_and_released() {
             .contains("is unreachable")
     );
     knot.start_again();
-    let end = tokio::time::Instant::now() + Duration::from_secs(60);
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     while addresses(&knot).await != ["192.0.2.2"] {
-        assert!(tokio::time::Instant::now() < end, "{round:?}");
-        let round = new.round(&one).await;
+        assert!(tokio::time::Instant::now() < deadline, "{round:?}");
+        let round = new.round(&one_up).await;
         tokio::time::sleep(round.next.min(Duration::from_millis(200))).await;
     }
-    let released = new.release(&one, &[]).await.unwrap();
+    let released = new.release(&one_up, &[]).await.unwrap();
     assert_eq!(released, ["shop.example.com", "www.example.com"]);
     assert_eq!(written(&server(&knot)).await, 0);
 }
 
-/// The same scene with another key for its record.
-fn with_key(mut scene: PublicationInput, key: &str) -> PublicationInput {
-    if let DnsProvider::Rfc2136(server) = &mut scene.publication.records[0].provider {
+/// Returns `input` with a different TSIG key for its first record.
+fn with_key(mut input: PublicationInput, key: &str) -> PublicationInput {
+    if let DnsProvider::Rfc2136(server) = &mut input.publication.records[0].provider {
         server.key = Some(key.into());
     }
-    scene
+    input
 }
 
 #[tokio::test]
-async fn a_key_that_is_corrected_is_used_from_the_next_round_on() {
+async fn corrected_key_is_used_in_the_next_round() {
     let knot = Knot::start();
     let mut publisher = publisher();
-    let scene = scene(&knot, "n1", 1, [true; 3]);
-    let round = publisher.round(&with_key(scene.clone(), "updater")).await;
-    let why = round.names[0].held_back.concat();
-    assert!(why.contains("the key updater, or has not authorised it"), "{why}");
+    let input = scene(&knot, "n1", 1, [true; 3]);
+    let round = publisher.round(&with_key(input.clone(), "updater")).await;
+    let reason = round.names[0].held_back.concat();
+    assert!(reason.contains("the key updater, or has not authorised it"), "{reason}");
     assert_eq!(addresses(&knot).await, [""; 0]);
-    publisher.round(&scene).await;
+    publisher.round(&input).await;
     assert_eq!(addresses(&knot).await.len(), 3);
 }
 
 #[tokio::test]
-async fn each_record_is_written_by_its_own_key() {
+async fn each_name_is_written_with_its_own_key() {
     let knot = Knot::start();
     let mut publisher = publisher();
-    let mut both = scene(&knot, "n1", 1, [true; 3]);
-    let mut api = with_key(both.clone(), "updater")
+    let mut input = scene(&knot, "n1", 1, [true; 3]);
+    let mut api = with_key(input.clone(), "updater")
         .publication
         .records
         .remove(0);
     api.name = "api.example.com".into();
     api.aliases.clear();
-    both.publication.records.push(api);
-    let round = publisher.round(&both).await;
+    input.publication.records.push(api);
+    let round = publisher.round(&input).await;
     assert!(round.troubles.is_empty(), "{round:?}");
     let records = server(&knot).records().await.unwrap();
     let api = set(
@@ -291,19 +291,19 @@ async fn each_record_is_written_by_its_own_key() {
     assert!(records.iter().any(|set| set.key == api.key), "{records:?}");
     assert_eq!(addresses(&knot).await.len(), 3);
 
-    // A key that the server does not know keeps only its own name back.
+    // A key that the server does not know blocks only the name that uses it.
     let unknown = UpdateKey::new("unknown", "hmac-sha256", SECRET).unwrap();
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), unknown)]);
-    let mut next = Publisher::new(Arc::new(Providers::new(route53, keys)), budget);
-    both.claimant.term = Term(2);
-    let dead = scene(&knot, "n1", 2, [true, false, true]).nodes;
-    both.nodes = dead;
-    let round = next.round(&both).await;
+    let mut successor = Publisher::new(Arc::new(Providers::new(route53, keys)), budget);
+    input.claimant.term = Term(2);
+    let nodes = scene(&knot, "n1", 2, [true, false, true]).nodes;
+    input.nodes = nodes;
+    let round = successor.round(&input).await;
     assert_eq!(addresses(&knot).await, ["192.0.2.1", "192.0.2.3"]);
     let mut names = round.names.iter();
     let api = names.find(|name| name.name == "api.example.com").unwrap();
-    let why = api.held_back.concat();
-    assert!(why.contains("does not know the key unknown"), "{why}");
+    let reason = api.held_back.concat();
+    assert!(reason.contains("does not know the key unknown"), "{reason}");
 }

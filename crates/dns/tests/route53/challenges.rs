@@ -1,4 +1,4 @@
-//! Names that are proved to issuers of certificates.
+//! DNS-01 challenge records in Route 53.
 
 use std::collections::BTreeMap;
 
@@ -17,22 +17,22 @@ fn proofs(name: &str, digests: &[char]) -> Proofs {
 }
 
 #[tokio::test]
-async fn names_of_a_large_zone_are_proved_and_cleaned() {
-    // A change is under way for a while, and then the zone takes no other.
-    let stage = Stage::start(&[("STRICT_R53_PRIOR_MS", "100")]);
-    stage.zone("example.com", false).await;
-    let route53 = stage.route53();
+async fn challenges_are_written_and_removed_in_a_paginated_zone() {
+    // Each change stays pending for 100 ms, during which the zone throttles other changes.
+    let harness = Stage::start(&[("STRICT_R53_PRIOR_MS", "100")]);
+    harness.zone("example.com", false).await;
+    let route53 = harness.route53();
     let provider = route53.zone("example.com").await.unwrap();
-    let text = |name: &str, value: &str| {
+    let txt = |name: &str, value: &str| {
         RecordSet::simple(name, RecordType::Txt, 300, [format!("\"{value}\"")])
     };
     let sets = [
         a("www.example.com", "192.0.2.1"),
         a("*.shop.example.com", "192.0.2.1"),
-        text("_acme-challenge.www.example.com", "of another"),
+        txt("_acme-challenge.www.example.com", "of another"),
     ];
-    let many = (0..6).map(|number| a(&format!("a{number}.example.com"), "192.0.2.1"));
-    let batch: Vec<_> = many.chain(sets.clone()).map(Change::Create).collect();
+    let filler = (0..6).map(|number| a(&format!("a{number}.example.com"), "192.0.2.1"));
+    let batch: Vec<_> = filler.chain(sets.clone()).map(Change::Create).collect();
     provider.change(&batch).await.unwrap();
     let before = provider.records().await.unwrap();
 
@@ -43,12 +43,12 @@ async fn names_of_a_large_zone_are_proved_and_cleaned() {
     };
     let zone = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     let zone = zone.unwrap();
-    let (www, wild) = (
+    let (www, shop) = (
         proofs("www.example.com", &['a', 'b']),
         proofs("shop.example.com", &['c']),
     );
-    // Two orders at once.
-    let (written, other) = tokio::join!(zone.put(&www), zone.put(&wild));
+    // Write two orders concurrently.
+    let (written, other) = tokio::join!(zone.put(&www), zone.put(&shop));
     other.unwrap();
     let written = written.unwrap();
     until("propagation to all name servers", async || {
@@ -56,10 +56,10 @@ async fn names_of_a_large_zone_are_proved_and_cleaned() {
     })
     .await;
     let records = provider.records().await.unwrap();
-    let mut texts = records.iter().map(|set| format!("{set:?}"));
-    assert!(texts.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
-    let hidden = zone.put(&proofs("x.shop.example.com", &['d'])).await;
-    assert!(matches!(hidden, Err(ChallengeError::Hides { .. })));
+    let mut formatted = records.iter().map(|set| format!("{set:?}"));
+    assert!(formatted.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
+    let shadowing = zone.put(&proofs("x.shop.example.com", &['d'])).await;
+    assert!(matches!(shadowing, Err(ChallengeError::Hides { .. })));
 
     zone.remove(&www).await.unwrap();
     assert_eq!(zone.sweep(&Default::default()).await, Ok(1));

@@ -1,4 +1,4 @@
-//! Health checks come, change and go with the nodes.
+//! Route 53 health checks are created, updated and deleted along with the published nodes.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use hafleet_model::spec::{DnsHealthCheck, Routing, TimeSpan};
 use crate::published::{id, name, node, publisher, scene};
 use crate::stage::{Stage, until};
 
-async fn checks(stage: &Stage) -> Vec<HealthCheck> {
-    let answer = stage.aside.list_health_checks().send().await.unwrap();
-    answer.health_checks().to_vec()
+async fn checks(harness: &Stage) -> Vec<HealthCheck> {
+    let response = harness.aside.list_health_checks().send().await.unwrap();
+    response.health_checks().to_vec()
 }
 
-async fn sets(stage: &Stage) -> Vec<RecordSet> {
-    let zone = stage.route53().zone("example.com").await.unwrap();
+async fn sets(harness: &Stage) -> Vec<RecordSet> {
+    let zone = harness.route53().zone("example.com").await.unwrap();
     let mut records = zone.records().await.unwrap();
     records.retain(|set| set.key.identifier.is_some());
     records
 }
 
-/// Rounds until the checks that the records have are as wanted, and nobody else's are left.
-async fn settled(publisher: &mut Publisher, scene: &PublicationInput) -> Round {
+/// Runs rounds until no health check work is pending.
+async fn settled(publisher: &mut Publisher, input: &PublicationInput) -> Round {
     until("health checks to settle", async || {
-        let round = publisher.round(scene).await;
+        let round = publisher.round(input).await;
         let is_busy = round.next < Duration::from_secs(1);
         tokio::time::sleep(Duration::from_millis(20)).await;
         (!is_busy).then_some(round)
@@ -43,18 +43,18 @@ fn check(port: u16, path: Option<&str>) -> Option<DnsHealthCheck> {
 }
 
 #[tokio::test]
-async fn a_node_has_a_check_for_as_long_as_it_is_published() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
-    let mut each = name("each.example.com", Routing::Multivalue);
-    each.health_check = check(443, None);
-    let mut scene = scene("n1", 1, vec![each]);
-    let mut publisher = publisher(&stage);
-    settled(&mut publisher, &scene).await;
-    let made = checks(&stage).await;
-    assert_eq!(made.len(), 3);
-    for set in sets(&stage).await {
-        let check = made
+async fn health_checks_follow_published_nodes_and_spec() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
+    let mut multivalue = name("each.example.com", Routing::Multivalue);
+    multivalue.health_check = check(443, None);
+    let mut input = scene("n1", 1, vec![multivalue]);
+    let mut publisher = publisher(&harness);
+    settled(&mut publisher, &input).await;
+    let created = checks(&harness).await;
+    assert_eq!(created.len(), 3);
+    for set in sets(&harness).await {
+        let check = created
             .iter()
             .find(|check| Some(check.id()) == set.health_check.as_deref());
         let config = check.unwrap().health_check_config().unwrap();
@@ -68,10 +68,10 @@ async fn a_node_has_a_check_for_as_long_as_it_is_published() {
         };
         assert!(values.contains(config.ip_address().unwrap()));
     }
-    let tags = stage.aside.list_tags_for_resource();
+    let tags = harness.aside.list_tags_for_resource();
     let tags = tags
         .resource_type(TagResourceType::Healthcheck)
-        .resource_id(made[0].id());
+        .resource_id(created[0].id());
     let tags = tags.send().await.unwrap();
     let tags = tags.resource_tag_set().unwrap().tags();
     assert!(
@@ -79,35 +79,35 @@ async fn a_node_has_a_check_for_as_long_as_it_is_published() {
             .any(|tag| tag.key() == Some("hafleet:fleet") && tag.value() == Some("shop"))
     );
 
-    // Another leader finds them; a node that goes takes its own with it.
-    let mut other = crate::published::publisher(&stage);
-    scene.claimant.term = hafleet_model::Term(2);
-    scene.nodes.insert(id("n3"), node(3, false));
-    let round = settled(&mut other, &scene).await;
+    // A new leader reuses the checks, and deletes the check of a failed node.
+    let mut successor = crate::published::publisher(&harness);
+    input.claimant.term = hafleet_model::Term(2);
+    input.nodes.insert(id("n3"), node(3, false));
+    let round = settled(&mut successor, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
-    let left = checks(&stage).await;
-    assert_eq!(left.len(), 2);
+    let remaining = checks(&harness).await;
+    assert_eq!(remaining.len(), 2);
     assert!(
-        left.iter()
-            .all(|check| made.iter().any(|old| old.id() == check.id()))
+        remaining.iter()
+            .all(|check| created.iter().any(|old| old.id() == check.id()))
     );
 
-    // What can be changed is changed; another type is another check.
-    scene.publication.records[0].health_check = check(8443, None);
-    settled(&mut other, &scene).await;
-    let mut changed: Vec<_> = checks(&stage).await;
+    // A new port updates the checks in place, but a new type replaces them.
+    input.publication.records[0].health_check = check(8443, None);
+    settled(&mut successor, &input).await;
+    let mut changed: Vec<_> = checks(&harness).await;
     assert!(
         changed
             .iter()
             .all(|check| check.health_check_config().unwrap().port() == Some(8443))
     );
-    changed.retain(|check| left.iter().any(|old| old.id() == check.id()));
+    changed.retain(|check| remaining.iter().any(|old| old.id() == check.id()));
     assert_eq!(changed.len(), 2);
-    scene.publication.records[0].health_check = check(80, Some("/up"));
-    settled(&mut other, &scene).await;
-    let others = checks(&stage).await;
-    assert_eq!(others.len(), 2);
-    let config = others[0].health_check_config().unwrap();
+    input.publication.records[0].health_check = check(80, Some("/up"));
+    settled(&mut successor, &input).await;
+    let replacements = checks(&harness).await;
+    assert_eq!(replacements.len(), 2);
+    let config = replacements[0].health_check_config().unwrap();
     let host = Some("each.example.com");
     assert_eq!(
         (
@@ -117,17 +117,17 @@ async fn a_node_has_a_check_for_as_long_as_it_is_published() {
         ),
         (&HealthCheckType::Http, Some("/up"), host)
     );
-    for set in sets(&stage).await {
+    for set in sets(&harness).await {
         assert!(
-            others
+            replacements
                 .iter()
                 .any(|check| Some(check.id()) == set.health_check.as_deref())
         );
     }
-    // HAProxy closes a connection that speaks in clear where TLS is expected.
-    scene.tls_ports = [80].into();
-    settled(&mut other, &scene).await;
-    for check in self::checks(&stage).await {
+    // The check must use HTTPS, because HAProxy closes plaintext connections to a TLS port.
+    input.tls_ports = [80].into();
+    settled(&mut successor, &input).await;
+    for check in self::checks(&harness).await {
         let config = check.health_check_config().unwrap();
         assert_eq!(
             (config.r#type(), config.enable_sni()),
@@ -135,11 +135,11 @@ async fn a_node_has_a_check_for_as_long_as_it_is_published() {
         );
         assert_eq!(config.fully_qualified_domain_name(), host);
     }
-    scene.publication.records[0].health_check = None;
-    settled(&mut other, &scene).await;
-    assert_eq!(checks(&stage).await.len(), 0);
+    input.publication.records[0].health_check = None;
+    settled(&mut successor, &input).await;
+    assert_eq!(checks(&harness).await.len(), 0);
     assert!(
-        sets(&stage)
+        sets(&harness)
             .await
             .iter()
             .all(|set| set.health_check.is_none())
@@ -147,19 +147,19 @@ async fn a_node_has_a_check_for_as_long_as_it_is_published() {
 }
 
 #[tokio::test]
-async fn failover_depends_on_any_of_the_primaries() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
+async fn failover_primary_uses_calculated_check() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
     let routing = Routing::Failover {
         primary: vec![id("n1"), id("n2")],
     };
-    let mut pair = name("pair.example.com", routing);
-    pair.health_check = check(80, None);
-    let scene = scene("n1", 1, vec![pair]);
-    let mut publisher = publisher(&stage);
-    let round = settled(&mut publisher, &scene).await;
+    let mut failover = name("pair.example.com", routing);
+    failover.health_check = check(80, None);
+    let input = scene("n1", 1, vec![failover]);
+    let mut publisher = publisher(&harness);
+    let round = settled(&mut publisher, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
-    let checks = checks(&stage).await;
+    let checks = checks(&harness).await;
     let calculated = checks.iter().find(|check| {
         check.health_check_config().unwrap().r#type() == &HealthCheckType::Calculated
     });
@@ -167,7 +167,7 @@ async fn failover_depends_on_any_of_the_primaries() {
     let config = calculated.health_check_config().unwrap();
     assert_eq!(config.health_threshold(), Some(1));
     assert_eq!(config.child_health_checks().len(), 2);
-    let sets = sets(&stage).await;
+    let sets = sets(&harness).await;
     let primary = sets
         .iter()
         .find(|set| set.policy == hafleet_dns::record::Policy::Primary);

@@ -1,4 +1,4 @@
-//! The provider for Route53, and the publisher over it, against moto with batches that are atomic and exact.
+//! Tests of the Route 53 provider and the publisher against moto, patched for atomic batches and exact deletes.
 
 #![cfg(test)]
 

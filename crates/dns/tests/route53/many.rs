@@ -1,4 +1,4 @@
-//! 120 nodes: whatever Route53 refuses, who dies is gone after a round.
+//! In a fleet of 120 nodes, one round removes a dead node even while Route 53 rejects other changes.
 
 use std::time::{Duration, Instant};
 
@@ -10,20 +10,20 @@ use crate::stage::Stage;
 
 const NAME: &str = "each.example.com";
 
-/// How long a machine that is gone may be in DNS, less what it takes to notice that (`docs/contributing/benchmarks.md`).
+/// The time limit for removing a dead node from DNS, excluding failure detection (`docs/contributing/benchmarks.md`).
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// 120 nodes at one name.
+/// Returns an input with 120 nodes and one name.
 fn many(routing: Routing) -> PublicationInput {
-    let mut scene = scene("n1", 1, vec![name(NAME, routing)]);
-    scene.nodes = (1..=120)
-        .map(|last| (id(&format!("n{last}")), node(last, true)))
+    let mut input = scene("n1", 1, vec![name(NAME, routing)]);
+    input.nodes = (1..=120)
+        .map(|last_octet| (id(&format!("n{last_octet}")), node(last_octet, true)))
         .collect();
-    scene
+    input
 }
 
-async fn values(stage: &Stage) -> Vec<String> {
-    let zone = stage.route53().zone("example.com").await.unwrap();
+async fn values(harness: &Stage) -> Vec<String> {
+    let zone = harness.route53().zone("example.com").await.unwrap();
     let records = zone.records().await.unwrap();
     let sets = records.into_iter().filter(|set| set.key.name == NAME);
     let values = sets.filter_map(|set| match set.data {
@@ -33,78 +33,79 @@ async fn values(stage: &Stage) -> Vec<String> {
     values.flatten().collect()
 }
 
-/// The node `last`, which is published, dies in the round in which `scene` comes. How many are published then, and what is held back.
+/// Fails the published node `last_octet` in the round that applies `input`, and asserts that the round removes it.
+/// Returns the number of published addresses and the held-back messages.
 async fn dies(
-    stage: &Stage,
+    harness: &Stage,
     publisher: &mut Publisher,
-    scene: &mut PublicationInput,
-    last: u8,
+    input: &mut PublicationInput,
+    last_octet: u8,
 ) -> (usize, String) {
-    let address = format!("192.0.2.{last}");
-    assert!(values(stage).await.contains(&address), "{address} must be published initially");
-    scene
+    let address = format!("192.0.2.{last_octet}");
+    assert!(values(harness).await.contains(&address), "{address} must be published initially");
+    input
         .nodes
-        .insert(id(&format!("n{last}")), node(last, false));
-    let begun = Instant::now();
-    let round = publisher.round(scene).await;
-    let took = begun.elapsed();
-    let left = values(stage).await;
-    assert!(!left.contains(&address), "{address} is still published");
-    assert!(took < LIMIT, "{took:?}");
-    println!("removed n{last} in {took:?}; {} addresses remain", left.len());
-    let held = round.names.iter().flat_map(|name| name.held_back.clone());
-    (left.len(), held.collect::<Vec<_>>().join("; "))
+        .insert(id(&format!("n{last_octet}")), node(last_octet, false));
+    let started = Instant::now();
+    let round = publisher.round(input).await;
+    let elapsed = started.elapsed();
+    let remaining = values(harness).await;
+    assert!(!remaining.contains(&address), "{address} is still published");
+    assert!(elapsed < LIMIT, "{elapsed:?}");
+    println!("removed n{last_octet} in {elapsed:?}; {} addresses remain", remaining.len());
+    let held_back = round.names.iter().flat_map(|name| name.held_back.clone());
+    (remaining.len(), held_back.collect::<Vec<_>>().join("; "))
 }
 
 #[tokio::test]
-async fn a_dead_node_leaves_while_each_addition_is_refused() {
-    // No set with a weight is taken, nor any of that address.
-    let stage = Stage::start(&[("STRICT_R53_REFUSE", "Weight"), ("STRICT_R53_CHECKS", "0")]);
-    stage.zone("example.com", false).await;
-    let mut scene = many(Routing::Multivalue);
-    let mut publisher = publisher(&stage);
-    publisher.round(&scene).await;
+async fn dead_node_is_removed_while_additions_are_rejected() {
+    // Route 53 rejects all weighted sets and all new health checks.
+    let harness = Stage::start(&[("STRICT_R53_REFUSE", "Weight"), ("STRICT_R53_CHECKS", "0")]);
+    harness.zone("example.com", false).await;
+    let mut input = many(Routing::Multivalue);
+    let mut publisher = publisher(&harness);
+    publisher.round(&input).await;
 
-    // The 101st node.
-    let (count, held) = dies(&stage, &mut publisher, &mut scene, 7).await;
+    // There are more nodes than the limit of 100.
+    let (count, held_back) = dies(&harness, &mut publisher, &mut input, 7).await;
     assert_eq!(count, 100, "an excluded node must take the free slot");
-    assert!(held.contains("at most 100 nodes"), "{held}");
+    assert!(held_back.contains("at most 100 nodes"), "{held_back}");
 
-    // Another routing.
-    scene.publication.records[0].routing = Routing::Weighted;
-    let (count, held) = dies(&stage, &mut publisher, &mut scene, 8).await;
+    // The change to weighted routing is rejected.
+    input.publication.records[0].routing = Routing::Weighted;
+    let (count, held_back) = dies(&harness, &mut publisher, &mut input, 8).await;
     assert_eq!(count, 99);
-    assert!(held.contains("rejected the change"), "{held}");
-    dies(&stage, &mut publisher, &mut scene, 20).await;
+    assert!(held_back.contains("rejected the change"), "{held_back}");
+    dies(&harness, &mut publisher, &mut input, 20).await;
 
-    // Health checks that cannot be made.
-    scene.publication.records[0].routing = Routing::Multivalue;
-    scene.publication.records[0].health_check = Some(DnsHealthCheck {
+    // Health checks cannot be created.
+    input.publication.records[0].routing = Routing::Multivalue;
+    input.publication.records[0].health_check = Some(DnsHealthCheck {
         port: 80,
         path: None,
         interval: TimeSpan::from_secs(30),
         fall: 3,
     });
-    dies(&stage, &mut publisher, &mut scene, 10).await;
+    dies(&harness, &mut publisher, &mut input, 10).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let (_, held) = dies(&stage, &mut publisher, &mut scene, 11).await;
-    assert!(held.contains("failed to update health checks"), "{held}");
+    let (_, held_back) = dies(&harness, &mut publisher, &mut input, 11).await;
+    assert!(held_back.contains("failed to update health checks"), "{held_back}");
 
-    // The 401st address.
-    scene.publication.records[0].health_check = None;
-    scene.publication.records[0].routing = Routing::Simple;
+    // There are more addresses than the limit of 400.
+    input.publication.records[0].health_check = None;
+    input.publication.records[0].routing = Routing::Simple;
     let kinds = [NodeAddress::Public, NodeAddress::Private];
-    scene.publication.records[0].addresses = kinds.to_vec();
+    input.publication.records[0].addresses = kinds.to_vec();
     for number in 0..200_u8 {
-        let mut more = node(1, true);
-        more.addresses = [
+        let mut extra_node = node(1, true);
+        extra_node.addresses = [
             (NodeAddress::Public, [198, 51, 100, number].into()),
             (NodeAddress::Private, [10, 0, 0, number].into()),
         ]
         .into();
-        scene.nodes.insert(id(&format!("m{number}")), more);
+        input.nodes.insert(id(&format!("m{number}")), extra_node);
     }
-    let (count, held) = dies(&stage, &mut publisher, &mut scene, 12).await;
+    let (count, held_back) = dies(&harness, &mut publisher, &mut input, 12).await;
     assert_eq!(count, 400);
-    assert!(held.contains("at most 400 addresses"), "{held}");
+    assert!(held_back.contains("at most 400 addresses"), "{held_back}");
 }

@@ -1,4 +1,4 @@
-//! What a provider promises.
+//! The provider contract, tested against a mock Route 53.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};
@@ -22,7 +22,7 @@ fn ownership(nonce: u64) -> RecordSet {
     .record("www.example.com")
 }
 
-/// The change from one ownership to the next, with an address.
+/// Returns a fenced batch that advances the ownership from sequence `from` and sets `address`.
 fn written(from: u64, address: &str) -> Vec<Change> {
     vec![
         Change::Delete(ownership(from)),
@@ -32,12 +32,12 @@ fn written(from: u64, address: &str) -> Vec<Change> {
 }
 
 #[tokio::test]
-async fn zones_are_found_by_name_or_id_and_never_guessed() {
-    let stage = Stage::start(&[]);
-    let route53 = stage.route53();
-    let public = stage.zone("example.com", false).await;
-    stage.zone("sub.example.com", false).await;
-    // moto's ids lack the Z with which AWS's begin.
+async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
+    let harness = Stage::start(&[]);
+    let route53 = harness.route53();
+    let public = harness.zone("example.com", false).await;
+    harness.zone("sub.example.com", false).await;
+    // Unlike AWS's zone IDs, moto's do not start with Z, so the prefix is needed.
     for name in [
         "example.com",
         "Example.com.",
@@ -47,7 +47,7 @@ async fn zones_are_found_by_name_or_id_and_never_guessed() {
     }
     let error = route53.zone("example.org").await.unwrap_err();
     assert!(matches!(error, ProviderError::Zone { .. }), "{error}");
-    let private = stage.zone("example.com", true).await;
+    let private = harness.zone("example.com", true).await;
     let error = route53.zone("example.com").await.unwrap_err().to_string();
     assert!(error.contains(&format!("{public} (public)")), "{error}");
     assert!(error.contains(&format!("{private} (private)")), "{error}");
@@ -57,11 +57,11 @@ async fn zones_are_found_by_name_or_id_and_never_guessed() {
 }
 
 #[tokio::test]
-async fn all_pages_are_read_and_a_change_is_followed_to_its_end() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
-    let zone = stage.route53().zone("example.com").await.unwrap();
-    let many: Vec<_> = (0..10)
+async fn all_pages_are_read_and_changes_reach_insync() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
+    let zone = harness.route53().zone("example.com").await.unwrap();
+    let address_sets: Vec<_> = (0..10)
         .map(|number| a(&format!("w{number}.example.com"), "192.0.2.1"))
         .collect();
     let alias = RecordSet {
@@ -71,9 +71,9 @@ async fn all_pages_are_read_and_a_change_is_followed_to_its_end() {
         },
         ..a("example.com", "")
     };
-    let star = RecordSet::simple("*.example.com", RecordType::Txt, 60, ["\"x y\"".to_owned()]);
-    let all: Vec<_> = many.into_iter().chain([alias, star]).collect();
-    let batch: Vec<_> = all.iter().cloned().map(Change::Create).collect();
+    let wildcard = RecordSet::simple("*.example.com", RecordType::Txt, 60, ["\"x y\"".to_owned()]);
+    let sets: Vec<_> = address_sets.into_iter().chain([alias, wildcard]).collect();
+    let batch: Vec<_> = sets.iter().cloned().map(Change::Create).collect();
     let id = zone.change(&batch).await.unwrap();
     let is_in_sync = async || {
         zone.status(&id)
@@ -83,18 +83,18 @@ async fn all_pages_are_read_and_a_change_is_followed_to_its_end() {
     };
     until("INSYNC", is_in_sync).await;
     let records = zone.records().await.unwrap();
-    for set in &all {
+    for set in &sets {
         assert!(records.contains(set), "{set:?} is not in {records:?}");
     }
-    let batch: Vec<_> = all.into_iter().map(Change::Delete).collect();
+    let batch: Vec<_> = sets.into_iter().map(Change::Delete).collect();
     zone.change(&batch).await.unwrap();
 }
 
 #[tokio::test]
-async fn of_two_that_read_the_same_one_writes() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
-    let zone = stage.route53().zone("example.com").await.unwrap();
+async fn stale_ownership_rejects_the_whole_batch() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
+    let zone = harness.route53().zone("example.com").await.unwrap();
     let first = [
         Change::Create(ownership(1)),
         Change::Create(a("www.example.com", "192.0.2.1")),
@@ -117,11 +117,11 @@ async fn of_two_that_read_the_same_one_writes() {
     assert!(records.contains(&ownership(2)));
 }
 
-/// What becomes of four changes at once, where `setting` lets one pass: the errors of the others.
+/// Sends four changes concurrently while `setting` admits only one, and returns the errors.
 async fn errors_of_four(setting: (&str, &str)) -> Vec<ProviderError> {
-    let stage = Stage::start(&[setting]);
-    stage.zone("example.com", false).await;
-    let zone = stage.route53().zone("example.com").await.unwrap();
+    let harness = Stage::start(&[setting]);
+    harness.zone("example.com", false).await;
+    let zone = harness.route53().zone("example.com").await.unwrap();
     let batches: Vec<_> = (0..4)
         .map(|number| {
             [Change::Create(a(
@@ -131,17 +131,17 @@ async fn errors_of_four(setting: (&str, &str)) -> Vec<ProviderError> {
         })
         .collect();
     let changes = batches.iter().map(|batch| zone.change(batch));
-    let answers = futures_util::future::join_all(changes).await;
+    let results = futures_util::future::join_all(changes).await;
     until("changes to be accepted again", async || {
         let batch = [Change::Upsert(a("x.example.com", "192.0.2.1"))];
         zone.change(&batch).await.ok()
     })
     .await;
-    answers.into_iter().filter_map(Result::err).collect()
+    results.into_iter().filter_map(Result::err).collect()
 }
 
 #[tokio::test]
-async fn who_is_asked_to_come_later_is_told_so() {
+async fn throttling_codes_are_reported_as_throttled() {
     for (setting, code) in [
         (("STRICT_R53_RPS", "1"), "Throttling"),
         (("STRICT_R53_PRIOR_MS", "3000"), "PriorRequestNotComplete"),
@@ -149,18 +149,18 @@ async fn who_is_asked_to_come_later_is_told_so() {
         let errors = errors_of_four(setting).await;
         assert!(!errors.is_empty(), "{code}");
         for error in errors {
-            let is_later = matches!(error, ProviderError::Throttled { .. });
-            assert!(is_later && error.to_string().contains(code), "{error:?}");
+            let is_throttled = matches!(error, ProviderError::Throttled { .. });
+            assert!(is_throttled && error.to_string().contains(code), "{error:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn what_is_down_leaves_it_open_and_comes_back() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
-    let zone = stage.route53().zone("example.com").await.unwrap();
-    stage.gate.set(Fault::Down);
+async fn outage_is_reported_as_unreachable_until_recovery() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
+    let zone = harness.route53().zone("example.com").await.unwrap();
+    harness.gate.set(Fault::Down);
     let batch = [Change::Create(a("w.example.com", "192.0.2.1"))];
     for error in [
         zone.change(&batch).await.map(|_| ()).unwrap_err(),
@@ -168,26 +168,27 @@ async fn what_is_down_leaves_it_open_and_comes_back() {
     ] {
         assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
     }
-    stage.gate.set(Fault::None);
+    harness.gate.set(Fault::None);
     zone.change(&batch).await.unwrap();
-    stage.gate.set(Fault::OtherPage);
+    harness.gate.set(Fault::OtherPage);
     let error = zone.records().await.unwrap_err();
     assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
 }
 
-/// An endpoint that answers each request with `body`, and ends each answer by closing, so that HTTP cannot tell what is missing.
+/// Starts an endpoint that responds to every request with `body`. It delimits the response by closing the connection,
+/// so HTTP cannot detect truncation.
 async fn endpoint(body: &'static str) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (mut asked, mut part) = (Vec::new(), [0; 4096]);
-            // Both requests of the test have been sent whole when the head is there, or when the batch ends.
-            while !asked.ends_with(b"\r\n\r\n")
-                && !asked.ends_with(b"</ChangeResourceRecordSetsRequest>")
+            let (mut request, mut buffer) = (Vec::new(), [0; 4096]);
+            // The test's two requests end with the headers or with the closing tag of the batch.
+            while !request.ends_with(b"\r\n\r\n")
+                && !request.ends_with(b"</ChangeResourceRecordSetsRequest>")
             {
-                match stream.read(&mut part).await {
-                    Ok(length) if length > 0 => asked.extend_from_slice(&part[..length]),
+                match stream.read(&mut buffer).await {
+                    Ok(length) if length > 0 => request.extend_from_slice(&buffer[..length]),
                     _ => break,
                 }
             }
@@ -200,11 +201,11 @@ async fn endpoint(body: &'static str) -> String {
 }
 
 #[tokio::test]
-async fn half_an_answer_is_none() {
-    let half = "<?xml version=\"1.0\"?><ListResourceRecordSetsResponse><ResourceRecordSets><ResourceRecordSet>\
+async fn truncated_response_is_an_error() {
+    let truncated_list = "<?xml version=\"1.0\"?><ListResourceRecordSetsResponse><ResourceRecordSets><ResourceRecordSet>\
         <Name>a.example.com.</Name><Type>A</Type><TTL>30</TTL><ResourceRecords><ResourceRecord>\
         <Value>192.0.2.1</Value></ResourceRecord></ResourceRecords></ResourceRecordSet></ResourceRecordSets>";
-    let accepted = "<?xml version=\"1.0\"?><ChangeResourceRecordSetsResponse><ChangeInfo><Id>/change/C1</Id>\
+    let truncated_change = "<?xml version=\"1.0\"?><ChangeResourceRecordSetsResponse><ChangeInfo><Id>/change/C1</Id>\
         <Status>PENDING</Status><SubmittedAt>2026-01-01T00:00:00Z</SubmittedAt></ChangeInfo>";
     let zone = async |body| {
         let settings = Route53Settings {
@@ -219,10 +220,10 @@ async fn half_an_answer_is_none() {
         let route53 = Route53::new(settings, Budget::new(1000));
         route53.zone("Z0123").await.unwrap()
     };
-    let error = zone(half).await.records().await.unwrap_err();
+    let error = zone(truncated_list).await.records().await.unwrap_err();
     assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
     assert!(error.to_string().contains("is truncated"), "{error}");
     let batch = [Change::Create(a("a.example.com", "192.0.2.1"))];
-    let error = zone(accepted).await.change(&batch).await.unwrap_err();
+    let error = zone(truncated_change).await.change(&batch).await.unwrap_err();
     assert!(matches!(error, ProviderError::Unknown { .. }), "{error:?}");
 }

@@ -1,4 +1,4 @@
-//! The publisher over Route53.
+//! Tests of the publisher with the Route 53 provider.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use hafleet_model::{FleetName, NodeId, Term};
 use crate::aws::Fault;
 use crate::stage::{Stage, until};
 
-pub(crate) fn publisher(stage: &Stage) -> Publisher {
-    let zones = Providers::new(stage.route53(), BTreeMap::new());
-    Publisher::new(Arc::new(zones), stage.budget.clone())
+pub(crate) fn publisher(harness: &Stage) -> Publisher {
+    let zones = Providers::new(harness.route53(), BTreeMap::new());
+    Publisher::new(Arc::new(zones), harness.budget.clone())
 }
 
 pub(crate) fn id(text: &str) -> NodeId {
     NodeId::new(text).unwrap()
 }
 
-pub(crate) fn node(last: u8, is_up: bool) -> NodeEvidence {
+pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeEvidence {
     NodeEvidence {
-        addresses: [(NodeAddress::Public, [192, 0, 2, last].into())].into(),
+        addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
         weight: 10,
         is_live: is_up,
         is_serving: is_up,
@@ -63,7 +63,7 @@ pub(crate) fn scene(leader: &str, term: u64, records: Vec<PublishedName>) -> Pub
             has_majority: true,
         },
         nodes: (1..=3)
-            .map(|last| (id(&format!("n{last}")), node(last, true)))
+            .map(|last_octet| (id(&format!("n{last_octet}")), node(last_octet, true)))
             .collect(),
         publication: Publication {
             records,
@@ -74,8 +74,8 @@ pub(crate) fn scene(leader: &str, term: u64, records: Vec<PublishedName>) -> Pub
     }
 }
 
-async fn values(stage: &Stage, name: &str) -> Vec<String> {
-    let zone = stage.route53().zone("example.com").await.unwrap();
+async fn values(harness: &Stage, name: &str) -> Vec<String> {
+    let zone = harness.route53().zone("example.com").await.unwrap();
     let records = zone.records().await.unwrap();
     let sets = records.into_iter().filter(|set| set.key.name == name);
     let values = sets.map(|set| match set.data {
@@ -88,16 +88,16 @@ async fn values(stage: &Stage, name: &str) -> Vec<String> {
 }
 
 fn held_back(round: &Round) -> String {
-    let all = round.names.iter().flat_map(|name| name.held_back.clone());
-    all.collect::<Vec<_>>().join("; ")
+    let reasons = round.names.iter().flat_map(|name| name.held_back.clone());
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 const ALL: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
 
 #[tokio::test]
-async fn nodes_come_and_go_under_every_routing_and_aliases_follow() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
+async fn records_and_aliases_follow_nodes_for_each_routing() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
     let mut www = name("www.example.com", Routing::Simple);
     www.aliases = vec![
         DnsAlias {
@@ -114,98 +114,98 @@ async fn nodes_come_and_go_under_every_routing_and_aliases_follow() {
         name("each.example.com", Routing::Multivalue),
         name("*.w.example.com", Routing::Weighted),
     ];
-    let mut scene = scene("n1", 1, records);
-    let mut publisher = publisher(&stage);
-    let round = publisher.round(&scene).await;
+    let mut input = scene("n1", 1, records);
+    let mut publisher = publisher(&harness);
+    let round = publisher.round(&input).await;
     assert_eq!(held_back(&round), "");
     for name in ["www.example.com", "each.example.com", "*.w.example.com"] {
-        assert_eq!(values(&stage, name).await, ALL, "{name}");
+        assert_eq!(values(&harness, name).await, ALL, "{name}");
     }
     assert_eq!(
-        values(&stage, "shop.example.com").await,
+        values(&harness, "shop.example.com").await,
         ["www.example.com"]
     );
-    let top = values(&stage, "example.com").await;
-    assert!(top.contains(&"-> www.example.com".to_owned()), "{top:?}");
+    let apex = values(&harness, "example.com").await;
+    assert!(apex.contains(&"-> www.example.com".to_owned()), "{apex:?}");
 
-    scene.nodes.insert(id("n2"), node(2, false));
-    publisher.round(&scene).await;
+    input.nodes.insert(id("n2"), node(2, false));
+    publisher.round(&input).await;
     for name in ["www.example.com", "each.example.com", "*.w.example.com"] {
         assert_eq!(
-            values(&stage, name).await,
+            values(&harness, name).await,
             ["192.0.2.1", "192.0.2.3"],
             "{name}"
         );
     }
-    // A new publisher finds nothing to do but to renew the fence.
-    let mut another = self::publisher(&stage);
-    let plan = another.plan(&scene).await.unwrap();
+    // A new publisher plans no record changes and only has to renew the lease.
+    let mut restarted = self::publisher(&harness);
+    let plan = restarted.plan(&input).await.unwrap();
     let changes: Vec<_> = plan.iter().flat_map(|name| name.changes.clone()).collect();
     assert_eq!(changes, []);
 
-    // Another routing of the same name is one change too.
-    scene.publication.records[0].routing = Routing::Multivalue;
-    scene.publication.records[1].routing = Routing::Simple;
-    let round = publisher.round(&scene).await;
+    // Changing a name's routing also takes a single round.
+    input.publication.records[0].routing = Routing::Multivalue;
+    input.publication.records[1].routing = Routing::Simple;
+    let round = publisher.round(&input).await;
     assert_eq!(held_back(&round), "");
-    assert_eq!(values(&stage, "each.example.com").await.len(), 2);
-    publisher.release(&scene, &[]).await.unwrap();
-    assert_eq!(values(&stage, "www.example.com").await, [""; 0]);
+    assert_eq!(values(&harness, "each.example.com").await.len(), 2);
+    publisher.release(&input, &[]).await.unwrap();
+    assert_eq!(values(&harness, "www.example.com").await, [""; 0]);
 }
 
 #[tokio::test]
-async fn a_leader_that_wakes_up_later_changes_nothing() {
-    let stage = Stage::start(&[]);
-    stage.zone("example.com", false).await;
+async fn stale_leader_changes_nothing() {
+    let harness = Stage::start(&[]);
+    harness.zone("example.com", false).await;
     let records = vec![name("www.example.com", Routing::Simple)];
-    let (mut old, mut new) = (publisher(&stage), publisher(&stage));
+    let (mut old, mut new) = (publisher(&harness), publisher(&harness));
     old.round(&scene("n1", 1, records.clone())).await;
-    let mut now = scene("n2", 2, records.clone());
-    now.nodes.insert(id("n1"), node(1, false));
-    new.round(&now).await;
-    let mut then = scene("n1", 1, records);
-    then.nodes.insert(id("n2"), node(2, false));
-    let round = old.round(&then).await;
+    let mut current_input = scene("n2", 2, records.clone());
+    current_input.nodes.insert(id("n1"), node(1, false));
+    new.round(&current_input).await;
+    let mut stale_input = scene("n1", 1, records);
+    stale_input.nodes.insert(id("n2"), node(2, false));
+    let round = old.round(&stale_input).await;
     assert_eq!(round.rival.unwrap().term, Term(2));
     assert_eq!(
-        values(&stage, "www.example.com").await,
+        values(&harness, "www.example.com").await,
         ["192.0.2.2", "192.0.2.3"]
     );
 }
 
 #[tokio::test]
-async fn after_route53_was_down_throttled_or_silent_all_is_as_wanted() {
-    let stage = Stage::start(&[("STRICT_R53_RPS", "2"), ("STRICT_R53_PRIOR_MS", "300")]);
-    stage.zone("example.com", false).await;
+async fn records_converge_after_outages_and_throttling() {
+    let harness = Stage::start(&[("STRICT_R53_RPS", "2"), ("STRICT_R53_PRIOR_MS", "300")]);
+    harness.zone("example.com", false).await;
     let records = vec![name("www.example.com", Routing::Simple)];
-    let mut scene = scene("n1", 1, records);
-    let mut publisher = publisher(&stage);
-    publisher.round(&scene).await;
+    let mut input = scene("n1", 1, records);
+    let mut publisher = publisher(&harness);
+    publisher.round(&input).await;
     for number in 1..=3_u8 {
-        stage.gate.set(Fault::Down);
+        harness.gate.set(Fault::Down);
         for id in ["n1", "n2", "n3"] {
-            scene
+            input
                 .nodes
                 .insert(self::id(id), node(id.as_bytes()[1] - b'0', true));
         }
-        scene
+        input
             .nodes
             .insert(id(&format!("n{number}")), node(number, false));
-        let round = publisher.round(&scene).await;
+        let round = publisher.round(&input).await;
         assert!(
             held_back(&round).contains("is unreachable"),
             "{}",
             held_back(&round)
         );
-        stage.gate.set(Fault::None);
+        harness.gate.set(Fault::None);
         until("the records to be published", async || {
-            let round = publisher.round(&scene).await;
+            let round = publisher.round(&input).await;
             let is_done = round.names[0].nodes.len() == 2 && round.names[0].held_back.is_empty();
             tokio::time::sleep(round.next.min(Duration::from_millis(100))).await;
             is_done.then_some(())
         })
         .await;
-        let gone = format!("192.0.2.{number}");
-        assert!(!values(&stage, "www.example.com").await.contains(&gone));
+        let removed = format!("192.0.2.{number}");
+        assert!(!values(&harness, "www.example.com").await.contains(&removed));
     }
 }

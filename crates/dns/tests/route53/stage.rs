@@ -1,4 +1,4 @@
-//! Route53 of a test's own, behind a gate that can fail.
+//! A mock Route 53 for each test, behind a proxy that injects faults.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,11 @@ use hafleet_dns::{Budget, RecordSet, RecordType};
 
 use crate::aws::{Gate, KEY, Moto};
 
-/// How long anything may take.
 const LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Stage {
     pub(crate) gate: Gate,
-    /// Asks past the gate and past all that is tested.
+    /// An SDK client that bypasses the proxy and the code under test.
     pub(crate) aside: Client,
     pub(crate) budget: Budget,
     _moto: Moto,
@@ -54,7 +53,7 @@ impl Stage {
         Route53::new(settings, self.budget.clone())
     }
 
-    /// Makes a zone; its id.
+    /// Creates a hosted zone and returns its ID.
     pub(crate) async fn zone(&self, name: &str, is_private: bool) -> String {
         let request = self
             .aside
@@ -72,8 +71,8 @@ impl Stage {
                 request.hosted_zone_config(config).vpc(vpc)
             }
         };
-        let made = request.send().await.unwrap();
-        let id = made.hosted_zone().unwrap().id();
+        let response = request.send().await.unwrap();
+        let id = response.hosted_zone().unwrap().id();
         id.trim_start_matches("/hostedzone/").to_owned()
     }
 }
@@ -82,14 +81,14 @@ pub(crate) fn a(name: &str, value: &str) -> RecordSet {
     RecordSet::simple(name, RecordType::A, 30, [value.to_owned()])
 }
 
-/// Asks again until the answer is some.
-pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + LIMIT;
+/// Polls `condition` until it returns a value, and panics on timeout.
+pub(crate) async fn until<T>(description: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + LIMIT;
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(value) = condition().await {
+            return value;
         }
-        assert!(Instant::now() < end, "timed out after {LIMIT:?} waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out after {LIMIT:?} waiting for {description}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Health checks come and go beside the records, and never hold them up.
+//! Health checks are created and deleted in the background, without delaying record changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use crate::rounds::{Stage, held_back, of, without};
 use crate::scene::{id, scene};
 use crate::zone::{Faults, Zone};
 
-/// How long work on checks may take until records have them.
+/// Enough time to sync health checks and attach them to the records.
 const A_MOMENT: Duration = Duration::from_secs(2);
 
-/// `each.test` alone, with a health check.
-pub(crate) fn with_checks(mut scene: PublicationInput) -> PublicationInput {
-    scene.publication.records.remove(0);
-    scene.publication.records[0].health_check = Some(DnsHealthCheck {
+/// Reduces `input` to `each.test` and gives that name a health check.
+pub(crate) fn with_checks(mut input: PublicationInput) -> PublicationInput {
+    input.publication.records.remove(0);
+    input.publication.records[0].health_check = Some(DnsHealthCheck {
         port: 80,
         path: None,
         interval: TimeSpan::from_secs(10),
         fall: 3,
     });
-    scene
+    input
 }
 
 fn checks(zone: &Zone) -> Vec<String> {
@@ -31,7 +31,7 @@ fn checks(zone: &Zone) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_checks_never_hold_records_up() {
+async fn health_checks_never_delay_records() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
     old.round(&with_checks(scene("a", 1))).await;
@@ -39,48 +39,48 @@ async fn health_checks_never_hold_records_up() {
     old.run(&with_checks(scene("a", 1)), A_MOMENT).await;
     assert_eq!(checks(&zone).len(), 3);
 
-    // A node that goes needs none; its own is removed after its record.
-    let gone = with_checks(without(scene("a", 1), "n1"));
+    // The check of a failed node is deleted after its record.
+    let n1_dead = with_checks(without(scene("a", 1), "n1"));
     old.access.calls();
-    old.round(&gone).await;
+    old.round(&n1_dead).await;
     assert_eq!(old.access.calls(), ["change", "records"]);
     assert_eq!(checks(&zone), ["id of each.test n2", "id of each.test n3"]);
-    old.run(&gone, A_MOMENT).await;
+    old.run(&n1_dead, A_MOMENT).await;
     assert!(old.access.calls().contains(&"drop_checks"));
 
-    // A leader that may not see them leaves those that there are.
+    // A leader without access to health checks keeps the attached ones.
     new.access.set(Faults {
         are_checks_refused: true,
         ..Faults::default()
     });
-    let scene = with_checks(without(scene("b", 2), "n2"));
-    new.round(&scene).await;
+    let input = with_checks(without(scene("b", 2), "n2"));
+    new.round(&input).await;
     assert_eq!(zone.values("each.test"), ["192.0.2.1", "192.0.2.3"]);
     assert_eq!(checks(&zone), ["id of each.test n3"]);
-    let round = new.run(&scene, A_MOMENT).await;
+    let round = new.run(&input, A_MOMENT).await;
     assert!(held_back(&round).contains("failed to update health checks"));
     assert!(round.troubles.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn checks_that_cannot_be_made_are_asked_for_less_and_less() {
-    let mut stage = Stage::new();
-    stage.access.set(Faults {
+async fn failed_check_sync_backs_off() {
+    let mut harness = Stage::new();
+    harness.access.set(Faults {
         are_checks_refused: true,
         ..Faults::default()
     });
-    let scene = with_checks(scene("a", 1));
-    stage.run(&scene, Duration::from_secs(3600)).await;
-    let calls = stage.access.calls();
-    let tries = calls.iter().filter(|call| **call == "keep_checks").count();
-    assert!((8..=14).contains(&tries), "{tries} within an hour");
-    stage.access.set(Faults::default());
-    stage.run(&scene, Duration::from_secs(700)).await;
-    assert_eq!(checks(&stage.zone).len(), 3);
+    let input = with_checks(scene("a", 1));
+    harness.run(&input, Duration::from_secs(3600)).await;
+    let calls = harness.access.calls();
+    let attempts = calls.iter().filter(|call| **call == "keep_checks").count();
+    assert!((8..=14).contains(&attempts), "{attempts} within an hour");
+    harness.access.set(Faults::default());
+    harness.run(&input, Duration::from_secs(700)).await;
+    assert_eq!(checks(&harness.zone).len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_spec_has_no_health_checks_removes_those_of_the_one_before_it() {
+async fn new_leader_prunes_checks_that_its_spec_lacks() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
     old.run(&with_checks(scene("a", 1)), A_MOMENT).await;
@@ -95,51 +95,51 @@ async fn a_leader_whose_spec_has_no_health_checks_removes_those_of_the_one_befor
 }
 
 #[tokio::test(start_paused = true)]
-async fn primary_nodes_wait_for_their_check_and_the_dead_do_not() {
-    let mut stage = Stage::new();
-    stage.access.set(Faults {
+async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
+    let mut harness = Stage::new();
+    harness.access.set(Faults {
         are_checks_refused: true,
         ..Faults::default()
     });
-    let mut scene = with_checks(scene("a", 1));
-    scene.publication.records[0].routing = Routing::Failover {
+    let mut input = with_checks(scene("a", 1));
+    input.publication.records[0].routing = Routing::Failover {
         primary: vec![id("n1"), id("n2")],
     };
-    let round = stage.run(&scene, A_MOMENT).await;
+    let round = harness.run(&input, A_MOMENT).await;
     assert!(held_back(&round).contains("waiting for the primary nodes' health check"));
-    assert_eq!(stage.zone.values("each.test"), [""; 0]);
+    assert_eq!(harness.zone.values("each.test"), [""; 0]);
     assert_eq!(
-        stage.zone.writes(),
+        harness.zone.writes(),
         0,
         "a change that would be rejected must not be sent"
     );
-    stage.access.set(Faults::default());
-    stage.run(&scene, Duration::from_secs(30)).await;
-    assert_eq!(stage.zone.values("each.test").len(), 3);
-    stage.round(&without(scene, "n1")).await;
-    assert_eq!(stage.zone.values("each.test"), ["192.0.2.2", "192.0.2.3"]);
+    harness.access.set(Faults::default());
+    harness.run(&input, Duration::from_secs(30)).await;
+    assert_eq!(harness.zone.values("each.test").len(), 3);
+    harness.round(&without(input, "n1")).await;
+    assert_eq!(harness.zone.values("each.test"), ["192.0.2.2", "192.0.2.3"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_nobody_outside_reaches_are_published_without_a_check_and_named() {
-    let mut stage = Stage::new();
-    let mut scene = with_checks(scene("a", 1));
-    scene.publication.records[0].addresses = vec![NodeAddress::Private, NodeAddress::Public];
-    for (last, node) in (1..).zip(scene.nodes.values_mut()) {
+async fn private_node_is_published_without_check_and_reported() {
+    let mut harness = Stage::new();
+    let mut input = with_checks(scene("a", 1));
+    input.publication.records[0].addresses = vec![NodeAddress::Private, NodeAddress::Public];
+    for (last_octet, node) in (1..).zip(input.nodes.values_mut()) {
         node.addresses
-            .insert(NodeAddress::Private, [10, 0, 0, last].into());
+            .insert(NodeAddress::Private, [10, 0, 0, last_octet].into());
     }
-    let inside = scene.nodes.get_mut(&id("n2")).unwrap();
-    inside.addresses.remove(&NodeAddress::Public);
-    let round = stage.run(&scene, A_MOMENT).await;
-    assert_eq!(checks(&stage.zone).len(), 2);
-    let why = &of(&round, "each.test").held_back;
+    let private_node = input.nodes.get_mut(&id("n2")).unwrap();
+    private_node.addresses.remove(&NodeAddress::Public);
+    let round = harness.run(&input, A_MOMENT).await;
+    assert_eq!(checks(&harness.zone).len(), 2);
+    let reasons = &of(&round, "each.test").held_back;
     assert!(
-        why[0].starts_with("n2 is published without a health check"),
-        "{why:?}"
+        reasons[0].starts_with("n2 is published without a health check"),
+        "{reasons:?}"
     );
     assert!(
-        stage
+        harness
             .zone
             .values("each.test")
             .contains(&"10.0.0.2".to_owned())

@@ -1,9 +1,10 @@
-//! Several leaders at once that stall, are cut off, lose answers and are throttled, over many seeds.
+//! A seeded simulation of competing leaders that stall, lose connectivity, lose responses and are throttled.
 //!
-//! The zone is the witness: at each batch that it applies it checks that no leader writes after its superseder, that no
-//! ownership value comes twice, and that no name is emptied. When the faults end, the zone has to become what the leader of the
-//! highest term wants; in one seed of three that leader's spec has a name less. A failure names its seed; `SEED=17` runs that
-//! one alone, `SEEDS=5000` so many.
+//! On every applied batch, the zone checks that no leader writes after its successor, that no ownership value repeats,
+//! and that no name is emptied. After the faults stop, the zone must converge to the desired state of the leader with
+//! the highest term. In every third seed, that leader's spec omits one name.
+//!
+//! A failure reports its seed. Set `SEED=17` to run one seed, or `SEEDS=5000` to run more.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +18,13 @@ use tokio::time::{Instant, sleep};
 use crate::scene::{nodes, scene};
 use crate::zone::{Access, Faults, OneZone, Zone};
 
-/// So many seeds, each with 2 to 5 leaders.
+/// The default number of seeds. Each run has 2 to 5 leaders.
 const SEEDS: u64 = 120;
 
-/// How long things go wrong.
 const FAULTS: Duration = Duration::from_secs(400);
 
-/// How long it may take until all is right, once nothing goes wrong any more: the longest pause, the longest stall and a
-/// reading.
+/// The time allowed for convergence after the faults stop, which covers the longest backoff, the longest stall and a
+/// read.
 const SETTLED: Duration = Duration::from_secs(200);
 
 #[derive(Default)]
@@ -36,19 +36,19 @@ struct Sum {
 }
 
 #[test]
-fn no_leader_ever_undoes_what_its_superseder_wrote() {
-    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-    let seeds = match number("SEED") {
+fn superseded_leader_never_overwrites_its_successor() {
+    let env_number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let seeds = match env_number("SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("SEEDS").unwrap_or(SEEDS),
+        None => 0..env_number("SEEDS").unwrap_or(SEEDS),
     };
-    let mut all = Sum::default();
+    let mut total = Sum::default();
     for seed in seeds {
         let zone = Arc::new(Zone::default());
-        let sum = simulated(seed, &zone);
+        let stats = simulated(seed, &zone);
         assert_eq!(zone.wrongs(), [""; 0], "seed {seed}");
         let expected = ["192.0.2.1", "192.0.2.2"];
-        let kept = match gives_up(seed) {
+        let published = match gives_up(seed) {
             true => vec!["www.test"],
             false => vec!["www.test", "each.test"],
         };
@@ -56,40 +56,40 @@ fn no_leader_ever_undoes_what_its_superseder_wrote() {
             assert_eq!(zone.values("each.test"), [""; 0], "seed {seed}");
             assert_eq!(zone.owner("each.test"), None, "seed {seed}");
         }
-        for name in kept {
+        for name in published {
             assert_eq!(zone.values(name), expected, "seed {seed}, {name}");
             let owner = zone.owner(name).unwrap();
-            assert_eq!(owner.term, Term(sum.leaders), "seed {seed}");
+            assert_eq!(owner.term, Term(stats.leaders), "seed {seed}");
         }
-        all.writes += sum.writes;
-        all.rounds += sum.rounds;
-        all.stopped += sum.stopped;
+        total.writes += stats.writes;
+        total.rounds += stats.rounds;
+        total.stopped += stats.stopped;
     }
     println!(
         "{} rounds, {} names written, {} rounds met a rival",
-        all.rounds, all.writes, all.stopped
+        total.rounds, total.writes, total.stopped
     );
-    assert!(all.stopped > 0, "no round met a rival, so the fence was not tested");
+    assert!(total.stopped > 0, "no round met a rival, so the fence was not tested");
 }
 
 #[test]
-fn a_provider_without_exact_deletes_is_found_out() {
-    let wrongs = (0..40).filter(|seed| {
+fn invariant_checks_detect_provider_without_exact_deletes() {
+    let failing_seeds = (0..40).filter(|seed| {
         let zone = Arc::new(Zone::lax());
         simulated(*seed, &zone);
         !zone.wrongs().is_empty()
     });
-    let wrongs = wrongs.count();
-    println!("{wrongs} of 40 seeds");
-    assert!(wrongs > 0, "the invariant checks detected no violation");
+    let failing_seeds = failing_seeds.count();
+    println!("{failing_seeds} of 40 seeds");
+    assert!(failing_seeds > 0, "the invariant checks detected no violation");
 }
 
-/// Whether the last leader of that seed has a name less in its spec.
+/// Returns whether the last leader's spec omits a name for this seed.
 fn gives_up(seed: u64) -> bool {
     seed.is_multiple_of(3)
 }
 
-/// Runs one seed to its end.
+/// Runs one seed to completion on a paused clock.
 fn simulated(seed: u64, zone: &Arc<Zone>) -> Sum {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -102,7 +102,7 @@ fn simulated(seed: u64, zone: &Arc<Zone>) -> Sum {
 async fn run(seed: u64, zone: &Arc<Zone>) -> Sum {
     let mut rng = StdRng::seed_from_u64(seed);
     let count = rng.random_range(2..=5u64);
-    let begun = Instant::now();
+    let started = Instant::now();
     let leaders: Vec<_> = (1..=count)
         .map(|term| {
             let access = Access::new(zone, rng.next_u64());
@@ -112,22 +112,22 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> Sum {
                 gives_up: term == count && gives_up(seed),
                 access,
                 rng: StdRng::seed_from_u64(rng.next_u64()),
-                ends: begun + FAULTS,
+                ends: started + FAULTS,
             };
             tokio::spawn(leader.lead())
         })
         .collect();
-    let mut sum = Sum {
+    let mut stats = Sum {
         leaders: count,
         ..Sum::default()
     };
     for leader in leaders {
-        let (rounds, stopped) = leader.await.unwrap();
-        sum.rounds += rounds;
-        sum.stopped += stopped;
+        let (rounds, rival_rounds) = leader.await.unwrap();
+        stats.rounds += rounds;
+        stats.stopped += rival_rounds;
     }
-    sum.writes = zone.writes();
-    sum
+    stats.writes = zone.writes();
+    stats
 }
 
 struct Leader {
@@ -140,40 +140,40 @@ struct Leader {
 }
 
 impl Leader {
-    /// Leads from some time on, and does not stop when it is told of another: that is what the fence is for. Gives how many
-    /// rounds it made, and how many met a rival.
+    /// Starts leading after a random delay, and continues even after seeing a rival, so that only the fence stops it.
+    /// Returns the number of rounds, and the number that met a rival.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
         let zones = Arc::new(OneZone(self.access.clone()));
         let mut publisher = Publisher::seeded(zones, Budget::new(5), seed);
-        let mut scene = scene(&format!("n{}", self.term), self.term);
+        let mut input = scene(&format!("n{}", self.term), self.term);
         if self.gives_up {
-            scene.publication.records.pop();
+            input.publication.records.pop();
         }
-        let late = FAULTS.mul_f64(0.6 * self.rng.random_range(0.0..1.0));
-        sleep(late).await;
-        let (mut rounds, mut stopped) = (0, 0);
+        let start_delay = FAULTS.mul_f64(0.6 * self.rng.random_range(0.0..1.0));
+        sleep(start_delay).await;
+        let (mut rounds, mut rival_rounds) = (0, 0);
         loop {
-            let is_over = Instant::now() >= self.ends;
+            let faults_ended = Instant::now() >= self.ends;
             if Instant::now() >= self.ends + SETTLED {
-                return (rounds, stopped);
+                return (rounds, rival_rounds);
             }
-            self.befall(is_over);
-            scene.claimant.has_majority = match is_over {
+            self.befall(faults_ended);
+            input.claimant.has_majority = match faults_ended {
                 true => self.is_last,
                 false => self.rng.random_range(0..100) < 50,
             };
-            let is_up: [bool; 3] = match is_over {
+            let is_up: [bool; 3] = match faults_ended {
                 true => [true, true, false],
                 false => std::array::from_fn(|_| self.rng.random_range(0..100) < 70),
             };
-            scene.nodes = nodes(&is_up);
-            let round = match is_over || self.rng.random_range(0..100) < 90 {
-                true => publisher.round(&scene).await,
-                // Some are dropped in the middle.
+            input.nodes = nodes(&is_up);
+            let round = match faults_ended || self.rng.random_range(0..100) < 90 {
+                true => publisher.round(&input).await,
+                // Cancel some rounds midway.
                 false => {
                     let limit = Duration::from_millis(self.rng.random_range(0..3000));
-                    let Ok(round) = tokio::time::timeout(limit, publisher.round(&scene)).await
+                    let Ok(round) = tokio::time::timeout(limit, publisher.round(&input)).await
                     else {
                         continue;
                     };
@@ -181,14 +181,14 @@ impl Leader {
                 }
             };
             rounds += 1;
-            stopped += usize::from(round.rival.is_some());
-            let something = Duration::from_secs_f64(self.rng.random_range(0.2..20.0));
-            sleep(round.next.min(something)).await;
+            rival_rounds += usize::from(round.rival.is_some());
+            let next_input_change = Duration::from_secs_f64(self.rng.random_range(0.2..20.0));
+            sleep(round.next.min(next_input_change)).await;
         }
     }
 
-    fn befall(&mut self, is_over: bool) {
-        let mut percent = |most: u8| self.rng.random_range(0..=most);
+    fn befall(&mut self, faults_ended: bool) {
+        let mut percent = |max: u8| self.rng.random_range(0..=max);
         let faults = Faults {
             are_reads_down: false,
             is_down: percent(100) < 8,
@@ -200,7 +200,7 @@ impl Leader {
             delay: Duration::from_millis(u64::from(percent(200)) * 10),
             busy: Duration::from_millis(u64::from(percent(100)) * 5),
         };
-        self.access.set(match is_over {
+        self.access.set(match faults_ended {
             true => Faults {
                 delay: Duration::from_millis(50),
                 ..Faults::default()

@@ -1,4 +1,4 @@
-//! Publication without a network: one publisher step by step, and many at once with everything going wrong.
+//! Tests of the publisher against an in-memory zone: scripted rounds, and competing leaders under random faults.
 
 #![cfg(test)]
 

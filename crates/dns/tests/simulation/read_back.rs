@@ -1,4 +1,4 @@
-//! Status reflects what the provider has, and the publisher notices when the zone changes under it.
+//! Status reflects the provider's actual records, and the publisher detects external changes to the zone.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,50 +21,50 @@ fn address_record(name: &str, address: &str) -> RecordSet {
 
 #[tokio::test(start_paused = true)]
 async fn status_shows_the_last_read_and_not_the_last_write() {
-    let mut stage = Stage::new();
+    let mut harness = Stage::new();
     let input = scene("a", 1);
-    stage.round(&input).await;
-    stage.access.set(Faults {
+    harness.round(&input).await;
+    harness.access.set(Faults {
         are_reads_down: true,
         ..Faults::default()
     });
-    let round = stage.round(&without(input, "n3")).await;
-    assert_eq!(stage.zone.values("www.test").len(), 2);
+    let round = harness.round(&without(input, "n3")).await;
+    assert_eq!(harness.zone.values("www.test").len(), 2);
     let status = of(&round, "www.test");
     assert!(status.read_at.is_some() && !status.is_in_sync());
 }
 
 #[tokio::test(start_paused = true)]
 async fn names_are_reread_every_five_seconds_while_a_member_is_unreachable() {
-    let mut stage = Stage::new();
+    let mut harness = Stage::new();
     let input = without(scene("a", 1), "n3");
-    stage.run(&input, MINUTE).await;
-    stage.access.calls();
-    stage.run(&input, MINUTE).await;
-    let calls = stage.access.calls();
+    harness.run(&input, MINUTE).await;
+    harness.access.calls();
+    harness.run(&input, MINUTE).await;
+    let calls = harness.access.calls();
     let reads = calls.iter().filter(|call| **call == "records").count();
     assert!((11..=14).contains(&reads), "{calls:?}");
 
-    stage.zone.put(address_record("www.test", "198.51.100.1"));
-    stage.run(&input, Duration::from_secs(6)).await;
-    assert_eq!(stage.zone.values("www.test"), ["192.0.2.1", "192.0.2.2"]);
+    harness.zone.put(address_record("www.test", "198.51.100.1"));
+    harness.run(&input, Duration::from_secs(6)).await;
+    assert_eq!(harness.zone.values("www.test"), ["192.0.2.1", "192.0.2.2"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_zone_is_reread_by_name_within_half_the_budget() {
-    let mut stage = Stage::new();
+    let mut harness = Stage::new();
     for number in 0..3_000 {
-        stage.zone.put(address_record(
+        harness.zone.put(address_record(
             &format!("host{number}.test"),
             "198.51.100.1",
         ));
     }
     let mut input = without(scene("a", 1), "n3");
     input.publication.requests_per_second = 1;
-    stage.run(&input, MINUTE).await;
-    stage.access.calls();
-    let round = stage.run(&input, MINUTE).await;
-    let calls = stage.access.calls();
+    harness.run(&input, MINUTE).await;
+    harness.access.calls();
+    let round = harness.run(&input, MINUTE).await;
+    let calls = harness.access.calls();
     // Three names take seven requests, which is half the budget of 14 seconds.
     let reads = calls.iter().filter(|call| **call == "records_at").count();
     assert!((3..=5).contains(&reads), "{calls:?}");
@@ -78,10 +78,10 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn name_below_a_delegation_is_reported() {
-    let mut stage = Stage::new();
+    let mut harness = Stage::new();
     for cut in ["test", "eu.test"] {
         let servers = ["ns.example.net.".to_owned()];
-        stage.zone.put(RecordSet::simple(
+        harness.zone.put(RecordSet::simple(
             cut,
             RecordType::Other("NS".into()),
             300,
@@ -92,12 +92,12 @@ async fn name_below_a_delegation_is_reported() {
     input.publication.records = ["www.eu.test", "eu.test", "www.neu.test", "test"]
         .map(name)
         .into();
-    let round = stage.round(&input).await;
+    let round = harness.round(&input).await;
     let is_reported = |name| {
         of(&round, name)
             .held_back
             .iter()
-            .any(|why| why.contains("delegates eu.test"))
+            .any(|reason| reason.contains("delegates eu.test"))
     };
     assert!(is_reported("www.eu.test") && is_reported("eu.test"));
     assert!(!is_reported("www.neu.test") && !is_reported("test"));
@@ -130,9 +130,9 @@ struct HostedZone {
 
 impl HostedZone {
     fn access(&self) -> Result<Arc<Access>, ProviderError> {
-        let (id, access) = self.current.lock().unwrap().clone();
+        let (id, client) = self.current.lock().unwrap().clone();
         (id == self.id)
-            .then_some(access)
+            .then_some(client)
             .ok_or(ProviderError::Zone {
                 what: self.id.clone(),
                 why: "NoSuchHostedZone".into(),

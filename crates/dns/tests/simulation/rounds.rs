@@ -1,4 +1,4 @@
-//! One publisher at a time, step by step.
+//! Scripted rounds of the publisher, and the harness that the other simulation tests share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,20 +25,20 @@ impl Stage {
     }
 
     pub(crate) fn at(zone: &Arc<Zone>, seed: u64) -> Self {
-        let access = Access::new(zone, seed);
-        let zones = Arc::new(OneZone(access.clone()));
+        let client = Access::new(zone, seed);
+        let zones = Arc::new(OneZone(client.clone()));
         Self {
             zone: zone.clone(),
             publisher: Publisher::seeded(zones, Budget::new(100), seed),
-            access,
+            access: client,
         }
     }
 
-    pub(crate) async fn round(&mut self, scene: &PublicationInput) -> Round {
-        self.publisher.round(scene).await
+    pub(crate) async fn round(&mut self, input: &PublicationInput) -> Round {
+        self.publisher.round(input).await
     }
 
-    /// Somebody else makes a set beside ours at `each.test`.
+    /// Adds a foreign record set at `each.test`.
     pub(crate) fn put_stranger(&self) {
         let set = RecordSet::simple("each.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
         self.zone.put(RecordSet {
@@ -48,12 +48,12 @@ impl Stage {
         });
     }
 
-    /// Rounds as they are due, for so long.
-    pub(crate) async fn run(&mut self, scene: &PublicationInput, time: Duration) -> Round {
-        let end = Instant::now() + time;
+    /// Runs rounds as they become due for `duration`, and returns the last report.
+    pub(crate) async fn run(&mut self, input: &PublicationInput, duration: Duration) -> Round {
+        let deadline = Instant::now() + duration;
         loop {
-            let round = self.round(scene).await;
-            if Instant::now() + round.next > end {
+            let round = self.round(input).await;
+            if Instant::now() + round.next > deadline {
                 return round;
             }
             advance(round.next).await;
@@ -62,60 +62,60 @@ impl Stage {
 }
 
 pub(crate) fn of<'a>(round: &'a Round, name: &str) -> &'a NameStatus {
-    round.names.iter().find(|found| found.name == name).unwrap()
+    round.names.iter().find(|status| status.name == name).unwrap()
 }
 
 pub(crate) fn held_back(round: &Round) -> String {
-    let all: Vec<_> = round
+    let reasons: Vec<_> = round
         .names
         .iter()
         .flat_map(|name| name.held_back.clone())
         .collect();
-    all.join("; ")
+    reasons.join("; ")
 }
 
-pub(crate) fn without(mut scene: PublicationInput, gone: &str) -> PublicationInput {
-    scene.nodes.insert(id(gone), crate::scene::node(9, false));
-    scene
+pub(crate) fn without(mut input: PublicationInput, node_id: &str) -> PublicationInput {
+    input.nodes.insert(id(node_id), crate::scene::node(9, false));
+    input
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_names_come_with_one_write_and_stay_without_more() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    let round = stage.round(&scene).await;
-    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
+async fn all_names_are_published_in_one_write() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    let round = harness.round(&input).await;
+    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
     let all = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
-    assert_eq!(stage.zone.values("www.test"), all);
-    assert_eq!(stage.zone.values("shop.test"), ["www.test"]);
-    assert_eq!(stage.zone.values("each.test"), all);
+    assert_eq!(harness.zone.values("www.test"), all);
+    assert_eq!(harness.zone.values("shop.test"), ["www.test"]);
+    assert_eq!(harness.zone.values("each.test"), all);
     assert_eq!(held_back(&round), "");
     assert_eq!(of(&round, "www.test").nodes.len(), 3);
-    stage.round(&scene).await;
-    assert_eq!(stage.access.calls(), [""; 0]);
+    harness.round(&input).await;
+    assert_eq!(harness.access.calls(), [""; 0]);
 
-    // A node that dies costs one write, and no read before it.
-    stage.round(&without(scene.clone(), "n3")).await;
-    assert_eq!(stage.access.calls(), ["change", "records"]);
-    assert_eq!(stage.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
+    // A node failure takes one write, with no read before it.
+    harness.round(&without(input.clone(), "n3")).await;
+    assert_eq!(harness.access.calls(), ["change", "records"]);
+    assert_eq!(harness.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
-    let round = stage.round(&without(scene, "n3")).await;
-    // `shop.test` waits for the first change still, the others for the second.
-    assert_eq!(stage.access.calls(), ["status", "status"]);
+    let round = harness.round(&without(input, "n3")).await;
+    // `shop.test` still awaits the first change, and the other names await the second.
+    assert_eq!(harness.access.calls(), ["status", "status"]);
     let change = of(&round, "www.test").last_change.unwrap();
     assert!(change.in_sync_at.is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_rest_an_hour_takes_less_than_200_calls_and_the_fence_is_renewed() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    stage.run(&scene, Duration::from_secs(120)).await;
-    stage.access.calls();
-    let writes = stage.zone.writes();
-    stage.run(&scene, Duration::from_secs(3600)).await;
-    let calls = stage.access.calls();
-    let count = |call| calls.iter().filter(|made| **made == call).count();
+async fn idle_hour_renews_leases_with_under_200_calls() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    harness.run(&input, Duration::from_secs(120)).await;
+    harness.access.calls();
+    let writes = harness.zone.writes();
+    harness.run(&input, Duration::from_secs(3600)).await;
+    let calls = harness.access.calls();
+    let count = |call| calls.iter().filter(|logged| **logged == call).count();
     println!(
         "idle hour: {} calls, including {} reads",
         calls.len(),
@@ -123,88 +123,88 @@ async fn at_rest_an_hour_takes_less_than_200_calls_and_the_fence_is_renewed() {
     );
     assert!(calls.len() < 200, "{}", calls.len());
     assert!(count("records") >= 60 && count("status") == 0);
-    assert!(stage.zone.writes() - writes >= 3 * 60);
+    assert!(harness.zone.writes() - writes >= 3 * 60);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_read_and_not_taken_for_a_loss() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    stage.access.set(Faults {
+async fn lost_response_is_resolved_by_reading() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    harness.access.set(Faults {
         lost: 100,
         ..Faults::default()
     });
-    let round = stage.round(&scene).await;
-    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
+    let round = harness.round(&input).await;
+    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
     assert_eq!((held_back(&round).as_str(), round.rival), ("", None));
-    stage.round(&scene).await;
-    assert_eq!(stage.access.calls(), [""; 0]);
-    let sequence = |stage: &Stage| stage.zone.owner("www.test").unwrap().sequence;
-    assert_eq!(sequence(&stage), 1);
-    stage.round(&without(scene, "n1")).await;
-    assert_eq!(sequence(&stage), 2);
+    harness.round(&input).await;
+    assert_eq!(harness.access.calls(), [""; 0]);
+    let sequence = |harness: &Stage| harness.zone.owner("www.test").unwrap().sequence;
+    assert_eq!(sequence(&harness), 1);
+    harness.round(&without(input, "n1")).await;
+    assert_eq!(sequence(&harness), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_record_is_found_and_the_others_go_on() {
-    let mut stage = Stage::new();
-    let mut scene = scene("a", 1);
-    scene.publication.records = (0..9)
+async fn rejected_record_does_not_block_other_names() {
+    let mut harness = Stage::new();
+    let mut input = scene("a", 1);
+    input.publication.records = (0..9)
         .map(|number| name(&format!("w{number}.test")))
         .collect();
-    stage.round(&scene).await;
-    // Only one of the names has the kind of address that is bad.
-    scene.publication.records[4].addresses = vec![hafleet_model::spec::NodeAddress::Private];
-    for (id, node) in &mut scene.nodes {
+    harness.round(&input).await;
+    // Only one name publishes private addresses, one of which is rejected.
+    input.publication.records[4].addresses = vec![hafleet_model::spec::NodeAddress::Private];
+    for (id, node) in &mut input.nodes {
         let private = hafleet_model::spec::NodeAddress::Private;
-        let bad = if id.as_str() == "n2" { BAD } else { "10.0.0.1" };
-        node.addresses.insert(private, bad.parse().unwrap());
+        let address = if id.as_str() == "n2" { BAD } else { "10.0.0.1" };
+        node.addresses.insert(private, address.parse().unwrap());
         let public = hafleet_model::spec::NodeAddress::Public;
         node.addresses.insert(public, "192.0.2.77".parse().unwrap());
     }
-    stage.access.calls();
-    let round = stage.round(&scene).await;
+    harness.access.calls();
+    let round = harness.round(&input).await;
     for number in 0..9 {
         let expected = match number {
             4 => vec!["192.0.2.1", "192.0.2.2", "192.0.2.3"],
             _ => vec!["192.0.2.77"],
         };
-        assert_eq!(stage.zone.values(&format!("w{number}.test")), expected);
+        assert_eq!(harness.zone.values(&format!("w{number}.test")), expected);
     }
     assert!(of(&round, "w4.test").held_back[0].contains("w4.test A has an invalid value"));
-    let calls = stage.access.calls();
+    let calls = harness.access.calls();
     assert!(calls.len() <= 13, "{calls:?}");
-    // It is left alone from now on, but its ownership is renewed with the others'.
-    stage.run(&scene, Duration::from_secs(100)).await;
-    let mut calls = stage.access.calls();
+    // The rejected records are not retried yet, but the name's lease is renewed with the others.
+    harness.run(&input, Duration::from_secs(100)).await;
+    let mut calls = harness.access.calls();
     calls.retain(|call| *call != "status");
     assert!(calls.len() <= 4, "{calls:?}");
-    assert_eq!(stage.zone.owner("w4.test").unwrap().sequence, 3);
+    assert_eq!(harness.zone.owner("w4.test").unwrap().sequence, 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_throttled_provider_is_left_alone_and_what_gathers_goes_in_one() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    stage.access.set(Faults {
+async fn throttling_backs_off_and_coalesces_changes() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    harness.access.set(Faults {
         throttled: 100,
         ..Faults::default()
     });
-    let round = stage.round(&scene).await;
+    let round = harness.round(&input).await;
     assert!(held_back(&round).contains("is throttled"));
     assert!(round.next > Duration::ZERO && round.next <= Duration::from_secs(1));
-    stage.round(&without(scene.clone(), "n1")).await;
-    stage.round(&without(scene.clone(), "n2")).await;
-    assert_eq!(stage.access.calls(), ["records"]);
-    stage.access.set(Faults::default());
+    harness.round(&without(input.clone(), "n1")).await;
+    harness.round(&without(input.clone(), "n2")).await;
+    assert_eq!(harness.access.calls(), ["records"]);
+    harness.access.set(Faults::default());
     advance(round.next).await;
-    stage.round(&without(scene, "n2")).await;
-    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
-    assert_eq!(stage.zone.values("www.test"), ["192.0.2.1", "192.0.2.3"]);
+    harness.round(&without(input, "n2")).await;
+    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
+    assert_eq!(harness.zone.values("www.test"), ["192.0.2.1", "192.0.2.3"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_replaced_writes_nothing_and_learns_the_term() {
+async fn superseded_leader_is_fenced_and_reports_its_rival() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
     old.round(&scene("a", 1)).await;
@@ -222,13 +222,13 @@ async fn a_leader_that_was_replaced_writes_nothing_and_learns_the_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_superseded_at_one_name_does_not_bring_back_another() {
+async fn superseded_leader_does_not_recreate_a_released_name() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
     old.round(&scene("a", 1)).await;
-    let mut less = scene("b", 2);
-    less.publication.records.pop();
-    new.round(&less).await;
+    let mut fewer_names = scene("b", 2);
+    fewer_names.publication.records.pop();
+    new.round(&fewer_names).await;
     assert_eq!(zone.values("each.test"), [""; 0]);
     for _ in 0..3 {
         let round = old.round(&without(scene("a", 1), "n2")).await;
@@ -240,112 +240,112 @@ async fn who_is_superseded_at_one_name_does_not_bring_back_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_a_name_is_taken_only_when_nobody_writes_it() {
+async fn leader_without_quorum_waits_for_lease_expiry() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Stage::at(&zone, 1), Stage::at(&zone, 2));
     let mut minority = scene("b", 2);
     minority.claimant.has_majority = false;
     old.round(&scene("a", 1)).await;
-    // While the other one lives, it renews, and the wait begins again.
+    // Each renewal by the old leader restarts the wait.
     for _ in 0..12 {
         old.round(&scene("a", 1)).await;
         let round = new.round(&minority).await;
         assert!(held_back(&round).contains("no quorum"));
         advance(Duration::from_secs(20)).await;
     }
-    let gone = Instant::now();
+    let stopped_at = Instant::now();
     while zone.owner("www.test").unwrap().term == Term(1) {
         let round = new.round(&minority).await;
         advance(round.next).await;
     }
-    let waited = gone.elapsed().as_secs();
+    let waited = stopped_at.elapsed().as_secs();
     assert!((40..=80).contains(&waited), "{waited}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn names_that_the_spec_has_no_more_are_given_up() {
-    let mut stage = Stage::new();
-    let mut scene = scene("a", 1);
-    stage.round(&scene).await;
-    scene.publication.records.remove(0);
-    let plan = stage.publisher.plan(&scene).await.unwrap();
+async fn names_removed_from_the_spec_are_released() {
+    let mut harness = Stage::new();
+    let mut input = scene("a", 1);
+    harness.round(&input).await;
+    input.publication.records.remove(0);
+    let plan = harness.publisher.plan(&input).await.unwrap();
     assert_eq!(plan.iter().map(|name| name.changes.len()).sum::<usize>(), 2);
     assert_eq!(
-        stage.zone.values("www.test").len(),
+        harness.zone.values("www.test").len(),
         3,
         "a plan must not write"
     );
-    stage.round(&scene).await;
-    assert_eq!(stage.zone.values("www.test"), [""; 0]);
-    assert_eq!(stage.zone.values("_hafleet.shop.test"), [""; 0]);
-    assert_eq!(stage.zone.values("each.test").len(), 3);
-    let round = stage.round(&scene).await;
+    harness.round(&input).await;
+    assert_eq!(harness.zone.values("www.test"), [""; 0]);
+    assert_eq!(harness.zone.values("_hafleet.shop.test"), [""; 0]);
+    assert_eq!(harness.zone.values("each.test").len(), 3);
+    let round = harness.round(&input).await;
     assert_eq!(round.names.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_ways_to_name_a_zone_are_one_zone() {
-    let mut stage = Stage::new();
-    let mut scene = scene("a", 1);
-    scene.publication.records = vec![
+async fn zone_name_and_id_refer_to_the_same_zone() {
+    let mut harness = Stage::new();
+    let mut input = scene("a", 1);
+    input.publication.records = vec![
         name("a.test"),
         PublishedName {
             zone: "Z1".into(),
             ..name("b.test")
         },
     ];
-    stage.run(&scene, Duration::from_secs(200)).await;
-    assert_eq!(stage.zone.values("a.test").len(), 3);
-    assert_eq!(stage.zone.values("b.test").len(), 3);
-    assert!(stage.access.calls().len() < 16);
+    harness.run(&input, Duration::from_secs(200)).await;
+    assert_eq!(harness.zone.values("a.test").len(), 3);
+    assert_eq!(harness.zone.values("b.test").len(), 3);
+    assert!(harness.access.calls().len() < 16);
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_that_somebody_changed_are_put_right_within_a_minute_or_shown() {
+async fn drift_is_repaired_or_reported_within_a_minute() {
     for (drift, is_repaired) in [(Drift::Repair, true), (Drift::Report, false)] {
-        let mut stage = Stage::new();
-        let mut scene = scene("a", 1);
-        scene.publication.drift = drift;
-        stage.round(&scene).await;
+        let mut harness = Stage::new();
+        let mut input = scene("a", 1);
+        input.publication.drift = drift;
+        harness.round(&input).await;
         let edited = RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
-        stage.zone.put(edited);
-        let round = stage.run(&scene, Duration::from_secs(60)).await;
-        let is_right = stage.zone.values("www.test").len() == 3;
-        assert_eq!(is_right, is_repaired);
+        harness.zone.put(edited);
+        let round = harness.run(&input, Duration::from_secs(60)).await;
+        let is_in_sync = harness.zone.values("www.test").len() == 3;
+        assert_eq!(is_in_sync, is_repaired);
         assert_eq!(held_back(&round).contains("modified externally"), !is_repaired);
-        // A node that dies is more than drift.
-        stage.round(&without(scene.clone(), "n1")).await;
-        assert_eq!(stage.zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
+        // A node failure changes the desired records, so they are written under either policy.
+        harness.round(&without(input.clone(), "n1")).await;
+        assert_eq!(harness.zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_of_others_are_adopted_only_when_somebody_says_so() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    let theirs = RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
-    stage.zone.put(theirs);
-    let round = stage.round(&scene).await;
+async fn foreign_records_require_explicit_adoption() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    let foreign = RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
+    harness.zone.put(foreign);
+    let round = harness.round(&input).await;
     assert!(held_back(&round).contains("hafleet dns adopt www.test"));
-    assert_eq!(stage.zone.values("www.test"), ["198.51.100.1"]);
-    stage.publisher.adopt(&scene, "WWW.test.").await.unwrap();
-    stage.round(&scene).await;
-    assert_eq!(stage.zone.values("www.test").len(), 3);
-    let missing = stage.publisher.adopt(&scene, "x.test").await.unwrap_err();
+    assert_eq!(harness.zone.values("www.test"), ["198.51.100.1"]);
+    harness.publisher.adopt(&input, "WWW.test.").await.unwrap();
+    harness.round(&input).await;
+    assert_eq!(harness.zone.values("www.test").len(), 3);
+    let missing = harness.publisher.adopt(&input, "x.test").await.unwrap_err();
     assert!(matches!(missing, OperateError::NoSuchName { .. }));
 
-    // Another fleet has it: neither by itself nor by adoption.
-    let mut other = Stage::at(&stage.zone, 2);
-    let mut their_scene = scene.clone();
-    their_scene.claimant.fleet = hafleet_model::FleetName::new("other").unwrap();
-    let round = other.round(&their_scene).await;
+    // Another fleet can neither take over nor adopt the name.
+    let mut other = Stage::at(&harness.zone, 2);
+    let mut other_input = input.clone();
+    other_input.claimant.fleet = hafleet_model::FleetName::new("other").unwrap();
+    let round = other.round(&other_input).await;
     assert!(held_back(&round).contains("belongs to another fleet (shop)"));
-    let error = other.publisher.adopt(&their_scene, "www.test").await;
+    let error = other.publisher.adopt(&other_input, "www.test").await;
     assert!(matches!(error, Err(OperateError::NotOurs { .. })));
-    let text = RecordSet::simple("_hafleet.b.test", RecordType::Txt, 5, ["\"x\"".to_owned()]);
-    stage.zone.put(text);
-    their_scene.publication.records = vec![name("b.test")];
-    let error = other.publisher.adopt(&their_scene, "b.test").await;
+    let txt = RecordSet::simple("_hafleet.b.test", RecordType::Txt, 5, ["\"x\"".to_owned()]);
+    harness.zone.put(txt);
+    other_input.publication.records = vec![name("b.test")];
+    let error = other.publisher.adopt(&other_input, "b.test").await;
     assert!(matches!(
         error,
         Err(OperateError::Refused(Refusal::Unreadable { .. }))
@@ -353,90 +353,90 @@ async fn records_of_others_are_adopted_only_when_somebody_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_released_is_gone_and_stays_gone() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    stage.round(&scene).await;
-    let released = stage.publisher.release(&scene, &[]).await.unwrap();
+async fn released_names_stay_deleted_until_adopted() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    harness.round(&input).await;
+    let released = harness.publisher.release(&input, &[]).await.unwrap();
     assert_eq!(released, ["each.test", "shop.test", "www.test"]);
-    stage.run(&scene, Duration::from_secs(120)).await;
-    assert!(stage.zone.records().is_empty());
-    stage.publisher.adopt(&scene, "www.test").await.unwrap();
-    stage.round(&scene).await;
-    assert_eq!(stage.zone.values("www.test").len(), 3);
+    harness.run(&input, Duration::from_secs(120)).await;
+    assert!(harness.zone.records().is_empty());
+    harness.publisher.adopt(&input, "www.test").await.unwrap();
+    harness.round(&input).await;
+    assert_eq!(harness.zone.values("www.test").len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_empties_a_name() {
-    let mut stage = Stage::new();
-    let mut scene = scene("a", 1);
-    stage.round(&scene).await;
-    scene.nodes = nodes(&[false, false, false]);
-    let round = stage.round(&scene).await;
+async fn name_is_never_emptied() {
+    let mut harness = Stage::new();
+    let mut input = scene("a", 1);
+    harness.round(&input).await;
+    input.nodes = nodes(&[false, false, false]);
+    let round = harness.round(&input).await;
     assert!(held_back(&round).contains("min_published is 1"));
-    scene.nodes.clear();
-    let round = stage.round(&scene).await;
+    input.nodes.clear();
+    let round = harness.round(&input).await;
     assert!(held_back(&round).contains("keeping the current records"));
-    assert_eq!(stage.zone.values("www.test").len(), 3);
-    assert_eq!(stage.zone.wrongs(), [""; 0]);
+    assert_eq!(harness.zone.values("www.test").len(), 3);
+    assert_eq!(harness.zone.wrongs(), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_dropped_in_the_middle_is_read_by_the_next() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    stage.round(&scene).await;
-    stage.access.set(Faults {
+async fn cancelled_round_forces_a_read() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    harness.round(&input).await;
+    harness.access.set(Faults {
         stalls: 100,
         ..Faults::default()
     });
-    let impatient = Duration::from_millis(1);
-    let dead = without(scene, "n1");
-    let round = tokio::time::timeout(impatient, stage.round(&dead)).await;
+    let short_timeout = Duration::from_millis(1);
+    let n1_dead = without(input, "n1");
+    let round = tokio::time::timeout(short_timeout, harness.round(&n1_dead)).await;
     assert!(round.is_err());
-    stage.access.set(Faults::default());
-    stage.access.calls();
-    stage.round(&dead).await;
-    assert_eq!(stage.access.calls(), ["records", "change", "records"]);
+    harness.access.set(Faults::default());
+    harness.access.calls();
+    harness.round(&n1_dead).await;
+    assert_eq!(harness.access.calls(), ["records", "change", "records"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_names_of_many_nodes_are_one_read_and_as_few_writes_as_limits_allow() {
-    let mut stage = Stage::new();
-    let mut scene = scene("a", 1);
-    scene.nodes = nodes(&[true; 50]);
-    scene.publication = Publication {
+async fn many_names_use_as_few_batches_as_possible() {
+    let mut harness = Stage::new();
+    let mut input = scene("a", 1);
+    input.nodes = nodes(&[true; 50]);
+    input.publication = Publication {
         records: (0..20)
             .map(|number| name(&format!("w{number}.test")))
             .collect(),
         ..publication()
     };
-    stage.round(&scene).await;
-    // 20 names with 50 addresses each, and their ownership, are more than the 1,000 records of one batch.
+    harness.round(&input).await;
+    // 20 names with 50 addresses and an ownership record each exceed the limit of 1,000 records per batch.
     assert_eq!(
-        stage.access.calls(),
+        harness.access.calls(),
         ["records", "change", "change", "records"]
     );
-    let begun = std::time::Instant::now();
-    stage.publisher.plan(&scene).await.unwrap();
-    println!("a plan of 20 names and 50 nodes: {:?}", begun.elapsed());
-    assert_eq!(stage.access.calls(), ["records"]);
+    let started = std::time::Instant::now();
+    harness.publisher.plan(&input).await.unwrap();
+    println!("a plan of 20 names and 50 nodes: {:?}", started.elapsed());
+    assert_eq!(harness.access.calls(), ["records"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_beside_strangers_keeps_its_lease() {
-    let mut stage = Stage::new();
-    let scene = scene("a", 1);
-    stage.round(&scene).await;
-    stage.put_stranger();
-    let round = stage.run(&scene, Duration::from_secs(300)).await;
+async fn lease_is_renewed_despite_foreign_sets() {
+    let mut harness = Stage::new();
+    let input = scene("a", 1);
+    harness.round(&input).await;
+    harness.put_stranger();
+    let round = harness.run(&input, Duration::from_secs(300)).await;
     assert!(held_back(&round).contains("does not own (each.test A theirs)"));
-    assert!(stage.zone.owner("each.test").unwrap().sequence > 6);
+    assert!(harness.zone.owner("each.test").unwrap().sequence > 6);
     assert!(
-        stage
+        harness
             .zone
             .values("each.test")
             .contains(&"198.51.100.1".to_owned())
     );
-    assert!(stage.access.calls().len() < 40);
+    assert!(harness.access.calls().len() < 40);
 }

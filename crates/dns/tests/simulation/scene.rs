@@ -1,4 +1,4 @@
-//! Fleets, as leaders see them.
+//! Fixtures for the publisher's input.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ pub(crate) fn id(text: &str) -> NodeId {
     NodeId::new(text).unwrap()
 }
 
-pub(crate) fn node(last: u8, is_up: bool) -> NodeEvidence {
+pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeEvidence {
     NodeEvidence {
-        addresses: [(NodeAddress::Public, [192, 0, 2, last].into())].into(),
+        addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
         weight: 1,
         is_live: is_up,
         is_serving: is_up,
@@ -24,11 +24,11 @@ pub(crate) fn node(last: u8, is_up: bool) -> NodeEvidence {
     }
 }
 
-/// Nodes `n1`, `n2` …, of which those are up.
+/// Returns nodes `n1`, `n2` and so on, each up or down according to `up`.
 pub(crate) fn nodes(up: &[bool]) -> BTreeMap<NodeId, NodeEvidence> {
     let nodes = (1..).zip(up);
     nodes
-        .map(|(last, is_up)| (id(&format!("n{last}")), node(last, *is_up)))
+        .map(|(last_octet, is_up)| (id(&format!("n{last_octet}")), node(last_octet, *is_up)))
         .collect()
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn name(text: &str) -> PublishedName {
     }
 }
 
-/// `www.test` with an alias, and `each.test` with a set for each node.
+/// Returns a `dns` section with `www.test`, its alias `shop.test`, and the multivalue name `each.test`.
 pub(crate) fn publication() -> Publication {
     let aliased = PublishedName {
         aliases: vec![DnsAlias {
@@ -56,17 +56,17 @@ pub(crate) fn publication() -> Publication {
         }],
         ..name("www.test")
     };
-    let each = PublishedName {
+    let multivalue = PublishedName {
         routing: Routing::Multivalue,
         ..name("each.test")
     };
     Publication {
-        records: vec![aliased, each],
+        records: vec![aliased, multivalue],
         ..Publication::default()
     }
 }
 
-/// A leader with a majority, and three nodes that are up.
+/// Returns the input of a leader with a quorum and three healthy nodes.
 pub(crate) fn scene(leader: &str, term: u64) -> PublicationInput {
     PublicationInput {
         claimant: Claimant {

@@ -1,4 +1,5 @@
-//! A zone in memory: atomic and exact, as Route53 documents its batches, with a witness of all that is applied.
+//! An in-memory zone with Route 53's documented semantics (atomic batches and exact deletes), which checks invariants
+//! on every applied batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,13 +16,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
-/// A value that the provider does not take.
+/// An address that the zone rejects.
 pub(crate) const BAD: &str = "203.0.113.66";
 
-/// The most sets of one name and type, and addresses in one (Amazon Route 53 Developer Guide, "Quotas").
+/// The maximum number of sets per name and type, and of addresses per set (Amazon Route 53 Developer Guide, "Quotas").
 const MOST: (usize, usize) = (100, 400);
 
-/// A zone that all leaders reach.
+/// A zone shared by all simulated leaders.
 #[derive(Default)]
 pub(crate) struct Zone {
     state: Mutex<State>,
@@ -36,17 +37,17 @@ struct State {
     writes: Vec<String>,
     wrongs: Vec<String>,
     is_lax: bool,
-    /// Names that nobody here may write.
+    /// Names for which all writes are denied.
     denied: BTreeSet<String>,
 }
 
 impl Zone {
-    /// From now on nobody may write `name`.
+    /// Denies all further writes to `name`.
     pub(crate) fn deny(&self, name: &str) {
         self.state().denied.insert(name.to_owned());
     }
 
-    /// One that deletes and creates without comparing, as a fence must not have it.
+    /// Creates a zone that skips the preconditions of deletes and creates, which breaks the fence.
     pub(crate) fn lax() -> Self {
         let state = State {
             is_lax: true,
@@ -57,12 +58,11 @@ impl Zone {
         }
     }
 
-    /// What is there.
     pub(crate) fn records(&self) -> Vec<RecordSet> {
         self.state().records.values().cloned().collect()
     }
 
-    /// The values of all sets at `name`, sorted.
+    /// Returns the values of all sets at `name`, in key order.
     pub(crate) fn values(&self, name: &str) -> Vec<String> {
         let state = self.state();
         let sets = state.records.values().filter(|set| set.key.name == name);
@@ -73,24 +73,24 @@ impl Zone {
         values.flatten().collect()
     }
 
-    /// Who has `name`.
+    /// Returns the parsed ownership record of `name`.
     pub(crate) fn owner(&self, name: &str) -> Option<Ownership> {
         let key = RecordKey::new(&Ownership::record_name(name), RecordType::Txt);
         let state = self.state();
         Ownership::read(state.records.get(&key)?).ok()
     }
 
-    /// Somebody else changes a set.
+    /// Writes a set directly, as an external program would.
     pub(crate) fn put(&self, set: RecordSet) {
         self.state().records.insert(set.key.clone(), set);
     }
 
-    /// What was applied that never should be.
+    /// Returns the invariant violations so far.
     pub(crate) fn wrongs(&self) -> Vec<String> {
         self.state().wrongs.clone()
     }
 
-    /// How many batches were applied.
+    /// Returns the number of ownership records written so far.
     pub(crate) fn writes(&self) -> usize {
         self.state().writes.len()
     }
@@ -113,42 +113,42 @@ impl State {
                 why: format!("AccessDenied: {name}"),
             });
         }
-        self.apply(batch).map_err(|why| ProviderError::Rejected {
+        self.apply(batch).map_err(|reason| ProviderError::Rejected {
             what: "zone".into(),
-            why,
+            why: reason,
         })?;
         self.busy_until = Some(now + busy);
         Ok(())
     }
 
     fn apply(&mut self, batch: &[Change]) -> Result<(), String> {
-        let mut work = self.records.clone();
+        let mut updated = self.records.clone();
         for change in batch {
             let set = change.record();
             if matches!(&set.data, RecordData::Values { values, .. } if values.contains(BAD)) {
                 return Err(format!("{} has an invalid value", set.key));
             }
             match change {
-                Change::Delete(set) if !self.is_lax && work.get(&set.key) != Some(set) => {
+                Change::Delete(set) if !self.is_lax && updated.get(&set.key) != Some(set) => {
                     return Err(format!("{} does not match", set.key));
                 }
-                Change::Create(set) if !self.is_lax && work.contains_key(&set.key) => {
+                Change::Create(set) if !self.is_lax && updated.contains_key(&set.key) => {
                     return Err(format!("{} already exists", set.key));
                 }
                 Change::Delete(set) => {
-                    work.remove(&set.key);
+                    updated.remove(&set.key);
                 }
                 Change::Create(set) | Change::Upsert(set) => {
-                    work.insert(set.key.clone(), set.clone());
+                    updated.insert(set.key.clone(), set.clone());
                 }
             }
         }
         if !self.is_lax {
             batch
                 .iter()
-                .try_for_each(|change| fits(change.record(), &work))?;
+                .try_for_each(|change| fits(change.record(), &updated))?;
         }
-        let before = std::mem::replace(&mut self.records, work);
+        let before = std::mem::replace(&mut self.records, updated);
         self.witness(&before, batch);
         Ok(())
     }
@@ -172,11 +172,11 @@ impl State {
                     .push(format!("{name}: {ownership} after term {}", highest.0));
             }
             *highest = ownership.term.max(*highest);
-            let has = |records: &BTreeMap<RecordKey, RecordSet>| {
+            let has_records = |records: &BTreeMap<RecordKey, RecordSet>| {
                 let mut keys = records.keys();
                 keys.any(|key| key.name == name)
             };
-            if has(before) && !has(&self.records) {
+            if has_records(before) && !has_records(&self.records) {
                 self.wrongs.push(format!("{name}: emptied by {ownership}"));
             }
             self.writes.push(format!("{name} {ownership}"));
@@ -184,29 +184,29 @@ impl State {
     }
 }
 
-/// Whether a set that was changed can be as it is now, beside what else is there.
-fn fits(changed: &RecordSet, work: &BTreeMap<RecordKey, RecordSet>) -> Result<(), String> {
+/// Validates a changed set against the other records in the zone.
+fn fits(changed: &RecordSet, updated: &BTreeMap<RecordKey, RecordSet>) -> Result<(), String> {
     let key = &changed.key;
-    let Some(set) = work.get(key) else {
+    let Some(set) = updated.get(key) else {
         return Ok(());
     };
-    let beside: Vec<_> = work
+    let same_name: Vec<_> = updated
         .values()
         .filter(|other| other.key.name == key.name)
         .collect();
-    let alike = beside
+    let same_type = same_name
         .iter()
         .filter(|other| other.key.record_type == key.record_type);
-    if alike.clone().count() > MOST.0 {
+    if same_type.clone().count() > MOST.0 {
         return Err(format!("{key}: more than {} sets", MOST.0));
     }
-    if alike
+    if same_type
         .clone()
         .any(|other| !other.policy.goes_with(&set.policy))
     {
         return Err(format!("{key} conflicts with another routing policy"));
     }
-    if key.record_type == RecordType::Cname && beside.len() > 1 {
+    if key.record_type == RecordType::Cname && same_name.len() > 1 {
         return Err(format!("{key} conflicts with other records"));
     }
     if set.policy == Policy::Primary && set.health_check.is_none() {
@@ -216,37 +216,37 @@ fn fits(changed: &RecordSet, work: &BTreeMap<RecordKey, RecordSet>) -> Result<()
         RecordData::Values { values, .. } if values.len() > MOST.1 => {
             Err(format!("{key} has more than {} values", MOST.1))
         }
-        RecordData::Alias { target, .. } if !work.keys().any(|key| key.name == *target) => {
+        RecordData::Alias { target, .. } if !updated.keys().any(|key| key.name == *target) => {
             Err(format!("{key} has no alias target"))
         }
         _ => Ok(()),
     }
 }
 
-/// What befalls the calls of one leader, in parts of 100.
+/// The faults injected into one leader's calls. Probabilities are percentages.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Faults {
-    /// Nothing is reached.
+    /// Whether the provider is unreachable.
     pub(crate) is_down: bool,
-    /// Reads fail, but changes succeed.
+    /// Whether reads fail while changes succeed.
     pub(crate) are_reads_down: bool,
-    /// The answer to a change is lost, after it was applied or without.
+    /// The probability that the response to an applied change is lost.
     pub(crate) lost: u8,
-    /// A change without an answer is applied later.
+    /// The probability that a change gets no response and is applied later.
     pub(crate) late: u8,
-    /// The provider wants to be asked later.
+    /// The probability that a call is throttled.
     pub(crate) throttled: u8,
-    /// The leader sleeps for up to a minute and a half between reading and writing.
+    /// The probability that the leader stalls for up to 90 s between reading and writing.
     pub(crate) stalls: u8,
-    /// The longest way there and back.
+    /// The maximum latency in each direction.
     pub(crate) delay: Duration,
-    /// Health checks are neither made nor listed.
+    /// Whether requests to sync health checks are denied.
     pub(crate) are_checks_refused: bool,
-    /// How long the zone takes no other change after one.
+    /// The time after a change during which the zone throttles further changes.
     pub(crate) busy: Duration,
 }
 
-/// A leader's way to a zone.
+/// One leader's client for the zone, which injects faults and logs calls.
 pub(crate) struct Access {
     zone: Arc<Zone>,
     faults: Mutex<Faults>,
@@ -268,7 +268,7 @@ impl Access {
         *self.faults.lock().unwrap() = faults;
     }
 
-    /// The calls since the last question.
+    /// Returns and clears the call log.
     pub(crate) fn calls(&self) -> Vec<&'static str> {
         std::mem::take(&mut self.calls.lock().unwrap())
     }
@@ -281,14 +281,14 @@ impl Access {
         self.rng.lock().unwrap().random_range(0..100) < percent
     }
 
-    fn up_to(&self, longest: Duration) -> Duration {
-        longest.mul_f64(self.rng.lock().unwrap().random_range(0.0..1.0))
+    fn up_to(&self, max: Duration) -> Duration {
+        max.mul_f64(self.rng.lock().unwrap().random_range(0.0..1.0))
     }
 
     async fn way(&self) -> Result<(), ProviderError> {
-        let longest = self.faults().delay;
-        if !longest.is_zero() {
-            sleep(self.up_to(longest)).await;
+        let max = self.faults().delay;
+        if !max.is_zero() {
+            sleep(self.up_to(max)).await;
         }
         match self.faults().is_down {
             true => Err(unknown("provider is down")),
@@ -297,17 +297,17 @@ impl Access {
     }
 }
 
-fn unknown(why: &str) -> ProviderError {
+fn unknown(reason: &str) -> ProviderError {
     ProviderError::Unknown {
         what: "zone".into(),
-        why: why.into(),
+        why: reason.into(),
     }
 }
 
-fn throttled(why: &str) -> ProviderError {
+fn throttled(reason: &str) -> ProviderError {
     ProviderError::Throttled {
         what: "zone".into(),
-        why: why.into(),
+        why: reason.into(),
     }
 }
 
@@ -377,7 +377,7 @@ impl Provider for Access {
     async fn keep_checks(
         &self,
         _: &FleetName,
-        wanted: &[WantedCheck],
+        desired: &[WantedCheck],
     ) -> Result<Kept, ProviderError> {
         self.calls.lock().unwrap().push("keep_checks");
         if self.faults().are_checks_refused {
@@ -388,7 +388,7 @@ impl Provider for Access {
         }
         let id = |check: &WantedCheck| (check.key.clone(), format!("id of {}", check.key));
         Ok(Kept {
-            ids: wanted.iter().map(id).collect(),
+            ids: desired.iter().map(id).collect(),
             ..Kept::default()
         })
     }
@@ -407,7 +407,7 @@ impl Provider for Access {
     }
 }
 
-/// The one zone, however it is called.
+/// Resolves every zone name to the same client.
 pub(crate) struct OneZone(pub(crate) Arc<Access>);
 
 #[async_trait]
