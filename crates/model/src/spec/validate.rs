@@ -124,7 +124,7 @@ impl<'a> Check<'a> {
         let tests = &self.spec.tests;
         if tests.len() > RouteTest::MOST {
             let message = format!(
-                "at most {} are allowed: each takes its time",
+                "too many tests: the limit is {}, because they run before every change",
                 RouteTest::MOST
             );
             return self.fault("tests", message);
@@ -134,7 +134,7 @@ impl<'a> Check<'a> {
             self.findings.extend(test.faults(&format!("{path}.")));
             if !test.expects_something() {
                 let message =
-                    "it wants nothing: add `backend`, `status`, `redirect` or `response_headers`";
+                    "the test has no expected result: add `backend`, `status`, `redirect` or `response_headers`";
                 self.fault(path, message);
             }
         }
@@ -144,7 +144,7 @@ impl<'a> Check<'a> {
         let spec = self.spec;
         if spec.version != Spec::VERSION {
             let message = format!(
-                "version {} is not known: this build reads version {}",
+                "version {} is not supported: this build supports version {}",
                 spec.version,
                 Spec::VERSION
             );
@@ -165,12 +165,15 @@ impl<'a> Check<'a> {
             if *spec != alone {
                 self.fault(
                     "haproxy_cfg",
-                    "it is the whole configuration: remove everything else but `version`, `dns`, `addresses`, `certificates`, `rollout`, `tests` and `files`",
+                    "`haproxy_cfg` replaces the entire configuration: remove all other fields \
+                     except `version`, `dns`, `addresses`, `certificates`, `rollout`, `tests` and \
+                     `files`",
                 );
             }
         }
         if spec.template.is_some() && spec.counts_over_fleet() {
-            let message = "`maxconn: {fleet: …}` and `scope: fleet` work only in what hafleet writes itself: beside a template, give numbers for each load balancer";
+            let message = "`maxconn: {fleet: …}` and `scope: fleet` cannot be combined with a template: use \
+                 limits per load balancer";
             self.fault("template", message);
         }
         for (path, text) in [
@@ -206,7 +209,7 @@ impl<'a> Check<'a> {
         if global.threads == Some(0) {
             self.fault(
                 "global.threads",
-                "0 is not allowed: give 1 or more, or leave it out for one per core",
+                "0 is not allowed: use 1 or more, or omit the field for one thread per core",
             );
         }
         self.raw_lines("global.raw", &global.raw);
@@ -218,7 +221,7 @@ impl<'a> Check<'a> {
         self.balance(&format!("{path}.balance"), &backend.balance);
         if backend.hash_type.is_some() && !backend.hashes() {
             let message = format!(
-                "{:?} hashes nothing: leave it out, or have `balance` be one of {}",
+                "{:?} is not a hash-based algorithm: remove `hash_type`, or set `balance` to one of {}",
                 backend.balance,
                 Backend::HASHES.join(", ")
             );
@@ -229,7 +232,7 @@ impl<'a> Check<'a> {
         }
         if backend.proto.is_some() && backend.mode == Mode::Tcp {
             let message =
-                "mode tcp passes on what clients speak, HTTP/2 too: leave it out, or use mode http";
+                "mode tcp forwards any protocol unchanged, including HTTP/2: remove `proto`, or use mode http";
             self.fault(format!("{path}.proto"), message);
         }
         self.error_pages(path, backend.mode, &backend.error_pages);
@@ -243,7 +246,7 @@ impl<'a> Check<'a> {
             self.server(&path, server);
             if let Some(first) = seen.insert(server.name.as_str(), index) {
                 let message = format!(
-                    "{:?} is also the name of servers[{first}]: names are unique",
+                    "{:?} is already the name of servers[{first}]: choose a unique name",
                     server.name
                 );
                 self.fault(format!("{path}.name"), message);
@@ -257,19 +260,20 @@ impl<'a> Check<'a> {
         if mode == Mode::Tcp && !pages.is_empty() {
             self.fault(
                 path.as_str(),
-                "mode tcp answers nothing by itself: use mode http",
+                "error pages are not supported in mode tcp: use mode http",
             );
         }
         for (status, page) in &pages.0 {
             let path = format!("{path}.{status}");
             if !ErrorPages::STATUSES.contains(&status.as_str()) {
                 let known = ErrorPages::STATUSES.join(", ");
-                let message = format!("HAProxy has no page for status {status:?}, but for {known}");
+                let message = format!("HAProxy does not support an error page for status {status:?}: use one of {known}");
                 self.fault(path.as_str(), message);
             }
             if page.len() > ErrorPages::MAX_BYTES {
                 let message = format!(
-                    "it has {} bytes, and HAProxy sends at most {}: leave pictures and styles on another server",
+                    "the page is too large: {} bytes exceeds HAProxy's limit of {}; host images and \
+                     styles on another server",
                     page.len(),
                     ErrorPages::MAX_BYTES
                 );
@@ -277,7 +281,8 @@ impl<'a> Check<'a> {
             }
             if page.trim().starts_with('/') && !page.trim().contains(char::is_whitespace) {
                 let message = format!(
-                    "clients would read {page:?}: give the page itself. For a file on each node there is a line of `raw`: errorfile {status} {}",
+                    "{page:?} would be served as the page's text: provide the content, or refer to \
+                     a file on each node with the `raw` line: errorfile {status} {}",
                     page.trim()
                 );
                 self.fault(path.as_str(), message);
@@ -290,7 +295,7 @@ impl<'a> Check<'a> {
         let algorithm = balance.split([' ', '(']).next().unwrap_or_default();
         if !Backend::ALGORITHMS.contains(&algorithm) {
             let message = format!(
-                "{balance:?} is not an algorithm: one of {}",
+                "{balance:?} is not a load-balancing algorithm: use one of {}",
                 Backend::ALGORITHMS.join(", ")
             );
             self.fault(path, message);
@@ -300,7 +305,7 @@ impl<'a> Check<'a> {
         {
             self.fault(
                 path,
-                format!("{balance:?} has a character that no algorithm's arguments have"),
+                format!("{balance:?} contains an invalid character: use letters, digits, spaces and (),-_."),
             );
         }
     }
@@ -308,11 +313,11 @@ impl<'a> Check<'a> {
     fn health_check(&mut self, path: &str, check: &HealthCheck) {
         use HealthCheckType::{Http, Mysql, Pgsql, Smtp};
         let of_types: [(_, _, &[HealthCheckType], _); 5] = [
-            ("path", &check.path, &[Http], "http has"),
-            ("method", &check.method, &[Http], "http has"),
-            ("host", &check.host, &[Http, Smtp], "http or smtp has"),
-            ("expect_status", &check.expect_status, &[Http], "http has"),
-            ("user", &check.user, &[Pgsql, Mysql], "pgsql or mysql has"),
+            ("path", &check.path, &[Http], "http"),
+            ("method", &check.method, &[Http], "http"),
+            ("host", &check.host, &[Http, Smtp], "http or smtp"),
+            ("expect_status", &check.expect_status, &[Http], "http"),
+            ("user", &check.user, &[Pgsql, Mysql], "pgsql or mysql"),
         ];
         for (field, value, types, words) in of_types {
             let Some(value) = value else { continue };
@@ -320,7 +325,7 @@ impl<'a> Check<'a> {
             if types.contains(&check.check_type) {
                 self.word(&path, value);
             } else {
-                self.fault(path, format!("only a check of type {words} it"));
+                self.fault(path, format!("`{field}` requires a health check of type {words}: remove it, or change `type`"));
             }
         }
         if check
@@ -328,7 +333,7 @@ impl<'a> Check<'a> {
             .as_ref()
             .is_some_and(|path| !path.starts_with('/'))
         {
-            self.fault(format!("{path}.path"), "a path begins with /");
+            self.fault(format!("{path}.path"), "the path must start with /");
         }
         if let Some(status) = &check.expect_status {
             let is_status =
@@ -338,7 +343,7 @@ impl<'a> Check<'a> {
                 .all(|range| range.split('-').count() <= 2 && range.split('-').all(is_status))
             {
                 let message =
-                    format!("{status:?} is not a status: write 200, 200-299 or 200,301-302");
+                    format!("{status:?} is not a status code or range: use a value such as 200, 200-299 or 200,301-302");
                 self.fault(format!("{path}.expect_status"), message);
             }
         }
@@ -346,14 +351,14 @@ impl<'a> Check<'a> {
             if count == 0 {
                 self.fault(
                     format!("{path}.{field}"),
-                    "0 is not allowed: at least one check decides",
+                    "0 is not allowed: use 1 or more",
                 );
             }
         }
         if check.interval.duration().is_zero() {
             self.fault(
                 format!("{path}.interval"),
-                "0 is not allowed: give at least 1ms",
+                "0 is not allowed: use at least 1ms",
             );
         }
         if let Some(port) = check.port {
@@ -363,7 +368,7 @@ impl<'a> Check<'a> {
 
     fn cookie(&mut self, path: &str, mode: Mode, cookie: &Cookie) {
         if mode == Mode::Tcp {
-            self.fault(path, "mode tcp does not read cookies: use mode http");
+            self.fault(path, "cookies are not supported in mode tcp: use mode http");
         }
         self.name(&format!("{path}.name"), &cookie.name);
     }
@@ -375,13 +380,13 @@ impl<'a> Check<'a> {
             if server.port != 0 {
                 self.fault(
                     format!("{path}.port"),
-                    "a UNIX socket has no port: leave it out",
+                    "a UNIX socket has no port: remove `port`",
                 );
             }
         } else {
             if !is_host_name(&server.address) && server.address.parse::<IpAddr>().is_err() {
                 let message = format!(
-                    "{:?} is neither an IP address nor a host name, nor the whole path of a UNIX socket",
+                    "{:?} is not a server address: use an IP address, a hostname, or the absolute path of a UNIX socket",
                     server.address
                 );
                 self.fault(format!("{path}.address"), message);
@@ -389,18 +394,18 @@ impl<'a> Check<'a> {
             if server.port == 0 {
                 self.fault(
                     format!("{path}.port"),
-                    "missing or 0: give the TCP port, 1 to 65535",
+                    "the port is missing or 0: set a TCP port from 1 to 65535",
                 );
             }
         }
         self.server_limit(path, server.maxconn);
         if server.send_proxy && server.send_proxy_v2 {
-            let message = "the connection can begin in one way only: leave out `send_proxy`";
+            let message = "`send_proxy` and `send_proxy_v2` are mutually exclusive: remove one of them";
             self.fault(format!("{path}.send_proxy_v2"), message);
         }
         if server.weight > Server::MAX_WEIGHT {
             let message = format!(
-                "{} is too large: 0 to {} are allowed",
+                "{} is too large: use a weight from 0 to {}",
                 server.weight,
                 Server::MAX_WEIGHT
             );
@@ -418,7 +423,7 @@ impl<'a> Check<'a> {
 
     fn server_limit(&mut self, path: &str, limit: Option<ServerLimit>) {
         if limit.and_then(ServerLimit::of_fleet) == Some(0) {
-            let message = "0 would mean no limit: give how many all load balancers may have together, or leave out `maxconn`";
+            let message = "0 would mean no limit: set the total for all load balancers, or remove `maxconn`";
             self.fault(format!("{path}.maxconn.fleet"), message);
         }
     }
@@ -443,7 +448,7 @@ impl<'a> Check<'a> {
             .chain(backends.map(|(index, name)| (name, format!("backends[{index}]"))));
         for (name, place) in all {
             if let Some(first) = seen.get(name.as_str()) {
-                let message = format!("{name:?} is also the name of {first}: names are unique");
+                let message = format!("{name:?} is already the name of {first}: choose a unique name");
                 self.findings
                     .push(Finding::new(format!("{place}.name"), message));
             } else {
@@ -469,7 +474,7 @@ impl<'a> Check<'a> {
                 };
                 if let Some((address, first)) = clash {
                     let message = format!(
-                        "port {} on {address} is already bound by {first}",
+                        "port {} on {address} is already bound by {first}: use another port or address",
                         bind.port
                     );
                     self.findings.push(Finding::new(path.clone(), message));
@@ -486,7 +491,7 @@ impl<'a> Check<'a> {
         if name.len() > 128 || !is_name(name) {
             self.fault(
                 path,
-                format!("{name:?} is not a name: use A-Z, a-z, 0-9, '-', '_', '.' and ':'"),
+                format!("{name:?} is not a valid name: use up to 128 characters from A-Z, a-z, 0-9, '-', '_', '.' and ':'"),
             );
         }
     }
@@ -499,7 +504,8 @@ impl<'a> Check<'a> {
                 .all(|c| c.is_ascii_alphanumeric() || "-_.@+".contains(c));
         if !is_file {
             let message = format!(
-                "{name:?} is not a file of the certificate directory: use A-Z, a-z, 0-9, '-', '_', '.', '@' and '+'"
+                "{name:?} is not a valid file name for the certificate directory: use A-Z, a-z, \
+                 0-9, '-', '_', '.', '@' and '+'"
             );
             self.fault(path, message);
         }
@@ -507,7 +513,7 @@ impl<'a> Check<'a> {
 
     fn port(&mut self, path: &str, port: u16) {
         if port == 0 {
-            self.fault(path, "0 is not a port: 1 to 65535 are");
+            self.fault(path, "0 is not a valid port: use 1 to 65535");
         }
     }
 
@@ -525,7 +531,7 @@ impl<'a> Check<'a> {
             self.fault(
                 path,
                 format!(
-                    "{text:?} is not allowed: it may not be empty, nor have spaces or controls"
+                    "{text:?} is not allowed: use a non-empty value without spaces or control characters"
                 ),
             );
         }
@@ -533,7 +539,7 @@ impl<'a> Check<'a> {
 
     fn no_nul(&mut self, path: &str, text: &str) {
         if text.contains('\0') {
-            self.fault(path, "it has a NUL character, which HAProxy does not read");
+            self.fault(path, "the text contains a NUL character, which HAProxy cannot parse: remove it");
         }
     }
 

@@ -17,17 +17,17 @@ impl Check<'_> {
                 (None, Some(name)) => {
                     self.elastic_ip(&path, name);
                     if address.id.is_some() {
-                        let message = "only an address in an own network has it: leave it out";
+                        let message = "`id` applies only to VIPs: remove it";
                         self.fault(format!("{path}.id"), message);
                     }
                     if let Some(first) = elastic.insert(name, index) {
-                        let message = format!("it is also addresses[{first}]: name it once");
+                        let message = format!("duplicate of addresses[{first}]: remove one of them");
                         self.fault(format!("{path}.elastic_ip"), message);
                     }
                 }
                 _ => self.fault(
                     path.as_str(),
-                    "give either `ip`, an address in the nodes' network, or `elastic_ip`, an allocation id of AWS",
+                    "set either `ip` (a VIP in the nodes' subnet) or `elastic_ip` (an AWS allocation ID)",
                 ),
             }
             let Some((ip, id)) = address.virtual_router() else {
@@ -37,22 +37,23 @@ impl Check<'_> {
                 self.fault(format!("{path}.ip"), fault);
             }
             if id == 0 {
-                let message = "0 is no id of VRRP: give `id`, 1 to 255, that no other router of the network has";
+                let message = "0 is not a valid VRRP ID: set `id` to a value from 1 to 255 that no other \
+                     router in the network uses";
                 self.fault(format!("{path}.id"), message);
             }
             if let Some(first) = addresses.insert(ip, index) {
-                let message = format!("it is also addresses[{first}]: name it once");
+                let message = format!("duplicate of addresses[{first}]: remove one of them");
                 self.fault(format!("{path}.ip"), message);
             } else if let Some(first) = ids.insert((ip.is_ipv4(), id), index) {
                 let message = format!(
-                    "{id} is also the id of addresses[{first}]: give another `id`, 1 to 255"
+                    "{id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
                 );
                 self.fault(format!("{path}.id"), message);
             }
         }
         if addresses.len() > MovingAddress::MOST {
             let message = format!(
-                "at most {} addresses of own networks can move",
+                "too many VIPs: use at most {}",
                 MovingAddress::MOST
             );
             self.fault("addresses", message);
@@ -63,7 +64,8 @@ impl Check<'_> {
         let digits = name.strip_prefix("eipalloc-").unwrap_or_default();
         if !matches!(digits.len(), 8 | 17) || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             let message = format!(
-                "{name:?} is no allocation id: write one such as eipalloc-0123456789abcdef0, which `aws ec2 describe-addresses` shows"
+                "{name:?} is not an allocation ID: use one such as eipalloc-0123456789abcdef0, as \
+                 shown by `aws ec2 describe-addresses`"
             );
             self.fault(format!("{path}.elastic_ip"), message);
         }
@@ -79,10 +81,10 @@ fn fault_of(ip: IpAddr) -> Option<&'static str> {
     let is_broadcast = ip == IpAddr::from([255; 4]);
     match ip {
         _ if ip.is_unspecified() || ip.is_multicast() || is_broadcast => {
-            Some("no machine can have this address: give one of the nodes' network that is free")
+            Some("a VIP must be a unicast address: use a free address in the nodes' subnet")
         }
         _ if ip.is_loopback() || is_link_local => Some(
-            "clients elsewhere cannot reach it: give an address of the nodes' network that is free",
+            "remote clients cannot reach a loopback or link-local address: use a free address in the nodes' subnet",
         ),
         _ => None,
     }
@@ -100,32 +102,32 @@ mod tests {
                 "",
             ),
             ("{ip: 192.0.2.10}, {ip: 198.51.100.10, id: 52}", ""),
-            ("{}", "addresses[0]: give either `ip`"),
+            ("{}", "addresses[0]: set either `ip`"),
             (
                 "{ip: 192.0.2.10, elastic_ip: eipalloc-01234567}",
-                "give either `ip`",
+                "set either `ip`",
             ),
             (
                 "{ip: 192.0.2.10}, {ip: 198.51.100.10}",
-                "addresses[1].id: 10 is also",
+                "addresses[1].id: 10 is already",
             ),
             (
                 "{ip: 192.0.2.10}, {ip: 192.0.2.10, id: 4}",
-                "addresses[1].ip: it is also",
+                "addresses[1].ip: duplicate of",
             ),
-            ("{ip: 192.0.2.10, id: 0}", "0 is no id"),
-            ("{ip: '2001:db8::'}", "0 is no id"),
-            ("{ip: 192.0.2.10, id: 256}", "a whole number from 0 to 255"),
-            ("{ip: 192.0.2.10/24}", "write one alone"),
-            ("{ip: 224.0.0.18}", "no machine can have"),
-            ("{ip: '::'}", "no machine can have"),
-            ("{ip: 127.0.0.2}", "cannot reach it"),
-            ("{ip: 'fe80::1'}", "cannot reach it"),
+            ("{ip: 192.0.2.10, id: 0}", "0 is not a valid VRRP ID"),
+            ("{ip: '2001:db8::'}", "0 is not a valid VRRP ID"),
+            ("{ip: 192.0.2.10, id: 256}", "an integer from 0 to 255"),
+            ("{ip: 192.0.2.10/24}", "without a prefix length"),
+            ("{ip: 224.0.0.18}", "must be a unicast address"),
+            ("{ip: '::'}", "must be a unicast address"),
+            ("{ip: 127.0.0.2}", "clients cannot reach"),
+            ("{ip: 'fe80::1'}", "clients cannot reach"),
             ("{elastic_ip: 198.51.100.7}", "eipalloc-0123456789abcdef0"),
-            ("{elastic_ip: eipalloc-01234567, id: 4}", "leave it out"),
+            ("{elastic_ip: eipalloc-01234567, id: 4}", "applies only to VIPs"),
             (
                 "{elastic_ip: eipalloc-01234567}, {elastic_ip: eipalloc-01234567}",
-                "addresses[1].elastic_ip: it is also",
+                "addresses[1].elastic_ip: duplicate of",
             ),
             ("{address: 192.0.2.10}", "unknown field \"address\""),
         ] {

@@ -21,7 +21,7 @@ impl Check<'_> {
             self.order(&path, order, &zones);
             if let Some(first) = seen.insert(order.name(), index) {
                 let message = format!(
-                    "{:?} is also the name of certificates[{first}]: give one of them another `name`",
+                    "{:?} is already the name of certificates[{first}]: set a unique `name`",
                     order.name()
                 );
                 self.fault(path, message);
@@ -32,12 +32,12 @@ impl Check<'_> {
     fn order(&mut self, path: &str, order: &CertificateOrder, zones: &BTreeSet<String>) {
         self.name_of_order(path, order);
         if order.names.is_empty() {
-            let message = "empty: give the names that clients ask for, such as www.example.com";
+            let message = "the list is empty: add the names that the certificate should cover, such as www.example.com";
             self.fault(format!("{path}.names"), message);
         }
         if order.names.len() > MAX_NAMES {
             let message = format!(
-                "{} names are too many for one certificate: {MAX_NAMES} are allowed",
+                "{} names exceed the limit of {MAX_NAMES} per certificate: split them across several certificates",
                 order.names.len()
             );
             return self.fault(format!("{path}.names"), message);
@@ -46,7 +46,7 @@ impl Check<'_> {
             let path = format!("{path}.names[{index}]");
             self.name_in_order(&path, order, name);
             if order.names[..index].contains(name) {
-                self.fault(path, format!("{name:?} stands there twice"));
+                self.fault(path, format!("{name:?} is listed twice: remove the duplicate"));
             }
         }
         let is_by_dns = order.challenge() == Challenge::Dns;
@@ -55,7 +55,7 @@ impl Check<'_> {
             ("provider", order.provider.is_some()),
         ] {
             if is_given && !is_by_dns {
-                self.fault(format!("{path}.{field}"), "only `challenge: dns` has it");
+                self.fault(format!("{path}.{field}"), "this field requires `challenge: dns`");
             }
         }
         let lacks_zone = |name: &String| {
@@ -64,20 +64,20 @@ impl Check<'_> {
         };
         if is_by_dns && order.zone.is_none() && order.names.first().is_some_and(lacks_zone) {
             let message = format!(
-                "no zone of `dns.records` has {:?}: give `zone`, and `provider` where that is not Route53",
+                "no zone in `dns.records` contains {:?}: set `zone`, and also `provider` unless it is Route 53",
                 order.names[0]
             );
             self.fault(path, message);
         }
         if order.provider.is_some() && order.zone.is_none() {
-            let message = "it says who has the zone: give `zone`, too";
+            let message = "`provider` requires `zone`: set both";
             self.fault(format!("{path}.provider"), message);
         }
         if let Some(profile) = &order.profile {
             self.word(&format!("{path}.profile"), profile);
         }
         if order.issuers.is_empty() {
-            let message = "empty: leave it out for Let's Encrypt, or name an issuer";
+            let message = "the list is empty: add an ACME CA, or omit the field to use Let's Encrypt";
             self.fault(format!("{path}.issuers"), message);
         }
         for (index, issuer) in order.issuers.iter().enumerate() {
@@ -97,11 +97,11 @@ impl Check<'_> {
             Ok(_) if !is_taken => {}
             Ok(_) => self.fault(
                 format!("{path}.name"),
-                format!("{name:?} is where hafleet keeps a key: take another"),
+                format!("{name:?} is reserved for hafleet's own keys: choose another name"),
             ),
             Err(_) if order.name.is_none() => {
                 let message =
-                    format!("binds cannot call it {name:?}: give it a `name`, such as shop");
+                    format!("{name:?} cannot be used as the certificate's name: set `name`, such as shop");
                 self.fault(path, message);
             }
             Err(error) => self.fault(format!("{path}.name"), error.to_string()),
@@ -116,12 +116,13 @@ impl Check<'_> {
         if name.parse::<IpAddr>().is_ok() {
             if is_by_dns {
                 let message = format!(
-                    "{name} is an address, which DNS does not prove: give it a certificate of its own, with `challenge: http`"
+                    "{name} is an IP address, which the DNS challenge cannot validate: move it to a \
+                     separate certificate with `challenge: http`"
                 );
                 self.fault(path, message);
             } else if asks_lets_encrypt && order.profile.as_deref() != Some("shortlived") {
                 let message = format!(
-                    "Let's Encrypt takes the address {name} only with `profile: shortlived`"
+                    "Let's Encrypt issues certificates for the IP address {name} only with `profile: shortlived`"
                 );
                 self.fault(path, message);
             }
@@ -130,17 +131,18 @@ impl Check<'_> {
         let bare = name.strip_prefix("*.").unwrap_or(name);
         if !is_in_dns(bare) || bare.contains('_') || bare.ends_with('.') {
             let message = format!(
-                "{name:?} is no name that a certificate can have: write one such as www.example.com or *.example.com, other letters than A-Z in the form xn--…"
+                "{name:?} is not valid in a certificate: use a name such as www.example.com or \
+                 *.example.com, and Punycode (xn--…) for non-ASCII letters"
             );
             self.fault(path, message);
         } else if name.chars().any(|c| c.is_ascii_uppercase()) {
-            let message = format!("write it as {:?}", name.to_ascii_lowercase());
+            let message = format!("the name must be lowercase: use {:?}", name.to_ascii_lowercase());
             self.fault(path, message);
         } else if asks_lets_encrypt && !bare.contains('.') {
-            let message = format!("{name:?} is in no public DNS, so Let's Encrypt cannot check it");
+            let message = format!("{name:?} is not a public DNS name, so Let's Encrypt cannot validate it: use a fully qualified name");
             self.fault(path, message);
         } else if name != bare && !is_by_dns {
-            let message = format!("only DNS proves {name:?}: use `challenge: dns`");
+            let message = format!("the wildcard {name:?} can only be validated through DNS: use `challenge: dns`");
             self.fault(path, message);
         }
     }
@@ -156,7 +158,7 @@ impl Check<'_> {
                 && rest.chars().all(|c| c.is_ascii_graphic() && c != '@');
             if !is_url {
                 let message = format!(
-                    "{url:?} is not the address of a directory: write one such as https://ca.example.com/acme/directory"
+                    "{url:?} is not an ACME directory URL: use one such as https://ca.example.com/acme/directory"
                 );
                 self.fault(format!("{path}.{field}"), message);
             }
@@ -164,7 +166,7 @@ impl Check<'_> {
         if let Some(ca) = &issuer.ca
             && !self.spec.files.contains_key(ca)
         {
-            let message = format!("there is no file {ca:?}: give its content under `files`");
+            let message = format!("unknown file {ca:?}: add it to `files`");
             self.fault(format!("{path}.ca"), message);
         }
         if let Some(contact) = &issuer.contact {
@@ -172,7 +174,7 @@ impl Check<'_> {
             self.word(&path, contact);
             if !contact.starts_with("mailto:") {
                 let message =
-                    format!("{contact:?} is no address: write one such as mailto:ops@example.com");
+                    format!("{contact:?} is not a mailto URL: use one such as mailto:ops@example.com");
                 self.fault(path, message);
             }
         }

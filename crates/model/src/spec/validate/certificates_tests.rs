@@ -40,13 +40,13 @@ fn an_issuer_of_ones_own_has_its_addresses() {
 #[test]
 fn each_fault_is_told_with_its_remedy() {
     for (order, expected) in [
-        ("{names: []}", "certificates[0].names: empty"),
+        ("{names: []}", "certificates[0].names: the list is empty"),
         (
             "{names: ['*.a.example']}",
-            "certificates[0]: binds cannot call it",
+            "certificates[0]: \"*.a.example\" cannot be used as the certificate's name",
         ),
         ("{name: ../a, names: [a.example]}", "certificates[0].name: "),
-        ("{name: '@acme', names: [a.example]}", "hafleet keeps a key"),
+        ("{name: '@acme', names: [a.example]}", "reserved for hafleet's own keys"),
         (
             "{name: a, names: ['*.a.example'], challenge: http}",
             "use `challenge: dns`",
@@ -54,29 +54,29 @@ fn each_fault_is_told_with_its_remedy() {
         ("{names: [192.0.2.1]}", "only with `profile: shortlived`"),
         (
             "{names: [192.0.2.1], challenge: dns}",
-            "which DNS does not prove",
+            "which the DNS challenge cannot validate",
         ),
-        ("{name: a, names: ['*.a.example']}", "give `zone`"),
-        ("{names: [a_b.example]}", "no name that a certificate can"),
-        ("{names: [A.example]}", "write it as \"a.example\""),
-        ("{names: [localhost]}", "in no public DNS"),
-        ("{names: [a.example, a.example]}", "stands there twice"),
+        ("{name: a, names: ['*.a.example']}", "set `zone`"),
+        ("{names: [a_b.example]}", "is not valid in a certificate"),
+        ("{names: [A.example]}", "lowercase: use \"a.example\""),
+        ("{names: [localhost]}", "not a public DNS name"),
+        ("{names: [a.example, a.example]}", "is listed twice"),
         (
             "{names: [a.example], zone: example}",
-            "only `challenge: dns`",
+            "requires `challenge: dns`",
         ),
-        ("{names: [a.example], issuers: []}", "issuers: empty"),
+        ("{names: [a.example], issuers: []}", "issuers: the list is empty"),
         (
             "{names: [a.example], issuers: [other]}",
             "`letsencrypt`, or a mapping",
         ),
         (
             "{names: [a.example], issuers: [{name: o, directory: 'http://a'}]}",
-            "not the address of a directory",
+            "not an ACME directory URL",
         ),
         (
             "{names: [a.example], issuers: [{name: o, directory: 'https://a', ca: b.pem}]}",
-            "there is no file \"b.pem\"",
+            "unknown file \"b.pem\"",
         ),
     ] {
         let told = told(&format!("- {order}"));
@@ -84,7 +84,7 @@ fn each_fault_is_told_with_its_remedy() {
     }
     let twice = told("- {names: [a.example]}\n- {names: [a.example, b.example]}");
     assert!(
-        twice.contains("also the name of certificates[0]"),
+        twice.contains("already the name of certificates[0]"),
         "{twice}"
     );
 }

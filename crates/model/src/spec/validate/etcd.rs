@@ -9,7 +9,7 @@ impl Check<'_> {
         if let Some(etcd) = &discovery.etcd {
             if etcd.endpoints.is_empty() {
                 let path = "discovery.etcd.endpoints";
-                self.fault(path, "empty: give the members' client URLs");
+                self.fault(path, "the list is empty: add the client URLs of the etcd members");
             }
             for (index, endpoint) in etcd.endpoints.iter().enumerate() {
                 self.endpoint(&format!("discovery.etcd.endpoints[{index}]"), endpoint);
@@ -55,12 +55,12 @@ impl Check<'_> {
         let mut frontends = self.spec.frontends.iter();
         match frontends.find(|frontend| frontend.name == name) {
             None => {
-                let message = format!("there is no frontend {name:?}; define it under `frontends`");
+                let message = format!("unknown frontend {name:?}; define it under `frontends`");
                 self.fault(path, message);
             }
             Some(frontend) if frontend.mode == Mode::Tcp => {
                 let message =
-                    format!("frontend {name:?} has mode tcp, which has no routes: use mode http");
+                    format!("frontend {name:?} is in mode tcp, which does not support HTTP routes: use mode http");
                 self.fault(path, message);
             }
             Some(_) => {}
@@ -71,7 +71,7 @@ impl Check<'_> {
         if self.spec.discovery.etcd.is_none() {
             self.fault(
                 path,
-                "the spec has no etcd: give `discovery.etcd.endpoints`",
+                "no etcd cluster is configured: set `discovery.etcd.endpoints`",
             );
         }
     }
@@ -87,7 +87,7 @@ impl Check<'_> {
         });
         if !is_url {
             let message = format!(
-                "{endpoint:?} is not the URL of a member: write one such as https://192.0.2.10:2379"
+                "{endpoint:?} is not an etcd client URL: use one such as https://192.0.2.10:2379"
             );
             self.fault(path, message);
         }
@@ -101,7 +101,7 @@ impl Check<'_> {
         };
         if let Some(prefix) = prefix.filter(|prefix| !is_prefix(prefix)) {
             let message = format!(
-                "{prefix:?} is not a prefix: write one such as /haproxy-prod, with a name after the /"
+                "{prefix:?} is not a valid key prefix: use / followed by a name, such as /haproxy-prod"
             );
             self.fault(path, message);
         }

@@ -41,7 +41,7 @@ fn a_frontend_of_services_alone_leads_somewhere() {
     assert_eq!(faults("frontend: web, tls_frontend: tls"), "");
     let found = faults("frontend: web");
     assert!(
-        found.contains("frontends[1]: it leads nowhere")
+        found.contains("frontends[1]: the frontend has no destination")
             && found.contains("`discovery.services.frontend`"),
         "{found}"
     );

@@ -12,7 +12,7 @@ impl Check<'_> {
         if frontend.binds.is_empty() {
             self.fault(
                 format!("{path}.binds"),
-                "empty: a frontend needs at least one bind, such as `- port: 8080`",
+                "the list is empty: add at least one bind, such as `- port: 8080`",
             );
         }
         for (index, bind) in frontend.binds.iter().enumerate() {
@@ -20,10 +20,10 @@ impl Check<'_> {
             self.bind(&path, bind);
             if bind.http3 {
                 let message = match () {
-                    () if frontend.mode == Mode::Tcp => "mode tcp knows no requests: use mode http",
-                    () if bind.tls.is_none() => "HTTP/3 is always encrypted: give `tls`",
+                    () if frontend.mode == Mode::Tcp => "HTTP/3 is not supported in mode tcp: use mode http",
+                    () if bind.tls.is_none() => "HTTP/3 requires TLS: set `tls`",
                     () if bind.accept_proxy => {
-                        "the PROXY protocol has no form for it: leave one of both out"
+                        "the PROXY protocol does not support HTTP/3: remove `http3` or `accept_proxy`"
                     }
                     () => continue,
                 };
@@ -44,9 +44,9 @@ impl Check<'_> {
             && frontend.raw.is_empty()
             && !self.gets_services(frontend)
         {
-            let message = "it leads nowhere: give `default_backend`, `routes` or `redirects`";
+            let message = "the frontend has no destination: set `default_backend`, `routes` or `redirects`";
             let services = match self.spec.discovery.services {
-                Some(_) => ", or name it in `discovery.services.frontend`",
+                Some(_) => ", or refer to it in `discovery.services.frontend`",
                 None => "",
             };
             self.fault(path, format!("{message}{services}"));
@@ -74,7 +74,7 @@ impl Check<'_> {
         if tls.certificates.is_empty() {
             self.fault(
                 format!("{path}.certificates"),
-                "empty: TLS needs at least one certificate",
+                "the list is empty: add at least one certificate",
             );
         }
         let certificates = tls.certificates.iter().enumerate();
@@ -98,7 +98,7 @@ impl Check<'_> {
                 ("client_header", tls.client_header.is_some()),
             ] {
                 if is_given {
-                    let message = "nobody vouches for clients: give `client_ca`, the file with their authority";
+                    let message = "this field requires a CA for client certificates: set `client_ca`";
                     self.fault(format!("{path}.{field}"), message);
                 }
             }
@@ -130,16 +130,17 @@ impl Check<'_> {
         if targets.into_iter().filter(|given| *given).count() != 1 {
             self.fault(
                 path,
-                "give exactly one of `scheme`, `prefix`, `location`, `replace_prefix` and `www`",
+                "set exactly one of `scheme`, `prefix`, `location`, `replace_prefix` and `www`",
             );
         }
         if redirect.replace_prefix.is_some() && redirect.path_prefix.is_none() {
-            let message = "there is nothing to replace: give `path_prefix`";
+            let message = "there is no prefix to replace: set `path_prefix`";
             self.fault(format!("{path}.replace_prefix"), message);
         }
         let is_of_one_name = |host: &String| !host.starts_with('*');
         if redirect.www == Some(Www::Add) && !redirect.host.as_ref().is_some_and(is_of_one_name) {
-            let message = "it would be for every host, such as www.api.example.com: give `host`, such as example.com";
+            let message = "`www: add` would also redirect subdomains, such as to www.api.example.com: set \
+                 `host` to one name, such as example.com";
             self.fault(format!("{path}.www"), message);
         }
         self.paths(&format!("{path}.except_paths"), &redirect.except_paths);
@@ -158,7 +159,7 @@ impl Check<'_> {
         }
         if !Redirect::CODES.contains(&redirect.code) {
             let message = format!(
-                "{} is not a redirect: 301, 302, 303, 307 and 308 are",
+                "{} is not a redirect status code: use 301, 302, 303, 307 or 308",
                 redirect.code
             );
             self.fault(format!("{path}.code"), message);
@@ -170,10 +171,10 @@ impl Check<'_> {
         if route.is_always() {
             let message = match frontend.mode {
                 Mode::Http => {
-                    "it matches everything: give `host` or `path_prefix`, or use `default_backend`"
+                    "the route has no conditions: set `host` or `path_prefix`, or use `default_backend`"
                 }
                 Mode::Tcp => {
-                    "it matches everything: give `sni`, `networks` or `share`, or use `default_backend`"
+                    "the route has no conditions: set `sni`, `networks` or `share`, or use `default_backend`"
                 }
             };
             self.fault(path, message);
@@ -182,7 +183,7 @@ impl Check<'_> {
         if route.strip_prefix && route.path_prefix.is_none() {
             self.fault(
                 format!("{path}.strip_prefix"),
-                "there is no prefix to take off: give `path_prefix`",
+                "there is no prefix to strip: set `path_prefix`",
             );
         }
         self.reference(&format!("{path}.backend"), frontend.mode, &route.backend);
@@ -205,7 +206,7 @@ impl Check<'_> {
                 .all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c));
         if !is_name {
             let message = format!(
-                "{host:?} is not a host: write a name such as www.example.com or *.example.com"
+                "{host:?} is not a valid host: use a name such as www.example.com or *.example.com"
             );
             self.fault(path, message);
         }
@@ -215,7 +216,7 @@ impl Check<'_> {
         let is_path = prefix.starts_with('/') && prefix.chars().all(|c| c.is_ascii_graphic());
         if !is_path || prefix.contains(['?', '#']) {
             let message =
-                format!("{prefix:?} is not a path: it begins with / and has no space, ? or #");
+                format!("{prefix:?} is not a valid path: start it with /, and use printable ASCII without spaces, ? or #");
             self.fault(path, message);
         }
     }
@@ -228,12 +229,12 @@ impl Check<'_> {
                 || "define it under `backends`".to_owned(),
                 |near| format!("did you mean {near:?}?"),
             );
-            self.fault(path, format!("there is no backend {name:?}; {known}"));
+            self.fault(path, format!("unknown backend {name:?}; {known}"));
             return;
         };
         if let Some(its) = its.filter(|its| *its != mode) {
             let message = format!(
-                "the frontend has mode {} and backend {name:?} has mode {}: give both the same",
+                "the frontend is in mode {}, but backend {name:?} is in mode {}: use the same mode for both",
                 mode.as_str(),
                 its.as_str()
             );

@@ -29,7 +29,7 @@ impl Check<'_> {
         for (at, balancer) in self.spec.load_balancers.iter().enumerate() {
             let path = format!("load_balancers[{at}]");
             if !names.insert(&balancer.name) {
-                let message = format!("{:?} is there twice: names are unique", balancer.name);
+                let message = format!("{:?} is already the name of another load balancer: choose a unique name", balancer.name);
                 self.fault(format!("{path}.name"), message);
             }
             self.load_balancer(&path, balancer);
@@ -44,7 +44,8 @@ impl Check<'_> {
             && !name.ends_with('-');
         if !is_name {
             let message = format!(
-                "{name:?} is not a name of a load balancer: use 1 to 32 letters, digits and hyphens, with none at the ends"
+                "{name:?} is not a valid load balancer name: use 1 to 32 letters, digits and \
+                 hyphens, without a leading or trailing hyphen"
             );
             self.fault(format!("{path}.name"), message);
         }
@@ -56,7 +57,8 @@ impl Check<'_> {
         for (index, instance) in balancer.instances.iter().enumerate() {
             if Instance::read(instance).is_none() {
                 let message = format!(
-                    "{instance:?} is no instance: give an id such as i-0123456789abcdef0, an address, a host name, or the name of a server"
+                    "{instance:?} is not a valid instance: use an instance ID such as \
+                     i-0123456789abcdef0, an IP address, a hostname or a server name"
                 );
                 self.fault(format!("{path}.instances[{index}]"), message);
             }
@@ -89,7 +91,7 @@ impl Check<'_> {
         }
         let idle = balancer.attributes.idle_timeout;
         if !(1..=4000).contains(&idle) {
-            let message = format!("{idle} is not allowed: 1 to 4000 seconds are");
+            let message = format!("{idle} is out of range: use 1 to 4000 seconds");
             self.fault(format!("{path}.attributes.idle_timeout"), message);
         }
         if let Some(log) = &balancer.attributes.access_log {
@@ -104,13 +106,14 @@ impl Check<'_> {
     fn access_log(&mut self, path: &str, log: &AccessLog) {
         if log.directory().is_none() {
             let message = format!(
-                "bucket {:?} and prefix {:?} are no place in S3: use letters, digits and -_.!*'(), with slashes in the prefix alone",
+                "bucket {:?} and prefix {:?} are not a valid S3 location: use letters, digits and \
+                 -_.!*'(), with slashes only in the prefix",
                 log.bucket, log.prefix
             );
             self.fault(path, message);
         }
         if ![0, 5, 60].contains(&log.interval) {
-            let message = format!("{} is not allowed: 5 and 60 minutes are", log.interval);
+            let message = format!("{} is not allowed: use 5 or 60 minutes", log.interval);
             self.fault(format!("{path}.interval"), message);
         }
     }
@@ -121,7 +124,8 @@ impl Check<'_> {
         let (protocol, behind) = (listener.protocol, listener.instance_protocol());
         if protocol.is_http() != behind.is_http() {
             let message = format!(
-                "{} cannot follow {}: HTTP and HTTPS go together, and so do TCP and SSL",
+                "instance protocol {} is incompatible with listener protocol {}: use HTTP or HTTPS \
+                 for both, or TCP or SSL for both",
                 behind.as_str(),
                 protocol.as_str()
             );
@@ -135,7 +139,7 @@ impl Check<'_> {
                 );
             }
             None if protocol.is_tls() => {
-                let message = format!("{} needs one", protocol.as_str());
+                let message = format!("an {} listener requires a certificate: set `certificate`", protocol.as_str());
                 self.fault(format!("{path}.certificate"), message);
             }
             _ => {}
@@ -146,7 +150,7 @@ impl Check<'_> {
     fn policies_named(&mut self, path: &str, defined: &BTreeSet<&String>, names: &[String]) {
         for (index, name) in names.iter().enumerate() {
             if !defined.contains(name) {
-                let message = format!("there is no policy {name:?}: define it under `policies`");
+                let message = format!("unknown policy {name:?}: define it under `policies`");
                 self.fault(format!("{path}[{index}]"), message);
             }
         }
@@ -160,7 +164,7 @@ impl Check<'_> {
         let name = policy.attribute("CookieName").unwrap_or_default();
         if policy.policy_type == Policy::APP_COOKIE && !is_cookie(name) {
             let message = format!(
-                "{name:?} is no cookie that can be followed: use letters, digits, '-', '_' and '.'"
+                "{name:?} is not a supported cookie name: use letters, digits, '-', '_' and '.'"
             );
             self.fault(format!("{path}.attributes"), message);
         }
@@ -172,7 +176,7 @@ impl Check<'_> {
             Some(_) => {}
             None => {
                 let message = format!(
-                    "{:?} is no target: write TCP:80, SSL:443, HTTP:80/path or HTTPS:443/path",
+                    "{:?} is not a valid target: use the form TCP:80, SSL:443, HTTP:80/path or HTTPS:443/path",
                     check.target
                 );
                 self.fault(format!("{path}.target"), message);
@@ -187,7 +191,7 @@ impl Check<'_> {
         for (field, number, allowed) in numbers {
             if !allowed.contains(&number) {
                 let message = format!(
-                    "{number} is not allowed: {} to {} are",
+                    "{number} is out of range: use {} to {}",
                     allowed.start(),
                     allowed.end()
                 );
@@ -200,7 +204,7 @@ impl Check<'_> {
     fn kept(&mut self, path: &str, text: &str) {
         if text.len() > MAX_KEPT || text.chars().any(char::is_control) {
             let message = format!(
-                "it is longer than {MAX_KEPT} bytes, or has a character that cannot be printed"
+                "the value must be at most {MAX_KEPT} bytes long, without control characters"
             );
             self.fault(path, message);
         }

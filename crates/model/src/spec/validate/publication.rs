@@ -26,13 +26,13 @@ impl Check<'_> {
     pub(super) fn publication(&mut self) {
         let dns = &self.spec.dns;
         if !LEASE_TTL.contains(&dns.lease_ttl.duration()) {
-            let message = format!("{} is not allowed: give 20s to 10m", dns.lease_ttl);
+            let message = format!("{} is out of range: use 20s to 10m", dns.lease_ttl);
             self.fault("dns.lease_ttl", message);
         }
         if dns.requests_per_second == 0 {
             self.fault(
                 "dns.requests_per_second",
-                "0 is not allowed: nothing could be asked; the default is 5",
+                "0 is not allowed: use 1 or more; the default is 5",
             );
         }
         let mut taken = BTreeMap::new();
@@ -48,7 +48,7 @@ impl Check<'_> {
             {
                 let key = (zone_key(record), normal(name));
                 if let Some(first) = taken.get(&key) {
-                    let message = format!("{name:?} of that zone is already at {first}");
+                    let message = format!("{name:?} is already published in this zone by {first}: remove one of them");
                     self.fault(path, message);
                 } else {
                     taken.insert(key, path);
@@ -62,14 +62,14 @@ impl Check<'_> {
         self.name_in_zone(&format!("{path}.name"), record, &record.name);
         let ttl = record.ttl.duration();
         if ttl.subsec_nanos() != 0 || !(1..=MAX_TTL_SECS).contains(&ttl.as_secs()) {
-            let message = format!("{} is not a TTL: give whole seconds, 1s to 7d", record.ttl);
+            let message = format!("{} is not a valid TTL: use whole seconds from 1s to 7d", record.ttl);
             self.fault(format!("{path}.ttl"), message);
         }
         let kinds: BTreeSet<_> = record.addresses.iter().collect();
         if kinds.is_empty() || kinds.len() != record.addresses.len() {
             self.fault(
                 format!("{path}.addresses"),
-                "give at least one of public, private, ipv6 and moving, and none twice",
+                "list at least one of public, private, ipv6 and moving, without duplicates",
             );
         }
         if kinds.contains(&NodeAddress::Moving) {
@@ -78,7 +78,7 @@ impl Check<'_> {
         if record.min_published == 0 {
             self.fault(
                 format!("{path}.min_published"),
-                "0 is not allowed: the last node always stays published",
+                "0 is not allowed, because the last node always stays published: use 1 or more",
             );
         }
         self.routing(path, record);
@@ -94,11 +94,12 @@ impl Check<'_> {
     fn moving(&mut self, path: &str, record: &PublishedName) {
         let is_plain = record.routing == Routing::Simple && record.health_check.is_none();
         if record.addresses.len() > 1 || !is_plain {
-            let message = "moving stands alone, with routing simple and without health_check: each address is always at a node in service";
+            let message = "moving cannot be combined with other addresses, `health_check` or a `routing` \
+                 other than simple, because a VIP fails over without DNS changes";
             self.fault(format!("{path}.addresses"), message);
         }
         if self.spec.virtual_routers().next().is_none() {
-            let message = "the spec has no address that moves: add one to `addresses`, such as {ip: 192.0.2.10}";
+            let message = "the spec has no VIP to publish: add one to `addresses`, such as {ip: 192.0.2.10}";
             self.fault(format!("{path}.addresses"), message);
         }
     }
@@ -106,17 +107,17 @@ impl Check<'_> {
     fn zone(&mut self, path: &str, record: &PublishedName) {
         if zone_name(record).is_some_and(|zone| !is_name(zone) || zone.starts_with('*')) {
             let message = format!(
-                "{:?} is neither a zone's name nor an id of Route53, such as Z0123456789ABC",
+                "{:?} is not a valid zone: use a zone name, or a Route 53 zone ID such as Z0123456789ABC",
                 record.zone
             );
             self.fault(path, message);
         }
         if let DnsProvider::Rfc2136(server) = &record.provider {
             if server.server.port() == 0 {
-                self.fault(path, "0 is not a port: name servers have 53");
+                self.fault(path, "0 is not a valid port: name servers usually listen on 53");
             }
             if let Some(key) = server.key.as_ref().filter(|key| !is_name(key)) {
-                let message = format!("{key:?} is not the name of a key");
+                let message = format!("{key:?} is not a valid TSIG key name: use DNS name syntax");
                 self.fault(path.replace("zone", "provider.rfc2136.key"), message);
             }
         }
@@ -126,18 +127,19 @@ impl Check<'_> {
         let first = name.split('.').next().unwrap_or_default();
         if !is_name(name) {
             let message = format!(
-                "{name:?} is not a name: give labels of A-Z, a-z, 0-9, '-' and '_' with dots between, {MAX_NAME} characters at most; the first may be *"
+                "{name:?} is not a valid DNS name: use up to {MAX_NAME} characters in dot-separated \
+                 labels of A-Z, a-z, 0-9, '-' and '_'; the first label may be *"
             );
             self.fault(path, message);
         } else if ["wildcard", "_hafleet"].contains(&first.to_ascii_lowercase().as_str()) {
             let message = format!(
-                "{first:?} is where hafleet notes whom a name belongs to: use another first label"
+                "{first:?} is reserved for hafleet's ownership records: use another first label"
             );
             self.fault(path, message);
         } else if let Some(zone) =
             zone_name(record).filter(|zone| is_name(zone) && !is_inside(name, zone))
         {
-            let message = format!("{name:?} is not in the zone {zone:?}");
+            let message = format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
             self.fault(path, message);
         }
     }
@@ -148,7 +150,7 @@ impl Check<'_> {
         if !is_route53 && record.routing != Routing::Simple {
             self.fault(
                 routing_path,
-                "only Route53 can do that: with rfc2136, use simple",
+                "only Route 53 supports this routing policy: use simple with rfc2136",
             );
             return;
         }
@@ -158,24 +160,24 @@ impl Check<'_> {
         if primary.is_empty() {
             self.fault(
                 format!("{routing_path}.failover.primary"),
-                "empty: name the nodes that serve while they can",
+                "the list is empty: add the primary nodes",
             );
         }
         if record.health_check.is_none() {
             self.fault(
                 routing_path,
-                "failover needs `health_check`: by it Route53 decides who answers",
+                "failover requires `health_check`, which Route 53 uses to decide when to fail over",
             );
         }
     }
 
     fn dns_health_check(&mut self, path: &str, record: &PublishedName, check: &DnsHealthCheck) {
         if record.provider != DnsProvider::Route53 {
-            self.fault(path, "only Route53 has health checks");
+            self.fault(path, "only Route 53 supports health checks: remove `health_check`");
         } else if record.routing == Routing::Simple {
             self.fault(
                 path,
-                "with routing simple it would decide nothing: use multivalue, weighted or failover",
+                "a health check has no effect with routing simple: use multivalue, weighted or failover",
             );
         }
         self.port(&format!("{path}.port"), check.port);
@@ -184,7 +186,7 @@ impl Check<'_> {
             if !asked.starts_with('/') || asked.len() > MAX_PATH {
                 self.fault(
                     path,
-                    format!("a path begins with / and has {MAX_PATH} characters at most"),
+                    format!("the path must start with / and have at most {MAX_PATH} characters"),
                 );
             } else {
                 self.word(&path, asked);
@@ -194,11 +196,11 @@ impl Check<'_> {
             .map(Duration::from_secs)
             .contains(&check.interval.duration())
         {
-            let message = format!("{} is not allowed: 10s and 30s are", check.interval);
+            let message = format!("{} is not allowed: use 10s or 30s", check.interval);
             self.fault(format!("{path}.interval"), message);
         }
         if !(1..=10).contains(&check.fall) {
-            let message = format!("{} is not allowed: 1 to 10 are", check.fall);
+            let message = format!("{} is out of range: use 1 to 10", check.fall);
             self.fault(format!("{path}.fall"), message);
         }
     }
@@ -209,7 +211,7 @@ impl Check<'_> {
             DnsAliasType::Alias if record.provider != DnsProvider::Route53 => {
                 self.fault(
                     format!("{path}.type"),
-                    "only Route53 has alias records: use cname",
+                    "only Route 53 supports alias records: use cname",
                 );
             }
             DnsAliasType::Cname
@@ -217,7 +219,7 @@ impl Check<'_> {
             {
                 self.fault(
                     format!("{path}.type"),
-                    "a CNAME cannot be at the top of its zone (RFC 1034 section 3.6.2): use alias",
+                    "a CNAME cannot be at the zone apex (RFC 1034 section 3.6.2): use alias",
                 );
             }
             DnsAliasType::Alias | DnsAliasType::Cname => {}

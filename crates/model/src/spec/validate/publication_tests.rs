@@ -42,7 +42,7 @@ fn what_can_be_published_is_accepted() {
 fn each_rule_is_reported_at_its_path() {
     let rfc2136 = "provider: {rfc2136: {server: '192.0.2.1:53'}}";
     for (rest, expected) in [
-        ("zone: 'a b'", "zone \"a b\" is neither"),
+        ("zone: 'a b'", "zone \"a b\" is not a valid zone"),
         (
             "name: www.example.org",
             "name \"www.example.org\" is not in the zone",
@@ -53,39 +53,39 @@ fn each_rule_is_reported_at_its_path() {
         ),
         (
             "name: a..example.com",
-            "name \"a..example.com\" is not a name",
+            "name \"a..example.com\" is not a valid DNS name",
         ),
         (
             "name: 'a.*.example.com'",
-            "name \"a.*.example.com\" is not a name",
+            "name \"a.*.example.com\" is not a valid DNS name",
         ),
-        ("name: wildcard.example.com", "name \"wildcard\" is where"),
-        ("name: _hafleet.example.com", "name \"_hafleet\" is where"),
-        ("ttl: 0s", "ttl 0ms is not a TTL"),
-        ("ttl: 1500ms", "ttl 1500ms is not a TTL"),
-        ("ttl: 8d", "ttl 8d is not a TTL"),
-        ("addresses: []", "addresses give at least one"),
-        ("addresses: [public, public]", "addresses give at least one"),
+        ("name: wildcard.example.com", "name \"wildcard\" is reserved"),
+        ("name: _hafleet.example.com", "name \"_hafleet\" is reserved"),
+        ("ttl: 0s", "ttl 0ms is not a valid TTL"),
+        ("ttl: 1500ms", "ttl 1500ms is not a valid TTL"),
+        ("ttl: 8d", "ttl 8d is not a valid TTL"),
+        ("addresses: []", "addresses list at least one"),
+        ("addresses: [public, public]", "addresses list at least one"),
         ("min_published: 0", "min_published 0 is not allowed"),
         (
             "routing: {failover: {primary: [a]}}",
-            "routing failover needs `health_check`",
+            "routing failover requires `health_check`",
         ),
         (
             "routing: {failover: {primary: []}}, health_check: {port: 80}",
-            "routing.failover.primary empty",
+            "routing.failover.primary the list is empty",
         ),
         (
             "health_check: {port: 80}",
-            "health_check with routing simple",
+            "health_check a health check has no effect with routing simple",
         ),
         (
             "routing: weighted, health_check: {port: 0}",
-            "health_check.port 0 is not a port",
+            "health_check.port 0 is not a valid port",
         ),
         (
             "routing: weighted, health_check: {port: 1, path: up}",
-            "health_check.path a path begins",
+            "health_check.path the path must start with /",
         ),
         (
             "routing: weighted, health_check: {port: 1, interval: 20s}",
@@ -93,7 +93,7 @@ fn each_rule_is_reported_at_its_path() {
         ),
         (
             "routing: weighted, health_check: {port: 1, fall: 11}",
-            "health_check.fall 11 is not allowed",
+            "health_check.fall 11 is out of range",
         ),
         (
             "aliases: [{name: example.com}]",
@@ -105,15 +105,15 @@ fn each_rule_is_reported_at_its_path() {
         ),
         (
             "aliases: [{name: WWW.example.com}]",
-            "aliases[0].name \"WWW.example.com\" of that zone is already at dns.records[0].name",
+            "aliases[0].name \"WWW.example.com\" is already published in this zone by dns.records[0].name",
         ),
         (
             &format!("routing: weighted, {rfc2136}"),
-            "routing only Route53",
+            "routing only Route 53",
         ),
         (
             &format!("{rfc2136}, aliases: [{{name: a.example.com, type: alias}}]"),
-            "aliases[0].type only Route53",
+            "aliases[0].type only Route 53",
         ),
     ] {
         let found = of_record(rest);
@@ -134,12 +134,12 @@ fn addresses_that_move_are_published_alone() {
     };
     let address = "{ip: 192.0.2.10}";
     assert_eq!(told("addresses: [moving]", address), "");
-    assert!(told("addresses: [moving]", "").contains("has no address that moves"));
+    assert!(told("addresses: [moving]", "").contains("has no VIP"));
     for record in [
         "addresses: [moving, public]",
         "addresses: [moving], routing: weighted",
     ] {
-        assert!(told(record, address).contains("stands alone"), "{record}");
+        assert!(told(record, address).contains("cannot be combined"), "{record}");
     }
 }
 

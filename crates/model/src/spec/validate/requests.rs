@@ -28,7 +28,7 @@ impl Check<'_> {
         }
         if frontend.rate_limits.len() > RateLimit::MOST {
             let message = format!(
-                "{} are too many: HAProxy counts at most {} things of a request",
+                "{} rate limits exceed the limit of {} counters that HAProxy tracks per request: remove some",
                 frontend.rate_limits.len(),
                 RateLimit::MOST
             );
@@ -46,7 +46,7 @@ impl Check<'_> {
         if let Some(compression) = &frontend.compression {
             let path = format!("{path}.compression.types");
             if compression.types.is_empty() {
-                self.fault(path.as_str(), "empty: leave it out for the usual types");
+                self.fault(path.as_str(), "the list is empty: add content types, or omit the field to use the defaults");
             }
             self.words(&path, &compression.types);
         }
@@ -73,7 +73,7 @@ impl Check<'_> {
         let given: Vec<_> = given.map(|(field, _)| format!("`{field}`")).collect();
         if !given.is_empty() {
             let message = format!(
-                "mode tcp does not read requests, so it has no {}: use mode http",
+                "mode tcp does not support {}: use mode http",
                 given.join(", ")
             );
             self.fault(format!("{path}.mode"), message);
@@ -94,16 +94,16 @@ impl Check<'_> {
         {
             let message = match *field {
                 "host" => {
-                    "mode tcp does not read requests: give `sni`, the name that TLS clients ask for, or use mode http"
+                    "mode tcp cannot match the request host: use `sni` to match the TLS server name, or use mode http"
                 }
-                _ => "mode tcp does not read requests: use mode http",
+                _ => "this condition is not supported in mode tcp: use mode http",
             };
             self.fault(format!("{path}.{field}"), message);
         }
         if let Some(name) = &route.sni {
             let path = format!("{path}.sni");
             if mode == Mode::Http {
-                let message = "mode http reads requests, which name their host: give `host`";
+                let message = "`sni` is not supported in mode http: use `host`";
                 self.fault(path.as_str(), message);
             }
             self.host(&path, name);
@@ -119,26 +119,26 @@ impl Check<'_> {
             let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
             if name.is_empty() || !name.chars().all(is_name) {
                 let message = format!(
-                    "{name:?} is not a parameter's name: use A-Z, a-z, 0-9, '-', '_' and '.'"
+                    "{name:?} is not a valid parameter name: use A-Z, a-z, 0-9, '-', '_' and '.'"
                 );
                 self.fault(path.as_str(), message);
             }
             self.header_value(&path, value.as_deref().unwrap_or_default());
         }
         if let Some(share) = route.share.filter(|share| *share > 100) {
-            let message = format!("{share} is too large: 0 to 100 percent are allowed");
+            let message = format!("{share} is too large: use a percentage from 0 to 100");
             self.fault(format!("{path}.share"), message);
         }
     }
 
     fn log(&mut self, path: &str, mode: Mode, log: &RequestLog) {
         if log.format == LogFormat::Clf && mode == Mode::Tcp {
-            let message = "mode tcp has no requests to log so: use haproxy or json";
+            let message = "format clf is not supported in mode tcp: use haproxy or json";
             self.fault(format!("{path}.format"), message);
         }
         if !RequestLog::FACILITIES.contains(&log.facility.as_str()) {
             let message = format!(
-                "{:?} is not a facility: one of {}",
+                "{:?} is not a syslog facility: use one of {}",
                 log.facility,
                 RequestLog::FACILITIES.join(", ")
             );
@@ -147,7 +147,7 @@ impl Check<'_> {
         let Some(target) = &log.target else {
             if !self.has_global_log {
                 let message =
-                    "nothing says where to: give `target`, such as /dev/log or 192.0.2.5:514";
+                    "the log has no destination: set `target`, such as /dev/log or 192.0.2.5:514";
                 self.fault(path, message);
             }
             return;
@@ -161,7 +161,8 @@ impl Check<'_> {
         let is_socket = target.starts_with('/') && target.chars().all(|c| c.is_ascii_graphic());
         if !is_server && !is_socket {
             let message = format!(
-                "{target:?} is no syslog server: write the path of its socket, such as /dev/log, or its address and port, such as 192.0.2.5:514"
+                "{target:?} is not a syslog target: use a socket path such as /dev/log, or an \
+                 address and port such as 192.0.2.5:514"
             );
             self.fault(format!("{path}.target"), message);
         }
@@ -177,12 +178,12 @@ impl Check<'_> {
         if !is_given && !has_users {
             self.fault(
                 path,
-                "it lets everybody in: give `allow`, `deny`, `allow_file`, `deny_file` or `users`",
+                "the rule restricts nothing: set `allow`, `deny`, `allow_file`, `deny_file` or `users`",
             );
         }
         if access.allow.as_ref().is_some_and(Vec::is_empty) {
             let message =
-                "empty: nobody would be let in. Leave it out to let all in, or name who may";
+                "an empty list would deny all clients: add CIDRs, or omit the field to allow all clients";
             self.fault(format!("{path}.allow"), message);
         }
         for (field, file) in [
@@ -193,7 +194,7 @@ impl Check<'_> {
             let is_path = file.starts_with('/') && !file.chars().any(char::is_control);
             if !is_path && !self.spec.files.contains_key(file) {
                 let message = format!(
-                    "{file:?} is neither a name in `files` nor the whole path of a file, which begins with / and is on each node"
+                    "unknown file {file:?}: use a name from `files`, or the absolute path of a file on each node"
                 );
                 self.fault(format!("{path}.{field}"), message);
             }
@@ -205,7 +206,7 @@ impl Check<'_> {
             if given && !has_users {
                 self.fault(
                     format!("{path}.{field}"),
-                    "there is no password to ask for: give `users`",
+                    "this field applies only to basic authentication: set `users`",
                 );
             }
         }
@@ -216,14 +217,14 @@ impl Check<'_> {
             if name.is_empty() || name.contains(':') || !name.chars().all(|c| c.is_ascii_graphic())
             {
                 let message = format!(
-                    "{name:?} is not a name that browsers can send: use printable ASCII without spaces and colons"
+                    "{name:?} is not a valid username: use printable ASCII without spaces or colons"
                 );
                 self.fault(format!("{path}.users"), message);
             }
         }
         let is_of_http = has_users || access.host.is_some() || access.path_prefix.is_some();
         if mode == Mode::Tcp && is_of_http {
-            let message = "mode tcp does not read requests, so it knows networks only, and no host, path or password: use mode http";
+            let message = "mode tcp supports only CIDR rules, not `host`, `path_prefix` or `users`: use mode http";
             self.fault(path, message);
         }
     }
@@ -231,20 +232,20 @@ impl Check<'_> {
     fn rate_limit(&mut self, path: &str, limit: &RateLimit) {
         self.condition(path, limit.host.as_deref(), limit.path_prefix.as_deref());
         if limit.requests == 0 {
-            let message = "0 would refuse all: give how many may come, or deny them by `access`";
+            let message = "0 would reject every request: use 1 or more, or deny clients with `access`";
             self.fault(format!("{path}.requests"), message);
         }
         if limit.per.duration().as_secs() == 0 {
-            let message = "too short: give at least 1s";
+            let message = "the period is too short: use at least 1s";
             self.fault(format!("{path}.per"), message);
         }
         match (limit.by, &limit.header) {
             (RateKey::Header, None) => {
-                self.fault(format!("{path}.header"), "missing: give the header's name");
+                self.fault(format!("{path}.header"), "`by: header` requires a header name: set `header`");
             }
             (RateKey::Header, Some(name)) => self.header_name(&format!("{path}.header"), name),
             (_, Some(_)) => {
-                let message = "it is counted only with `by: header`";
+                let message = "`header` has no effect: remove it, or set `by: header`";
                 self.fault(format!("{path}.header"), message);
             }
             _ => {}
@@ -252,12 +253,13 @@ impl Check<'_> {
         self.paths(&format!("{path}.except_paths"), &limit.except_paths);
         if limit.scope == RateScope::Fleet {
             if limit.by != RateKey::Address {
-                let message = "the fleet counts clients by their address alone: leave out `by`, or have each load balancer count by `scope: node`";
+                let message = "`scope: fleet` can only count by client address: remove `by`, or use `scope: node`";
                 self.fault(format!("{path}.scope"), message);
             }
             if limit.per.duration() < RateLimit::SHORTEST_OF_FLEET {
                 let message = format!(
-                    "{} is too short for `scope: fleet`, as load balancers tell each other what they have counted once a second: give at least 10s",
+                    "{} is too short for `scope: fleet`, because load balancers exchange their \
+                     counts once per second: use at least 10s",
                     limit.per
                 );
                 self.fault(format!("{path}.per"), message);
@@ -281,8 +283,8 @@ impl Check<'_> {
             self.header_value(&path, value);
             if value.contains("%[") {
                 let message = format!(
-                    "{value:?} would be sent as it is: %[…] has no meaning here. Write a line of HAProxy's own under `raw`, such as \
-                     http-request set-header {name} {value}"
+                    "{value:?} would be sent literally, because %[…] is not expanded here. Use a \
+                     `raw` line, such as http-request set-header {name} {value}"
                 );
                 self.fault(path, message);
             }
@@ -293,11 +295,11 @@ impl Check<'_> {
         let is_any = cors.origins.iter().any(|origin| origin == "*");
         if cors.origins.is_empty() {
             let message =
-                "empty: give the sites that may ask, such as https://app.example.com, or \"*\"";
+                "the list is empty: add the allowed origins, such as https://app.example.com, or \"*\"";
             self.fault(format!("{path}.origins"), message);
         }
         if is_any && cors.credentials {
-            let message = "browsers send no cookies and passwords where every site may ask: name the sites in `origins`";
+            let message = "browsers do not allow credentials with the origin \"*\": list specific origins in `origins`";
             self.fault(format!("{path}.credentials"), message);
         }
         self.few(&format!("{path}.origins"), cors.origins.len());
@@ -316,7 +318,8 @@ impl Check<'_> {
             };
             if !host.is_some_and(is_host) {
                 let message = format!(
-                    "{origin:?} is not how browsers name a site: write scheme and host without a path, such as https://app.example.com"
+                    "{origin:?} is not a valid origin: use a scheme and host without a path, such \
+                     as https://app.example.com"
                 );
                 self.fault(format!("{path}.origins[{index}]"), message);
             }
@@ -336,7 +339,7 @@ impl Check<'_> {
         let is_of_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 128 || !name.chars().all(is_of_name) {
             let message =
-                format!("{name:?} is not a header's name: use A-Z, a-z, 0-9, '-', '_' and '.'");
+                format!("{name:?} is not a valid header name: use A-Z, a-z, 0-9, '-', '_' and '.'");
             self.fault(path, message);
         }
     }
@@ -344,7 +347,7 @@ impl Check<'_> {
     fn header_value(&mut self, path: &str, value: &str) {
         if value.chars().any(char::is_control) {
             let message = format!(
-                "{value:?} has a line end or another control character, which no header can have"
+                "{value:?} is not a valid header value: remove line breaks and other control characters"
             );
             self.fault(path, message);
         }
@@ -368,7 +371,7 @@ impl Check<'_> {
         if count > FEW {
             self.fault(
                 path,
-                format!("{count} are too many: at most {FEW} are allowed"),
+                format!("the list has {count} entries: use at most {FEW}"),
             );
         }
     }

@@ -39,19 +39,19 @@ fn what_everybody_writes_is_valid() {
 #[test]
 fn a_fault_has_field_and_remedy() {
     for (fields, path, word) in [
-        ("log: {}", ".log", "give `target`"),
+        ("log: {}", ".log", "set `target`"),
         ("log: {target: x}", ".log.target", "/dev/log"),
         (
             "log: {target: /x, facility: local9}",
             ".log.facility",
             "local7",
         ),
-        ("access: [{path_prefix: /x}]", ".access[0]", "give `allow`"),
-        ("access: [{allow: []}]", ".access[0].allow", "nobody"),
+        ("access: [{path_prefix: /x}]", ".access[0]", "set `allow`"),
+        ("access: [{allow: []}]", ".access[0].allow", "deny all clients"),
         (
             "access: [{deny_file: x.lst}]",
             ".access[0].deny_file",
-            "whole path",
+            "absolute path",
         ),
         (
             "access: [{deny: [1.2.3.4], realm: x}]",
@@ -96,7 +96,7 @@ fn a_fault_has_field_and_remedy() {
         (
             "request_headers: {set: {a: \"x\\r\\ny: z\"}}",
             ".request_headers.set.a",
-            "line end",
+            "line breaks",
         ),
         (
             "response_headers: {add: {a: '%[src]'}}",

@@ -11,25 +11,25 @@ impl Check<'_> {
         let last = rules.waves.len().saturating_sub(1);
         for (index, wave) in rules.waves.iter().enumerate() {
             let message = match wave {
-                Wave::Nodes(nodes) if nodes.is_empty() => "no load balancer is named",
+                Wave::Nodes(nodes) if nodes.is_empty() => "the wave is empty: list at least one load balancer",
                 wave if index < last && *wave == Wave::ALL => {
-                    "all load balancers have it by then: remove the waves after it"
+                    "this wave already includes all load balancers: remove the waves after it"
                 }
                 _ => continue,
             };
             self.fault(format!("rollout.waves[{index}]"), message);
         }
         if rules.waves.last() != Some(&Wave::ALL) {
-            self.fault("rollout.waves", "the last wave is 100%: add it");
+            self.fault("rollout.waves", "the last wave must be 100%: add it");
         }
         let (settle, patience) = (rules.settle.duration(), rules.patience.duration());
         if settle.is_zero() {
-            let message = "0 is not allowed: nothing would be compared";
+            let message = "0 leaves no time to analyse traffic: use a duration such as 30s";
             self.fault("rollout.settle", message);
         }
         for (field, time) in [("settle", settle), ("patience", patience)] {
             if time > RolloutRules::LONGEST {
-                let message = "at most 24h are allowed";
+                let message = "the duration is too long: use at most 24h";
                 self.fault(format!("rollout.{field}"), message);
             }
         }
@@ -45,19 +45,19 @@ mod tests {
         for (rollout, expected) in [
             ("{}", ""),
             ("{waves: [2, lb3, [lb4, lb5], 25%, 100%], settle: 5s}", ""),
-            ("{waves: []}", "the last wave is 100%"),
-            ("{waves: [1]}", "the last wave is 100%"),
+            ("{waves: []}", "the last wave must be 100%"),
+            ("{waves: [1]}", "the last wave must be 100%"),
             ("{waves: [100%, 100%]}", "remove the waves after it"),
-            ("{waves: [[], 100%]}", "no load balancer is named"),
-            ("{waves: [0, 100%]}", "one load balancer at least"),
-            ("{waves: [101%, 100%]}", "from 1 to 100 and %"),
+            ("{waves: [[], 100%]}", "the wave is empty"),
+            ("{waves: [0, 100%]}", "at least one load balancer"),
+            ("{waves: [101%, 100%]}", "from 1 to 100 followed by %"),
             ("{waves: [a b, 100%]}", "not allowed"),
             ("{waves: [{a: 1}, 100%]}", "a number of load balancers"),
-            ("{settle: 0}", "nothing would be compared"),
+            ("{settle: 0}", "no time to analyse traffic"),
             ("{patience: 2d}", "at most 24h"),
             ("{stop_at: {errors: 2, refused: 3x}}", ""),
-            ("{stop_at: {errors: [2]}}", "from 1 to 1000 and x"),
-            ("{stop_at: {errors: 0x}}", "from 1 to 1000 and x"),
+            ("{stop_at: {errors: [2]}}", "from 1 to 1000 followed by x"),
+            ("{stop_at: {errors: 0x}}", "from 1 to 1000 followed by x"),
             ("{then: stop}", "go_on"),
         ] {
             let read = load(&format!("version: 1\nrollout: {rollout}\n"));

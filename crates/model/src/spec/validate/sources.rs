@@ -14,18 +14,18 @@ impl Check<'_> {
         let discovery = &self.spec.discovery;
         let interval = discovery.poll_interval.duration();
         if !(Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&interval) {
-            let message = format!("{} is not allowed: give 1s to 1h", discovery.poll_interval);
+            let message = format!("{} is out of range: use 1s to 1h", discovery.poll_interval);
             self.fault("discovery.poll_interval", message);
         }
         if discovery.max_shrink > 100 {
             let message = format!(
-                "{} is more than everything: give 0 to 100 percent",
+                "{} is out of range: use a percentage from 0 to 100",
                 discovery.max_shrink
             );
             self.fault("discovery.max_shrink", message);
         }
         if discovery.shrink_confirm == 0 {
-            let message = "0 would let everything through: give 1 or more";
+            let message = "0 would disable the protection against mass removal: use 1 or more";
             self.fault("discovery.shrink_confirm", message);
         }
         for (index, backend) in self.spec.backends.iter().enumerate() {
@@ -34,7 +34,7 @@ impl Check<'_> {
                 let path = format!("backends[{index}].sources[{source_index}]");
                 self.source(&path, source);
                 if !seen.insert(format!("{source:?}")) {
-                    self.fault(path, "the same source is there twice: remove one");
+                    self.fault(path, "duplicate source: remove it");
                 }
             }
         }
@@ -50,7 +50,7 @@ impl Check<'_> {
             Source::File(file) => {
                 let path = format!("{path}.file");
                 if !file.path.starts_with('/') {
-                    let message = format!("{:?} is not a whole path: begin with /", file.path);
+                    let message = format!("{:?} is not an absolute path: start it with /", file.path);
                     self.fault(format!("{path}.path"), message);
                 }
                 self.port_and_weight(&path, file.port, file.weight);
@@ -67,29 +67,30 @@ impl Check<'_> {
             || ec2.vpc.is_some()
             || !ec2.filters.is_empty();
         if !selects {
-            let message = "it would take every instance of the account: give security_groups, tags, auto_scaling_groups, vpc or filters";
+            let message = "the source would match every instance in the account: set `security_groups`, \
+                 `tags`, `auto_scaling_groups`, `vpc` or `filters`";
             self.fault(path, message);
         }
         if ec2.port.is_none() && ec2.port_tag.is_none() {
             self.fault(
                 path,
-                "nobody says the servers' port: give `port` or `port_tag`",
+                "the servers' port is missing: set `port` or `port_tag`",
             );
         }
         if ec2.filters.contains_key("instance-state-name") {
-            let message = "only running instances are taken: remove it";
+            let message = "only running instances are ever discovered: remove this filter";
             self.fault(format!("{path}.filters.instance-state-name"), message);
         }
         for (name, values) in &ec2.filters {
             if values.is_empty() || values.len() > MAX_FILTER_VALUES {
-                let message = format!("give 1 to {MAX_FILTER_VALUES} values");
+                let message = format!("a filter must have 1 to {MAX_FILTER_VALUES} values");
                 self.fault(format!("{path}.filters.{name}"), message);
             }
         }
         for (index, role) in ec2.roles.iter().enumerate() {
             if !role.starts_with("arn:") {
                 let message = format!(
-                    "{role:?} is not the ARN of a role: write one such as arn:aws:iam::123456789012:role/hafleet"
+                    "{role:?} is not a role ARN: use one such as arn:aws:iam::123456789012:role/hafleet"
                 );
                 self.fault(format!("{path}.roles[{index}]"), message);
             }
@@ -99,11 +100,11 @@ impl Check<'_> {
 
     fn dns(&mut self, path: &str, dns: &DnsSource) {
         if !is_in_dns(&dns.name) {
-            let message = format!("{:?} is not a name in DNS", dns.name);
+            let message = format!("{:?} is not a valid DNS name: use one such as app.example.com", dns.name);
             self.fault(format!("{path}.name"), message);
         }
         if dns.record != DnsRecord::Srv && dns.port.is_none() {
-            let message = "addresses in DNS have no port: give `port`, or `record: srv`";
+            let message = "A and AAAA records have no port: set `port`, or use `record: srv`";
             self.fault(path, message);
         }
         self.port_and_weight(path, dns.port, dns.weight);
@@ -115,7 +116,7 @@ impl Check<'_> {
         }
         if let Some(weight) = weight.filter(|weight| *weight > Server::MAX_WEIGHT) {
             let most = Server::MAX_WEIGHT;
-            let message = format!("{weight} is too large: 0 to {most} are allowed");
+            let message = format!("{weight} is too large: use a weight from 0 to {most}");
             self.fault(format!("{path}.weight"), message);
         }
     }
