@@ -1,7 +1,7 @@
-//! Rules between the parts of a spec, and rules of HAProxy's that types cannot hold.
+//! Semantic validation of a spec: cross-references, and HAProxy constraints that the types cannot express.
 //!
-//! Pure, and total: every fault is reported, none stops the search for others. HAProxy itself has the last word
-//! later (`haproxy -c`); what is found here is found earlier and in the spec's own terms.
+//! Validation is pure, and continues after an error so that all errors are reported. `haproxy -c` remains the final
+//! check, but these rules run earlier and report errors in the spec's own terms.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,56 +27,57 @@ use super::{
     RouteTest, Server, ServerLimit, Spec, SpecFile,
 };
 
-/// All that is wrong with `spec`; empty when it is valid.
+/// Returns all validation errors in `spec`.
 pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
-    let mut check = Check::new(spec);
-    check.backends = backend_modes(spec);
+    let mut validator = Check::new(spec);
+    validator.backends = backend_modes(spec);
     let mut global_lines = spec.global.raw.iter().flat_map(|text| text.lines());
-    check.has_global_log = global_lines.any(|line| line.split_whitespace().next() == Some("log"));
-    check.whole();
-    check.files();
-    check.global();
+    validator.has_global_log = global_lines.any(|line| line.split_whitespace().next() == Some("log"));
+    validator.whole();
+    validator.files();
+    validator.global();
     for (index, frontend) in spec.frontends.iter().enumerate() {
-        check.frontend(&format!("frontends[{index}]"), frontend);
+        validator.frontend(&format!("frontends[{index}]"), frontend);
     }
     for (index, backend) in spec.backends.iter().enumerate() {
-        check.backend(&format!("backends[{index}]"), backend);
+        validator.backend(&format!("backends[{index}]"), backend);
     }
-    check.discovery();
-    check.etcd();
-    check.publication();
-    check.addresses();
-    check.rollout();
-    check.tests();
-    check.certificates();
-    check.findings.extend(collisions(spec));
-    check.load_balancers();
-    check.findings
+    validator.discovery();
+    validator.etcd();
+    validator.publication();
+    validator.addresses();
+    validator.rollout();
+    validator.tests();
+    validator.certificates();
+    validator.findings.extend(collisions(spec));
+    validator.load_balancers();
+    validator.findings
 }
 
-/// Names that two sections of `spec` have, and places where two binds listen.
+/// Returns only the errors for duplicate section names and conflicting binds.
 pub fn collisions(spec: &Spec) -> Vec<Finding> {
-    let mut check = Check::new(spec);
-    check.names();
-    check.binds();
-    check.findings
+    let mut validator = Check::new(spec);
+    validator.names();
+    validator.binds();
+    validator.findings
 }
 
-/// Whether those of `servers` at `place` are valid, where the others are: a rule for servers needs nothing else of a spec.
-pub(super) fn are_valid(servers: &[Arc<Server>], place: Range<usize>) -> bool {
+/// Returns whether the servers in `range` are valid, assuming that the others are. Server rules do not depend on the
+/// rest of the spec.
+pub(super) fn are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     let empty = Spec::default();
-    let mut check = Check::new(&empty);
-    let changed = servers.get(place).unwrap_or_default();
+    let mut validator = Check::new(&empty);
+    let changed = servers.get(range).unwrap_or_default();
     for server in changed {
-        check.server("", server);
+        validator.server("", server);
     }
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
-    let named = servers.iter();
-    let named = named.filter(|server| names.contains(server.name.as_str()));
-    check.findings.is_empty() && named.count() == changed.len()
+    let same_name = servers.iter();
+    let same_name = same_name.filter(|server| names.contains(server.name.as_str()));
+    validator.findings.is_empty() && same_name.count() == changed.len()
 }
 
-/// Whether DNS can have `name`, with or without the dot at its end.
+/// Returns whether `name` is a valid DNS name, with or without a trailing dot.
 fn is_in_dns(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     let is_label = |label: &str| {
@@ -87,16 +88,18 @@ fn is_in_dns(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// Backends that routes may name: the spec's own with their modes, and those that raw sections define. Of two with one name, the first.
+/// Returns the backends that routes can refer to, with their modes. The mode of a backend in a raw section is unknown.
+/// If a name is duplicated, the first backend wins.
 fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
     let sections = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = sections.filter(|section| ["backend", "listen"].contains(&section.kind()));
     let raw = raw.filter_map(|section| Some((section.name()?, None)));
-    let own = spec.backends.iter().rev();
-    raw.chain(own.map(|backend| (backend.name.as_str(), Some(backend.mode))))
+    let declared = spec.backends.iter().rev();
+    raw.chain(declared.map(|backend| (backend.name.as_str(), Some(backend.mode))))
         .collect()
 }
 
+/// Collects the errors in a spec. Each `check_*` method takes the path at which to report its errors.
 struct Check<'a> {
     spec: &'a Spec,
     backends: BTreeMap<&'a str, Option<Mode>>,
@@ -106,7 +109,7 @@ struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Starts a check that knows no backends.
+    /// Creates a validator with no known backends.
     fn new(spec: &'a Spec) -> Self {
         Self {
             spec,
@@ -151,7 +154,7 @@ impl<'a> Check<'a> {
             self.fault("version", message);
         }
         if spec.haproxy_cfg.is_some() {
-            let alone = Spec {
+            let permitted = Spec {
                 version: spec.version,
                 haproxy_cfg: spec.haproxy_cfg.clone(),
                 dns: spec.dns.clone(),
@@ -162,7 +165,7 @@ impl<'a> Check<'a> {
                 tests: spec.tests.clone(),
                 ..Spec::default()
             };
-            if *spec != alone {
+            if *spec != permitted {
                 self.fault(
                     "haproxy_cfg",
                     "`haproxy_cfg` replaces the entire configuration: remove all other fields \
@@ -188,10 +191,10 @@ impl<'a> Check<'a> {
     fn files(&mut self) {
         for (name, file) in &self.spec.files {
             let path = format!("files.{name}");
-            let fault = SpecFile::fault_of_name(name);
-            let content = || SpecFile::fault_of_content(file.text()?);
-            if let Some(fault) = fault.or_else(content) {
-                self.fault(path, fault);
+            let error = SpecFile::fault_of_name(name);
+            let content_error = || SpecFile::fault_of_content(file.text()?);
+            if let Some(error) = error.or_else(content_error) {
+                self.fault(path, error);
             }
         }
     }
@@ -240,11 +243,11 @@ impl<'a> Check<'a> {
             self.cookie(&format!("{path}.cookie"), backend.mode, cookie);
         }
         self.server_limit(&format!("{path}.discovered"), backend.discovered.maxconn);
-        let mut seen = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         for (index, server) in backend.servers.iter().enumerate() {
             let path = format!("{path}.servers[{index}]");
             self.server(&path, server);
-            if let Some(first) = seen.insert(server.name.as_str(), index) {
+            if let Some(first) = indexes.insert(server.name.as_str(), index) {
                 let message = format!(
                     "{:?} is already the name of servers[{first}]: choose a unique name",
                     server.name
@@ -266,8 +269,8 @@ impl<'a> Check<'a> {
         for (status, page) in &pages.0 {
             let path = format!("{path}.{status}");
             if !ErrorPages::STATUSES.contains(&status.as_str()) {
-                let known = ErrorPages::STATUSES.join(", ");
-                let message = format!("HAProxy does not support an error page for status {status:?}: use one of {known}");
+                let supported = ErrorPages::STATUSES.join(", ");
+                let message = format!("HAProxy does not support an error page for status {status:?}: use one of {supported}");
                 self.fault(path.as_str(), message);
             }
             if page.len() > ErrorPages::MAX_BYTES {
@@ -312,20 +315,20 @@ impl<'a> Check<'a> {
 
     fn health_check(&mut self, path: &str, check: &HealthCheck) {
         use HealthCheckType::{Http, Mysql, Pgsql, Smtp};
-        let of_types: [(_, _, &[HealthCheckType], _); 5] = [
+        let typed_fields: [(_, _, &[HealthCheckType], _); 5] = [
             ("path", &check.path, &[Http], "http"),
             ("method", &check.method, &[Http], "http"),
             ("host", &check.host, &[Http, Smtp], "http or smtp"),
             ("expect_status", &check.expect_status, &[Http], "http"),
             ("user", &check.user, &[Pgsql, Mysql], "pgsql or mysql"),
         ];
-        for (field, value, types, words) in of_types {
+        for (field, value, types, type_names) in typed_fields {
             let Some(value) = value else { continue };
             let path = format!("{path}.{field}");
             if types.contains(&check.check_type) {
                 self.word(&path, value);
             } else {
-                self.fault(path, format!("`{field}` requires a health check of type {words}: remove it, or change `type`"));
+                self.fault(path, format!("`{field}` requires a health check of type {type_names}: remove it, or change `type`"));
             }
         }
         if check
@@ -428,9 +431,9 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Names are unique among frontends and among backends, since the fleet's statistics and routes use them.
+    /// Checks that names are unique across frontends and backends, because statistics and routes refer to them.
     fn names(&mut self) {
-        let mut seen: BTreeMap<&str, String> = BTreeMap::new();
+        let mut paths: BTreeMap<&str, String> = BTreeMap::new();
         let frontends = self
             .spec
             .frontends
@@ -443,21 +446,21 @@ impl<'a> Check<'a> {
             .iter()
             .map(|backend| &backend.name)
             .enumerate();
-        let all = frontends
+        let sections = frontends
             .map(|(index, name)| (name, format!("frontends[{index}]")))
             .chain(backends.map(|(index, name)| (name, format!("backends[{index}]"))));
-        for (name, place) in all {
-            if let Some(first) = seen.get(name.as_str()) {
+        for (name, path) in sections {
+            if let Some(first) = paths.get(name.as_str()) {
                 let message = format!("{name:?} is already the name of {first}: choose a unique name");
                 self.findings
-                    .push(Finding::new(format!("{place}.name"), message));
+                    .push(Finding::new(format!("{path}.name"), message));
             } else {
-                seen.insert(name, place);
+                paths.insert(name, path);
             }
         }
     }
 
-    /// No two binds listen on the same address and port; `*` is on all addresses.
+    /// Checks that no two binds use the same address and port. `*` conflicts with every address.
     fn binds(&mut self) {
         // The first bind on each port, and on each address and port.
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
@@ -466,13 +469,13 @@ impl<'a> Check<'a> {
             for (bind_index, bind) in frontend.binds.iter().enumerate() {
                 let path = format!("frontends[{index}].binds[{bind_index}]");
                 let key = |address: BindAddress| (bind.port, address.to_string());
-                let clash = match bind.address {
+                let conflict = match bind.address {
                     BindAddress::Any => by_port.get(&bind.port),
                     address => by_address
                         .get(&key(address))
                         .or_else(|| by_address.get(&key(BindAddress::Any))),
                 };
-                if let Some((address, first)) = clash {
+                if let Some((address, first)) = conflict {
                     let message = format!(
                         "port {} on {address} is already bound by {first}: use another port or address",
                         bind.port
@@ -486,7 +489,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// HAProxy's proxy and server names (Configuration Manual, section 4).
+    /// Checks the syntax of an HAProxy proxy or server name (Configuration Manual, section 4).
     fn name(&mut self, path: &str, name: &str) {
         if name.len() > 128 || !is_name(name) {
             self.fault(
@@ -558,7 +561,7 @@ pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&
     known
         .filter(|known| is_short(known))
         .map(|known| (strsim::jaro_winkler(&word, &known.to_lowercase()), known))
-        .filter(|(likeness, _)| *likeness > 0.7)
+        .filter(|(similarity, _)| *similarity > 0.7)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, known)| known)
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::spec::load;
 
-/// A spec of one frontend and one backend, with `frontend` and `backend` added to them.
+/// Returns a spec with one frontend and one backend, each extended by the given fields.
 fn spec_with(frontend: &str, backend: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 80}}], default_backend: app{frontend}}}\n\
@@ -12,7 +12,7 @@ fn spec_with(frontend: &str, backend: &str) -> String {
 fn faults(text: &str) -> Vec<Finding> {
     load(text)
         .err()
-        .map(|findings| findings.0)
+        .map(|diagnostics| diagnostics.0)
         .unwrap_or_default()
 }
 
@@ -97,40 +97,40 @@ fn each_rule_is_reported_at_its_path() {
         (spec_with("", "}\n- {name: web"), "backends[1].name"),
     ];
     for (text, path) in cases {
-        let found: Vec<_> = faults(&text)
+        let paths: Vec<_> = faults(&text)
             .into_iter()
-            .map(|finding| finding.path)
+            .map(|diagnostic| diagnostic.path)
             .collect();
         let expected: Vec<_> = Some(path)
             .filter(|path| !path.is_empty())
             .into_iter()
             .collect();
-        assert_eq!(found, expected, "{text}");
+        assert_eq!(paths, expected, "{text}");
     }
 }
 
 #[test]
-fn two_frontends_on_one_bind_are_refused_with_both_places() {
+fn bind_conflict_names_both_binds() {
     let text = "version: 1\nfrontends:\n\
         - {name: a, binds: [{address: 192.0.2.1, port: 80}], default_backend: x}\n\
         - {name: b, binds: [{address: 192.0.2.2, port: 80}, {port: 80}], default_backend: x}\n\
         backends: [{name: x}]\n";
-    let found = faults(text);
-    assert_eq!(found.len(), 1, "{found:?}");
-    assert_eq!(found[0].path, "frontends[1].binds[1]");
-    assert!(found[0].message.contains("frontends[0].binds[0]"));
+    let diagnostics = faults(text);
+    assert_eq!(diagnostics.len(), 1, "{diagnostics:?}");
+    assert_eq!(diagnostics[0].path, "frontends[1].binds[1]");
+    assert!(diagnostics[0].message.contains("frontends[0].binds[0]"));
 }
 
 #[test]
-fn a_route_may_name_a_backend_of_a_raw_section() {
+fn route_may_refer_to_raw_backend() {
     let text = "version: 1\nraw: |\n  backend old\n    server a 127.0.0.1:1\n\
         frontends: [{name: a, binds: [{port: 80}], default_backend: old}]\n";
     assert_eq!(faults(text), []);
 }
 
 #[test]
-fn raw_configuration_stands_alone() {
+fn haproxy_cfg_excludes_generated_sections() {
     assert_eq!(faults("version: 1\nhaproxy_cfg: |\n  global\n"), []);
-    let found = faults("version: 1\nhaproxy_cfg: |\n  global\nbackends: [{name: x}]\n");
-    assert_eq!(found[0].path, "haproxy_cfg");
+    let diagnostics = faults("version: 1\nhaproxy_cfg: |\n  global\nbackends: [{name: x}]\n");
+    assert_eq!(diagnostics[0].path, "haproxy_cfg");
 }

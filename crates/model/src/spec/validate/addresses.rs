@@ -1,4 +1,4 @@
-//! Rules for addresses that move between nodes.
+//! Validation of VIPs and Elastic IPs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,8 +33,8 @@ impl Check<'_> {
             let Some((ip, id)) = address.virtual_router() else {
                 continue;
             };
-            if let Some(fault) = fault_of(ip) {
-                self.fault(format!("{path}.ip"), fault);
+            if let Some(message) = fault_of(ip) {
+                self.fault(format!("{path}.ip"), message);
             }
             if id == 0 {
                 let message = "0 is not a valid VRRP ID: set `id` to a value from 1 to 255 that no other \
@@ -72,7 +72,7 @@ impl Check<'_> {
     }
 }
 
-/// Why no machine can have `ip` beside its own addresses.
+/// Returns a message if `ip` cannot be used as a VIP.
 fn fault_of(ip: IpAddr) -> Option<&'static str> {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -95,7 +95,7 @@ mod tests {
     use crate::spec::load;
 
     #[test]
-    fn each_address_is_one_that_can_move() {
+    fn invalid_floating_ips_are_rejected() {
         for (addresses, expected) in [
             (
                 "{ip: 192.0.2.10}, {ip: '2001:db8::10'}, {elastic_ip: eipalloc-0123456789abcdef0}",
@@ -131,13 +131,13 @@ mod tests {
             ),
             ("{address: 192.0.2.10}", "unknown field \"address\""),
         ] {
-            let read = load(&format!("version: 1\naddresses: [{addresses}]\n"));
-            let told = read.err().map(|found| found.to_string());
+            let result = load(&format!("version: 1\naddresses: [{addresses}]\n"));
+            let error = result.err().map(|diagnostics| diagnostics.to_string());
             match expected {
-                "" => assert_eq!(told, None, "{addresses}"),
-                words => assert!(
-                    told.as_ref().is_some_and(|told| told.contains(words)),
-                    "{addresses}: {told:?}"
+                "" => assert_eq!(error, None, "{addresses}"),
+                fragment => assert!(
+                    error.as_ref().is_some_and(|error| error.contains(fragment)),
+                    "{addresses}: {error:?}"
                 ),
             }
         }

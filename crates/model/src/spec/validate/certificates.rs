@@ -1,4 +1,4 @@
-//! The certificates that the fleet is to get by itself.
+//! Validation of the `certificates` section.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,19 +7,19 @@ use super::{Check, is_in_dns};
 use crate::secrets::{AcmeAccount, CertificateName, IssuerKey};
 use crate::spec::{AcmeDirectory, CertificateOrder, Challenge, KnownIssuer, OtherIssuer};
 
-/// The most names that Let's Encrypt puts into a certificate.
+/// The maximum number of names that Let's Encrypt allows in one certificate.
 const MAX_NAMES: usize = 100;
 
 impl Check<'_> {
     pub(super) fn certificates(&mut self) {
-        let mut seen = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         let records = self.spec.dns.records.iter();
         let zones = records.map(|record| record.zone.trim_end_matches('.').to_ascii_lowercase());
         let zones: BTreeSet<_> = zones.collect();
         for (index, order) in self.spec.certificates.iter().enumerate() {
             let path = format!("certificates[{index}]");
             self.order(&path, order, &zones);
-            if let Some(first) = seen.insert(order.name(), index) {
+            if let Some(first) = indexes.insert(order.name(), index) {
                 let message = format!(
                     "{:?} is already the name of certificates[{first}]: set a unique `name`",
                     order.name()
@@ -49,12 +49,12 @@ impl Check<'_> {
                 self.fault(path, format!("{name:?} is listed twice: remove the duplicate"));
             }
         }
-        let is_by_dns = order.challenge() == Challenge::Dns;
-        for (field, is_given) in [
+        let uses_dns_challenge = order.challenge() == Challenge::Dns;
+        for (field, is_set) in [
             ("zone", order.zone.is_some()),
             ("provider", order.provider.is_some()),
         ] {
-            if is_given && !is_by_dns {
+            if is_set && !uses_dns_challenge {
                 self.fault(format!("{path}.{field}"), "this field requires `challenge: dns`");
             }
         }
@@ -62,7 +62,7 @@ impl Check<'_> {
             let parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
             !zones.contains(name) && !parents.into_iter().any(|parent| zones.contains(parent))
         };
-        if is_by_dns && order.zone.is_none() && order.names.first().is_some_and(lacks_zone) {
+        if uses_dns_challenge && order.zone.is_none() && order.names.first().is_some_and(lacks_zone) {
             let message = format!(
                 "no zone in `dns.records` contains {:?}: set `zone`, and also `provider` unless it is Route 53",
                 order.names[0]
@@ -92,9 +92,9 @@ impl Check<'_> {
         if order.names.is_empty() && order.name.is_none() {
             return;
         }
-        let is_taken = [IssuerKey::NAME, AcmeAccount::NAME].contains(&name);
+        let is_reserved = [IssuerKey::NAME, AcmeAccount::NAME].contains(&name);
         match CertificateName::new(name) {
-            Ok(_) if !is_taken => {}
+            Ok(_) if !is_reserved => {}
             Ok(_) => self.fault(
                 format!("{path}.name"),
                 format!("{name:?} is reserved for hafleet's own keys: choose another name"),
@@ -109,18 +109,18 @@ impl Check<'_> {
     }
 
     fn name_in_order(&mut self, path: &str, order: &CertificateOrder, name: &str) {
-        let is_by_dns = order.challenge() == Challenge::Dns;
-        let asks_lets_encrypt = order
+        let uses_dns_challenge = order.challenge() == Challenge::Dns;
+        let uses_lets_encrypt = order
             .issuers
             .contains(&AcmeDirectory::Known(KnownIssuer::LetsEncrypt));
         if name.parse::<IpAddr>().is_ok() {
-            if is_by_dns {
+            if uses_dns_challenge {
                 let message = format!(
                     "{name} is an IP address, which the DNS challenge cannot validate: move it to a \
                      separate certificate with `challenge: http`"
                 );
                 self.fault(path, message);
-            } else if asks_lets_encrypt && order.profile.as_deref() != Some("shortlived") {
+            } else if uses_lets_encrypt && order.profile.as_deref() != Some("shortlived") {
                 let message = format!(
                     "Let's Encrypt issues certificates for the IP address {name} only with `profile: shortlived`"
                 );
@@ -128,8 +128,8 @@ impl Check<'_> {
             }
             return;
         }
-        let bare = name.strip_prefix("*.").unwrap_or(name);
-        if !is_in_dns(bare) || bare.contains('_') || bare.ends_with('.') {
+        let base_name = name.strip_prefix("*.").unwrap_or(name);
+        if !is_in_dns(base_name) || base_name.contains('_') || base_name.ends_with('.') {
             let message = format!(
                 "{name:?} is not valid in a certificate: use a name such as www.example.com or \
                  *.example.com, and Punycode (xn--…) for non-ASCII letters"
@@ -138,10 +138,10 @@ impl Check<'_> {
         } else if name.chars().any(|c| c.is_ascii_uppercase()) {
             let message = format!("the name must be lowercase: use {:?}", name.to_ascii_lowercase());
             self.fault(path, message);
-        } else if asks_lets_encrypt && !bare.contains('.') {
+        } else if uses_lets_encrypt && !base_name.contains('.') {
             let message = format!("{name:?} is not a public DNS name, so Let's Encrypt cannot validate it: use a fully qualified name");
             self.fault(path, message);
-        } else if name != bare && !is_by_dns {
+        } else if name != base_name && !uses_dns_challenge {
             let message = format!("the wildcard {name:?} can only be validated through DNS: use `challenge: dns`");
             self.fault(path, message);
         }

@@ -2,11 +2,11 @@ use crate::spec::{Challenge, load};
 
 fn told(certificates: &str) -> String {
     let text = format!("version: 1\nfiles: {{ca.pem: x}}\ncertificates:\n{certificates}");
-    load(&text).map_or_else(|findings| findings.to_string(), |_| String::new())
+    load(&text).map_or_else(|diagnostics| diagnostics.to_string(), |_| String::new())
 }
 
 #[test]
-fn names_are_enough() {
+fn only_names_are_required() {
     let text = "version: 1
 certificates:
   - {names: [www.example.com, example.com]}
@@ -14,31 +14,31 @@ certificates:
 dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.org, name: www.example.org}]}
 haproxy_cfg: ''
 ";
-    let loaded = load(text).unwrap_or_else(|findings| panic!("{findings}"));
+    let loaded = load(text).unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
     let orders = &loaded.spec.certificates;
-    let seen: Vec<_> = orders
+    let actual: Vec<_> = orders
         .iter()
         .map(|order| (order.name(), order.challenge(), order.issuers[0].name()))
         .collect();
     assert_eq!(
-        seen,
+        actual,
         [
             ("www.example.com", Challenge::Http, "letsencrypt"),
             ("shop", Challenge::Dns, "letsencrypt")
         ]
     );
-    let written = serde_json::to_string(&loaded.spec).unwrap();
-    assert_eq!(load(&written).unwrap().spec, loaded.spec);
+    let json = serde_json::to_string(&loaded.spec).unwrap();
+    assert_eq!(load(&json).unwrap().spec, loaded.spec);
 }
 
 #[test]
-fn an_issuer_of_ones_own_has_its_addresses() {
-    let own = "{name: own, directory: 'https://[::1]:14000/dir', ca: ca.pem, contact: 'mailto:a@example.com'}";
-    assert_eq!(told(&format!("- {{names: [a], issuers: [{own}]}}")), "");
+fn custom_acme_ca_is_accepted() {
+    let custom = "{name: own, directory: 'https://[::1]:14000/dir', ca: ca.pem, contact: 'mailto:a@example.com'}";
+    assert_eq!(told(&format!("- {{names: [a], issuers: [{custom}]}}")), "");
 }
 
 #[test]
-fn each_fault_is_told_with_its_remedy() {
+fn each_error_includes_remedy() {
     for (order, expected) in [
         ("{names: []}", "certificates[0].names: the list is empty"),
         (
@@ -79,12 +79,12 @@ fn each_fault_is_told_with_its_remedy() {
             "unknown file \"b.pem\"",
         ),
     ] {
-        let told = told(&format!("- {order}"));
-        assert!(told.contains(expected), "{order}: {told}");
+        let error = told(&format!("- {order}"));
+        assert!(error.contains(expected), "{order}: {error}");
     }
-    let twice = told("- {names: [a.example]}\n- {names: [a.example, b.example]}");
+    let duplicate = told("- {names: [a.example]}\n- {names: [a.example, b.example]}");
     assert!(
-        twice.contains("already the name of certificates[0]"),
-        "{twice}"
+        duplicate.contains("already the name of certificates[0]"),
+        "{duplicate}"
     );
 }

@@ -1,4 +1,4 @@
-//! What a spec says of etcd: the cluster, the servers and the services in it.
+//! Validation of the etcd cluster, sources and services.
 
 use super::Check;
 use crate::spec::{EtcdSource, Mode, ServicesSource, Source};

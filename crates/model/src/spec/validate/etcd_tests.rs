@@ -1,6 +1,6 @@
 use crate::spec::load;
 
-/// The paths of the faults of a spec with this `discovery`, and these sources of its backend.
+/// Returns the error paths for a spec with the given `discovery` section and backend `sources`.
 fn faults(discovery: &str, sources: &str) -> Vec<String> {
     let text = format!(
         "version: 1\n\
@@ -12,15 +12,15 @@ fn faults(discovery: &str, sources: &str) -> Vec<String> {
          - {{name: app, sources: {sources}}}\n\
          - {{name: db, mode: tcp}}\n"
     );
-    let findings = load(&text).err().map(|findings| findings.0);
-    let paths = findings.into_iter().flatten().map(|finding| finding.path);
+    let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
+    let paths = diagnostics.into_iter().flatten().map(|diagnostic| diagnostic.path);
     paths.collect()
 }
 
 const ETCD: &str = "etcd: {endpoints: ['https://192.0.2.10:2379', 'http://[2001:db8::1]:2379/']}";
 
 #[test]
-fn what_is_right_has_no_fault() {
+fn valid_etcd_settings_are_accepted() {
     let discovery = format!("{{{ETCD}, services: {{prefix: /haproxy-prod, frontend: web}}}}");
     let none: [&str; 0] = [];
     assert_eq!(
@@ -30,25 +30,25 @@ fn what_is_right_has_no_fault() {
 }
 
 #[test]
-fn a_frontend_of_services_alone_leads_somewhere() {
-    let faults = |services: &str| {
+fn frontend_for_services_needs_no_routes() {
+    let error_text = |services: &str| {
         let text = format!(
             "version: 1\ndiscovery: {{{ETCD}, services: {{prefix: /haproxy, {services}}}}}\n\
              frontends: [{{name: web, binds: [{{port: 80}}]}}, {{name: tls, binds: [{{port: 443}}]}}]\n"
         );
-        load(&text).map_or_else(|findings| findings.to_string(), |_| String::new())
+        load(&text).map_or_else(|diagnostics| diagnostics.to_string(), |_| String::new())
     };
-    assert_eq!(faults("frontend: web, tls_frontend: tls"), "");
-    let found = faults("frontend: web");
+    assert_eq!(error_text("frontend: web, tls_frontend: tls"), "");
+    let error = error_text("frontend: web");
     assert!(
-        found.contains("frontends[1]: the frontend has no destination")
-            && found.contains("`discovery.services.frontend`"),
-        "{found}"
+        error.contains("frontends[1]: the frontend has no destination")
+            && error.contains("`discovery.services.frontend`"),
+        "{error}"
     );
 }
 
 #[test]
-fn each_fault_is_reported_at_its_path() {
+fn each_error_is_reported_at_its_path() {
     for (discovery, sources, path) in [
         ("{}", "[{etcd: {}}]", "backends[0].sources[0].etcd"),
         ("{etcd: {endpoints: []}}", "[]", "discovery.etcd.endpoints"),
@@ -70,7 +70,7 @@ fn each_fault_is_reported_at_its_path() {
     ] {
         assert_eq!(faults(discovery, sources), [path]);
     }
-    for (more, sources, path) in [
+    for (settings, sources, path) in [
         (
             "services: {prefix: haproxy}",
             "[]",
@@ -108,6 +108,6 @@ fn each_fault_is_reported_at_its_path() {
             "backends[0].sources[0].etcd.weight",
         ),
     ] {
-        assert_eq!(faults(&format!("{{{ETCD}, {more}}}"), sources), [path]);
+        assert_eq!(faults(&format!("{{{ETCD}, {settings}}}"), sources), [path]);
     }
 }

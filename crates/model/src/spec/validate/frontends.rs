@@ -1,4 +1,4 @@
-//! Frontends: where they listen, and where requests go.
+//! Validation of frontends, and their binds, redirects and routes.
 
 use super::{Check, nearest};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};
@@ -54,12 +54,12 @@ impl Check<'_> {
         self.raw_lines(&format!("{path}.raw"), &frontend.raw);
     }
 
-    /// Whether services that discovery finds get their routes in `frontend`.
+    /// Returns whether the routes of discovered services are added to `frontend`.
     fn gets_services(&self, frontend: &Frontend) -> bool {
         let services = self.spec.discovery.services.as_ref();
         services.is_some_and(|services| {
-            let named = [&services.frontend, &services.tls_frontend];
-            named.contains(&&Some(frontend.name.clone()))
+            let targets = [&services.frontend, &services.tls_frontend];
+            targets.contains(&&Some(frontend.name.clone()))
         })
     }
 
@@ -90,14 +90,14 @@ impl Check<'_> {
             self.file_name(&path, file);
         }
         if tls.client_ca.is_none() {
-            for (field, is_given) in [
+            for (field, is_set) in [
                 (
                     "client_verify",
                     tls.client_verify != ClientVerify::default(),
                 ),
                 ("client_header", tls.client_header.is_some()),
             ] {
-                if is_given {
+                if is_set {
                     let message = "this field requires a CA for client certificates: set `client_ca`";
                     self.fault(format!("{path}.{field}"), message);
                 }
@@ -127,7 +127,7 @@ impl Check<'_> {
             redirect.replace_prefix.is_some(),
             redirect.www.is_some(),
         ];
-        if targets.into_iter().filter(|given| *given).count() != 1 {
+        if targets.into_iter().filter(|is_set| *is_set).count() != 1 {
             self.fault(
                 path,
                 "set exactly one of `scheme`, `prefix`, `location`, `replace_prefix` and `www`",
@@ -137,8 +137,8 @@ impl Check<'_> {
             let message = "there is no prefix to replace: set `path_prefix`";
             self.fault(format!("{path}.replace_prefix"), message);
         }
-        let is_of_one_name = |host: &String| !host.starts_with('*');
-        if redirect.www == Some(Www::Add) && !redirect.host.as_ref().is_some_and(is_of_one_name) {
+        let is_exact_host = |host: &String| !host.starts_with('*');
+        if redirect.www == Some(Www::Add) && !redirect.host.as_ref().is_some_and(is_exact_host) {
             let message = "`www: add` would also redirect subdomains, such as to www.api.example.com: set \
                  `host` to one name, such as example.com";
             self.fault(format!("{path}.www"), message);
@@ -222,21 +222,21 @@ impl Check<'_> {
     }
 
     fn reference(&mut self, path: &str, mode: Mode, name: &str) {
-        let Some(its) = self.backends.get(name).copied() else {
+        let Some(backend_mode) = self.backends.get(name).copied() else {
             // Each suggestion takes a pass over all backends.
             let candidates = (self.findings.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
-            let known = nearest(name, candidates.into_iter().flatten().copied()).map_or_else(
+            let hint = nearest(name, candidates.into_iter().flatten().copied()).map_or_else(
                 || "define it under `backends`".to_owned(),
-                |near| format!("did you mean {near:?}?"),
+                |suggestion| format!("did you mean {suggestion:?}?"),
             );
-            self.fault(path, format!("unknown backend {name:?}; {known}"));
+            self.fault(path, format!("unknown backend {name:?}; {hint}"));
             return;
         };
-        if let Some(its) = its.filter(|its| *its != mode) {
+        if let Some(backend_mode) = backend_mode.filter(|backend_mode| *backend_mode != mode) {
             let message = format!(
                 "the frontend is in mode {}, but backend {name:?} is in mode {}: use the same mode for both",
                 mode.as_str(),
-                its.as_str()
+                backend_mode.as_str()
             );
             self.fault(path, message);
         }

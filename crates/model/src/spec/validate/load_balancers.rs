@@ -1,4 +1,4 @@
-//! Rules of load balancers. Whether several can be had together is known to their gateway.
+//! Validation of individual ELB-compatible load balancers. The ELB gateway checks for conflicts between them.
 
 use std::collections::BTreeSet;
 
@@ -8,26 +8,26 @@ use crate::spec::load_balancer::{
 };
 use crate::spec::{Finding, LoadBalancer, Spec};
 
-/// The longest text that is kept for programs that ask, in bytes.
+/// The maximum size of a text that is only stored and returned to API clients.
 const MAX_KEPT: usize = 1024;
 
-/// What is wrong with `balancer`, whatever else a spec has; paths begin below it.
+/// Validates `balancer` independently of any spec. The paths in the result are relative to it.
 pub fn faults_of_load_balancer(balancer: &LoadBalancer) -> Vec<Finding> {
     let empty = Spec::default();
-    let mut check = Check::new(&empty);
-    check.load_balancer("", balancer);
-    let findings = check.findings.into_iter().map(|finding| Finding {
-        path: finding.path.trim_start_matches('.').to_owned(),
-        ..finding
+    let mut validator = Check::new(&empty);
+    validator.load_balancer("", balancer);
+    let diagnostics = validator.findings.into_iter().map(|diagnostic| Finding {
+        path: diagnostic.path.trim_start_matches('.').to_owned(),
+        ..diagnostic
     });
-    findings.collect()
+    diagnostics.collect()
 }
 
 impl Check<'_> {
     pub(super) fn load_balancers(&mut self) {
         let mut names = BTreeSet::new();
-        for (at, balancer) in self.spec.load_balancers.iter().enumerate() {
-            let path = format!("load_balancers[{at}]");
+        for (index, balancer) in self.spec.load_balancers.iter().enumerate() {
+            let path = format!("load_balancers[{index}]");
             if !names.insert(&balancer.name) {
                 let message = format!("{:?} is already the name of another load balancer: choose a unique name", balancer.name);
                 self.fault(format!("{path}.name"), message);
@@ -66,12 +66,12 @@ impl Check<'_> {
         if let Some(group) = &balancer.auto_scaling_group {
             self.kept(&format!("{path}.auto_scaling_group"), group);
         }
-        let excepted = [
+        let exclusions = [
             ("except_instances", &balancer.except_instances),
             ("except_zones", &balancer.except_zones),
             ("except_subnets", &balancer.except_subnets),
         ];
-        for (field, names) in excepted {
+        for (field, names) in exclusions {
             for (index, name) in names.iter().enumerate() {
                 self.kept(&format!("{path}.{field}[{index}]"), name);
             }
@@ -85,9 +85,9 @@ impl Check<'_> {
         for (index, policy) in balancer.policies.iter().enumerate() {
             self.policy(&format!("{path}.policies[{index}]"), policy);
         }
-        for (index, of) in balancer.instance_policies.iter().enumerate() {
+        for (index, port_policies) in balancer.instance_policies.iter().enumerate() {
             let path = format!("{path}.instance_policies[{index}].policies");
-            self.policies_named(&path, &policies, &of.policies);
+            self.policies_named(&path, &policies, &port_policies.policies);
         }
         let idle = balancer.attributes.idle_timeout;
         if !(1..=4000).contains(&idle) {
@@ -121,12 +121,12 @@ impl Check<'_> {
     fn listener(&mut self, path: &str, policies: &BTreeSet<&String>, listener: &Listener) {
         self.port(&format!("{path}.port"), listener.port);
         self.port(&format!("{path}.instance_port"), listener.instance_port);
-        let (protocol, behind) = (listener.protocol, listener.instance_protocol());
-        if protocol.is_http() != behind.is_http() {
+        let (protocol, instance_protocol) = (listener.protocol, listener.instance_protocol());
+        if protocol.is_http() != instance_protocol.is_http() {
             let message = format!(
                 "instance protocol {} is incompatible with listener protocol {}: use HTTP or HTTPS \
                  for both, or TCP or SSL for both",
-                behind.as_str(),
+                instance_protocol.as_str(),
                 protocol.as_str()
             );
             self.fault(format!("{path}.instance_protocol"), message);
@@ -200,7 +200,7 @@ impl Check<'_> {
         }
     }
 
-    /// Text that goes back to programs as it came.
+    /// Checks a text that is returned to API clients verbatim.
     fn kept(&mut self, path: &str, text: &str) {
         if text.len() > MAX_KEPT || text.chars().any(char::is_control) {
             let message = format!(

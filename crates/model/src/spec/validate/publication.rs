@@ -1,4 +1,4 @@
-//! What a spec says of names in DNS: what a zone can hold, and what a provider can do.
+//! Validation of the `dns` section against the limits of DNS and of each provider.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,17 +8,18 @@ use crate::spec::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, NodeAddress, PublishedName, Routing,
 };
 
-/// The longest name, in characters: RFC 1035 section 2.3.4, less what the name of the ownership record has before it
+/// The maximum length of a name: the limit in RFC 1035, section 2.3.4, minus what the ownership record adds
 /// (`_hafleet.`, and `wildcard` for `*`).
 const MAX_NAME: usize = 253 - 16;
 
-/// The longest time that resolvers are asked to keep an answer: a week (RFC 2181 section 8 allows more, and many cap it there).
+/// The maximum TTL, one week. RFC 2181, section 8, allows more, but many resolvers cap TTLs at this value.
 const MAX_TTL_SECS: u64 = 604_800;
 
-/// The longest path of a health check (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
+/// The maximum length of a health check path (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
 const MAX_PATH: usize = 255;
 
-/// Below, one slow request would lose the lease; above, a fleet that lost its majority would be stuck for too long.
+/// The valid lease TTLs. With a shorter one, a single slow request would lose the lease. With a longer one, a fleet
+/// without a quorum would wait too long.
 const LEASE_TTL: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 
@@ -35,23 +36,23 @@ impl Check<'_> {
                 "0 is not allowed: use 1 or more; the default is 5",
             );
         }
-        let mut taken = BTreeMap::new();
+        let mut paths = BTreeMap::new();
         for (index, record) in dns.records.iter().enumerate() {
             let path = format!("dns.records[{index}]");
             self.published(&path, record);
             let aliases = record.aliases.iter().enumerate();
             let names = aliases
-                .map(|(alias, found)| (format!("{path}.aliases[{alias}].name"), &found.name));
+                .map(|(alias_index, alias)| (format!("{path}.aliases[{alias_index}].name"), &alias.name));
             for (path, name) in [(format!("{path}.name"), &record.name)]
                 .into_iter()
                 .chain(names)
             {
                 let key = (zone_key(record), normal(name));
-                if let Some(first) = taken.get(&key) {
+                if let Some(first) = paths.get(&key) {
                     let message = format!("{name:?} is already published in this zone by {first}: remove one of them");
                     self.fault(path, message);
                 } else {
-                    taken.insert(key, path);
+                    paths.insert(key, path);
                 }
             }
         }
@@ -90,10 +91,11 @@ impl Check<'_> {
         }
     }
 
-    /// An address that moves is published once, and a death changes nothing there.
+    /// Checks a record that publishes VIPs. A VIP fails over without a DNS change, so routing policies and health
+    /// checks do not apply.
     fn moving(&mut self, path: &str, record: &PublishedName) {
-        let is_plain = record.routing == Routing::Simple && record.health_check.is_none();
-        if record.addresses.len() > 1 || !is_plain {
+        let is_simple = record.routing == Routing::Simple && record.health_check.is_none();
+        if record.addresses.len() > 1 || !is_simple {
             let message = "moving cannot be combined with other addresses, `health_check` or a `routing` \
                  other than simple, because a VIP fails over without DNS changes";
             self.fault(format!("{path}.addresses"), message);
@@ -181,15 +183,15 @@ impl Check<'_> {
             );
         }
         self.port(&format!("{path}.port"), check.port);
-        if let Some(asked) = &check.path {
+        if let Some(request_path) = &check.path {
             let path = format!("{path}.path");
-            if !asked.starts_with('/') || asked.len() > MAX_PATH {
+            if !request_path.starts_with('/') || request_path.len() > MAX_PATH {
                 self.fault(
                     path,
                     format!("the path must start with / and have at most {MAX_PATH} characters"),
                 );
             } else {
-                self.word(&path, asked);
+                self.word(&path, request_path);
             }
         }
         if ![10, 30]
@@ -227,13 +229,13 @@ impl Check<'_> {
     }
 }
 
-/// The zone's name; none if it is an id of Route53.
+/// Returns the zone's name, or `None` if the zone is specified by its Route 53 ID.
 fn zone_name(record: &PublishedName) -> Option<&str> {
     let zone = record.zone.as_str();
     record.provider.zone_id(zone).is_none().then_some(zone)
 }
 
-/// What tells zones apart: who has them, and their name or id.
+/// Returns a key that identifies a zone: its RFC 2136 server, if any, and its name or ID.
 fn zone_key(record: &PublishedName) -> (Option<std::net::SocketAddr>, String) {
     let server = match &record.provider {
         DnsProvider::Route53 => None,

@@ -2,30 +2,30 @@ use crate::spec::load;
 
 fn faults(dns: &str) -> Vec<String> {
     let text = format!("version: 1\ndns: {{{dns}}}\n");
-    let findings = load(&text).err().map(|findings| findings.0);
-    let paths = findings
+    let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
+    let messages = diagnostics
         .into_iter()
         .flatten()
-        .map(|finding| format!("{} {}", finding.path, finding.message));
-    paths.collect()
+        .map(|diagnostic| format!("{} {}", diagnostic.path, diagnostic.message));
+    messages.collect()
 }
 
-/// What is wrong with one record; its zone and its name are the usual ones unless `rest` begins with others.
-fn of_record(rest: &str) -> Vec<String> {
-    let zone = match rest.starts_with("zone: ") {
+/// Returns the errors for one record with `fields`. The zone and name have defaults unless `fields` starts with them.
+fn of_record(fields: &str) -> Vec<String> {
+    let zone = match fields.starts_with("zone: ") {
         true => "",
         false => "zone: example.com, ",
     };
-    let name = match rest.starts_with("name: ") || rest.contains(", name: ") {
+    let name = match fields.starts_with("name: ") || fields.contains(", name: ") {
         true => "",
         false => "name: www.example.com, ",
     };
-    faults(&format!("records: [{{{zone}{name}{rest}}}]"))
+    faults(&format!("records: [{{{zone}{name}{fields}}}]"))
 }
 
 #[test]
-fn what_can_be_published_is_accepted() {
-    for rest in [
+fn valid_records_are_accepted() {
+    for fields in [
         "ttl: 30s",
         "name: '*.Example.com.'",
         "zone: Z0123ABC, name: anything.test",
@@ -34,14 +34,14 @@ fn what_can_be_published_is_accepted() {
         "aliases: [{name: shop.example.com}, {name: example.com, type: alias}]",
         "provider: {rfc2136: {server: '192.0.2.1:53', key: fleet}}",
     ] {
-        assert_eq!(of_record(rest), [""; 0], "{rest}");
+        assert_eq!(of_record(fields), [""; 0], "{fields}");
     }
 }
 
 #[test]
 fn each_rule_is_reported_at_its_path() {
     let rfc2136 = "provider: {rfc2136: {server: '192.0.2.1:53'}}";
-    for (rest, expected) in [
+    for (fields, expected) in [
         ("zone: 'a b'", "zone \"a b\" is not a valid zone"),
         (
             "name: www.example.org",
@@ -116,46 +116,46 @@ fn each_rule_is_reported_at_its_path() {
             "aliases[0].type only Route 53",
         ),
     ] {
-        let found = of_record(rest);
+        let messages = of_record(fields);
         let expected = format!("dns.records[0].{expected}");
         assert!(
-            found.len() == 1 && found[0].starts_with(&expected),
-            "{rest}: {found:?}"
+            messages.len() == 1 && messages[0].starts_with(&expected),
+            "{fields}: {messages:?}"
         );
     }
 }
 
 #[test]
-fn addresses_that_move_are_published_alone() {
-    let told = |record: &str, addresses: &str| {
+fn vips_cannot_be_combined_with_other_options() {
+    let error_text = |record: &str, addresses: &str| {
         let record = format!("{{zone: Z1, name: www.example.com, {record}}}");
         let text = format!("version: 1\ndns: {{records: [{record}]}}\naddresses: [{addresses}]\n");
-        load(&text).map_or_else(|found| found.to_string(), |_| String::new())
+        load(&text).map_or_else(|diagnostics| diagnostics.to_string(), |_| String::new())
     };
     let address = "{ip: 192.0.2.10}";
-    assert_eq!(told("addresses: [moving]", address), "");
-    assert!(told("addresses: [moving]", "").contains("has no VIP"));
+    assert_eq!(error_text("addresses: [moving]", address), "");
+    assert!(error_text("addresses: [moving]", "").contains("has no VIP"));
     for record in [
         "addresses: [moving, public]",
         "addresses: [moving], routing: weighted",
     ] {
-        assert!(told(record, address).contains("cannot be combined"), "{record}");
+        assert!(error_text(record, address).contains("cannot be combined"), "{record}");
     }
 }
 
 #[test]
-fn a_name_is_published_once_in_each_zone() {
-    let two = |zones: [&str; 2]| {
+fn name_must_be_unique_per_zone() {
+    let error_count = |zones: [&str; 2]| {
         let record = |zone: &str| format!("{{zone: {zone}, name: www.example.com}}");
         faults(&format!("records: [{}]", zones.map(record).join(", "))).len()
     };
-    assert_eq!(two(["Z1", "Z2"]), 0);
-    assert_eq!(two(["Z1", "/hostedzone/Z1"]), 1);
-    assert_eq!(two(["example.com", "Example.com."]), 1);
+    assert_eq!(error_count(["Z1", "Z2"]), 0);
+    assert_eq!(error_count(["Z1", "/hostedzone/Z1"]), 1);
+    assert_eq!(error_count(["example.com", "Example.com."]), 1);
 }
 
 #[test]
-fn the_lease_and_the_budget_have_bounds() {
+fn lease_ttl_and_request_rate_are_range_checked() {
     for (dns, path) in [
         ("lease_ttl: 19s", "dns.lease_ttl"),
         ("lease_ttl: 11m", "dns.lease_ttl"),
@@ -167,16 +167,16 @@ fn the_lease_and_the_budget_have_bounds() {
 }
 
 #[test]
-fn what_the_book_shows_is_valid() {
-    let book = include_str!("../../../../../docs/src/dns.md");
-    let blocks = book.split("```yaml\n").skip(1);
+fn manual_examples_are_valid() {
+    let manual = include_str!("../../../../../docs/src/dns.md");
+    let blocks = manual.split("```yaml\n").skip(1);
     let examples: Vec<_> = blocks
         .filter_map(|block| block.split("```").next())
         .filter(|example| example.contains("\ndns:"))
         .collect();
     assert!(examples.len() > 2);
     for example in examples {
-        let found = load(example);
-        assert!(found.is_ok(), "{example}{:?}", found.err());
+        let result = load(example);
+        assert!(result.is_ok(), "{example}{:?}", result.err());
     }
 }

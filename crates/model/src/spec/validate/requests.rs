@@ -1,4 +1,4 @@
-//! What a frontend does with requests before they go somewhere: who may ask, how often, and which headers are told.
+//! Validation of a frontend's request processing: logging, access control, rate limits, headers and route conditions.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::spec::{
     Route,
 };
 
-/// Of values that stand side by side in one line there may be so many: HAProxy's lines have 64 words.
+/// The maximum length of a list that is rendered on one line, because HAProxy allows only 64 words per line.
 const FEW: usize = 40;
 
 impl Check<'_> {
@@ -58,7 +58,7 @@ impl Check<'_> {
             let tls = bind.tls.as_ref();
             tls.is_some_and(|tls| tls.client_header.is_some())
         });
-        let given = [
+        let http_fields = [
             ("redirects", !frontend.redirects.is_empty()),
             ("forwarded", frontend.forwarded.is_some()),
             ("rate_limits", !frontend.rate_limits.is_empty()),
@@ -69,28 +69,28 @@ impl Check<'_> {
             ("compression", frontend.compression.is_some()),
             ("client_header", client_header),
         ];
-        let given = given.into_iter().filter(|(_, is_given)| *is_given);
-        let given: Vec<_> = given.map(|(field, _)| format!("`{field}`")).collect();
-        if !given.is_empty() {
+        let http_fields = http_fields.into_iter().filter(|(_, is_set)| *is_set);
+        let http_fields: Vec<_> = http_fields.map(|(field, _)| format!("`{field}`")).collect();
+        if !http_fields.is_empty() {
             let message = format!(
                 "mode tcp does not support {}: use mode http",
-                given.join(", ")
+                http_fields.join(", ")
             );
             self.fault(format!("{path}.mode"), message);
         }
     }
 
     pub(super) fn route_conditions(&mut self, path: &str, mode: Mode, route: &Route) {
-        let of_http = [
+        let http_conditions = [
             ("host", route.host.is_some()),
             ("path_prefix", route.path_prefix.is_some()),
             ("methods", !route.methods.is_empty()),
             ("headers", !route.headers.is_empty()),
             ("query", !route.query.is_empty()),
         ];
-        for (field, _) in of_http
+        for (field, _) in http_conditions
             .iter()
-            .filter(|(_, given)| *given && mode == Mode::Tcp)
+            .filter(|(_, is_set)| *is_set && mode == Mode::Tcp)
         {
             let message = match *field {
                 "host" => {
@@ -116,8 +116,8 @@ impl Check<'_> {
         }
         for (name, value) in &route.query {
             let path = format!("{path}.query.{name}");
-            let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            if name.is_empty() || !name.chars().all(is_name) {
+            let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            if name.is_empty() || !name.chars().all(is_name_char) {
                 let message = format!(
                     "{name:?} is not a valid parameter name: use A-Z, a-z, 0-9, '-', '_' and '.'"
                 );
@@ -153,9 +153,9 @@ impl Check<'_> {
             return;
         };
         let is_server = target.rsplit_once(':').is_some_and(|(host, port)| {
-            let is_of_host = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
+            let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
             !host.is_empty()
-                && host.chars().all(is_of_host)
+                && host.chars().all(is_host_char)
                 && port.parse().is_ok_and(|port: u16| port > 0)
         });
         let is_socket = target.starts_with('/') && target.chars().all(|c| c.is_ascii_graphic());
@@ -171,11 +171,11 @@ impl Check<'_> {
     fn access(&mut self, path: &str, mode: Mode, access: &Access) {
         self.condition(path, access.host.as_deref(), access.path_prefix.as_deref());
         let has_users = !access.users.is_empty();
-        let is_given = access.allow.is_some()
+        let has_networks = access.allow.is_some()
             || access.allow_file.is_some()
             || !access.deny.is_empty()
             || access.deny_file.is_some();
-        if !is_given && !has_users {
+        if !has_networks && !has_users {
             self.fault(
                 path,
                 "the rule restricts nothing: set `allow`, `deny`, `allow_file`, `deny_file` or `users`",
@@ -199,11 +199,11 @@ impl Check<'_> {
                 self.fault(format!("{path}.{field}"), message);
             }
         }
-        for (field, given) in [
+        for (field, is_set) in [
             ("realm", access.realm.is_some()),
             ("without_password", !access.without_password.is_empty()),
         ] {
-            if given && !has_users {
+            if is_set && !has_users {
                 self.fault(
                     format!("{path}.{field}"),
                     "this field applies only to basic authentication: set `users`",
@@ -222,8 +222,8 @@ impl Check<'_> {
                 self.fault(format!("{path}.users"), message);
             }
         }
-        let is_of_http = has_users || access.host.is_some() || access.path_prefix.is_some();
-        if mode == Mode::Tcp && is_of_http {
+        let needs_http = has_users || access.host.is_some() || access.path_prefix.is_some();
+        if mode == Mode::Tcp && needs_http {
             let message = "mode tcp supports only CIDR rules, not `host`, `path_prefix` or `users`: use mode http";
             self.fault(path, message);
         }
@@ -334,10 +334,11 @@ impl Check<'_> {
         }
     }
 
-    /// The name of a header (RFC 9110, section 5.1), of the characters that HAProxy takes inside parentheses too.
+    /// Checks a header name (RFC 9110, section 5.1), allowing only characters that HAProxy also accepts in sample fetch
+    /// arguments.
     pub(super) fn header_name(&mut self, path: &str, name: &str) {
-        let is_of_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if name.is_empty() || name.len() > 128 || !name.chars().all(is_of_name) {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if name.is_empty() || name.len() > 128 || !name.chars().all(is_name_char) {
             let message =
                 format!("{name:?} is not a valid header name: use A-Z, a-z, 0-9, '-', '_' and '.'");
             self.fault(path, message);

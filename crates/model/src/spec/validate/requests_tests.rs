@@ -1,19 +1,19 @@
 use crate::spec::load;
 
-/// What is wrong with a frontend that also has `fields`: path and message.
+/// Returns the path and message of each error in a frontend with the additional `fields`.
 fn faults(fields: &str) -> Vec<(String, String)> {
     let text = format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 80}}], default_backend: app, {fields}}}\nbackends:\n- name: app\n"
     );
-    let findings = load(&text).err().map(|findings| findings.0);
-    let findings = findings.unwrap_or_default().into_iter();
-    findings
-        .map(|finding| (finding.path, finding.message))
+    let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
+    let diagnostics = diagnostics.unwrap_or_default().into_iter();
+    diagnostics
+        .map(|diagnostic| (diagnostic.path, diagnostic.message))
         .collect()
 }
 
 #[test]
-fn what_everybody_writes_is_valid() {
+fn common_settings_are_valid() {
     for fields in [
         "forwarded: {}",
         "forwarded: true, hsts: true, compression: false",
@@ -37,8 +37,8 @@ fn what_everybody_writes_is_valid() {
 }
 
 #[test]
-fn a_fault_has_field_and_remedy() {
-    for (fields, path, word) in [
+fn each_error_has_path_and_remedy() {
+    for (fields, path, fragment) in [
         ("log: {}", ".log", "set `target`"),
         ("log: {target: x}", ".log.target", "/dev/log"),
         (
@@ -147,11 +147,11 @@ fn a_fault_has_field_and_remedy() {
             "`sni`",
         ),
     ] {
-        let found = faults(fields);
-        let place = format!("frontends[0]{path}");
-        let found_it = found.iter().find(|(path, _)| *path == place);
-        let (_, message) = found_it.unwrap_or_else(|| panic!("{fields}: {found:?}"));
-        assert!(message.contains(word), "{fields}: {message}");
+        let diagnostics = faults(fields);
+        let full_path = format!("frontends[0]{path}");
+        let matching = diagnostics.iter().find(|(path, _)| *path == full_path);
+        let (_, message) = matching.unwrap_or_else(|| panic!("{fields}: {diagnostics:?}"));
+        assert!(message.contains(fragment), "{fields}: {message}");
         assert!(!message.contains("s3cret"), "{message}");
     }
 }

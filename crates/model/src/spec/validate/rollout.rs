@@ -1,4 +1,4 @@
-//! Rules for how a changed spec reaches the load balancers.
+//! Validation of the `rollout` section.
 
 use super::Check;
 use crate::spec::{RolloutRules, Wave};
@@ -41,7 +41,7 @@ mod tests {
     use crate::spec::{RolloutRules, load};
 
     #[test]
-    fn waves_end_with_all_load_balancers() {
+    fn invalid_rollout_rules_are_rejected() {
         for (rollout, expected) in [
             ("{}", ""),
             ("{waves: [2, lb3, [lb4, lb5], 25%, 100%], settle: 5s}", ""),
@@ -60,22 +60,22 @@ mod tests {
             ("{stop_at: {errors: 0x}}", "from 1 to 1000 followed by x"),
             ("{then: stop}", "go_on"),
         ] {
-            let read = load(&format!("version: 1\nrollout: {rollout}\n"));
-            let told = read.err().map(|found| found.to_string());
+            let result = load(&format!("version: 1\nrollout: {rollout}\n"));
+            let error = result.err().map(|diagnostics| diagnostics.to_string());
             match expected {
-                "" => assert_eq!(told, None, "{rollout}"),
-                words => assert!(told.is_some_and(|told| told.contains(words)), "{rollout}"),
+                "" => assert_eq!(error, None, "{rollout}"),
+                fragment => assert!(error.is_some_and(|error| error.contains(fragment)), "{rollout}"),
             }
         }
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn rules_round_trip() {
         let text = "version: 1\nrollout: {waves: [2, [lb3], 25%, 100%], then: pause}\n";
         let rules = load(text).unwrap().spec.rollout.unwrap();
-        let written = serde_json::to_string(&rules).unwrap();
+        let json = serde_json::to_string(&rules).unwrap();
         assert_eq!(
-            serde_json::from_str::<RolloutRules>(&written).unwrap(),
+            serde_json::from_str::<RolloutRules>(&json).unwrap(),
             rules
         );
     }

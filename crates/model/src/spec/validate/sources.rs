@@ -1,4 +1,4 @@
-//! What a spec says of sources and of how far they are believed.
+//! Validation of discovery sources and settings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Check, is_in_dns};
 use crate::spec::{DnsRecord, DnsSource, Ec2Source, Server, Source};
 
-/// Names of values in EC2's filters are no longer than this.
+/// The maximum number of values in an EC2 filter.
 const MAX_FILTER_VALUES: usize = 200;
 
 impl Check<'_> {
@@ -29,11 +29,11 @@ impl Check<'_> {
             self.fault("discovery.shrink_confirm", message);
         }
         for (index, backend) in self.spec.backends.iter().enumerate() {
-            let mut seen = BTreeSet::new();
+            let mut unique = BTreeSet::new();
             for (source_index, source) in backend.sources.iter().enumerate() {
                 let path = format!("backends[{index}].sources[{source_index}]");
                 self.source(&path, source);
-                if !seen.insert(format!("{source:?}")) {
+                if !unique.insert(format!("{source:?}")) {
                     self.fault(path, "duplicate source: remove it");
                 }
             }
@@ -55,18 +55,18 @@ impl Check<'_> {
                 }
                 self.port_and_weight(&path, file.port, file.weight);
             }
-            // Looked at with everything else of etcd.
+            // Checked in the `etcd` module.
             Source::Etcd(_) => {}
         }
     }
 
     fn ec2(&mut self, path: &str, ec2: &Ec2Source) {
-        let selects = !ec2.security_groups.is_empty()
+        let has_filter = !ec2.security_groups.is_empty()
             || !ec2.tags.is_empty()
             || !ec2.auto_scaling_groups.is_empty()
             || ec2.vpc.is_some()
             || !ec2.filters.is_empty();
-        if !selects {
+        if !has_filter {
             let message = "the source would match every instance in the account: set `security_groups`, \
                  `tags`, `auto_scaling_groups`, `vpc` or `filters`";
             self.fault(path, message);
@@ -115,8 +115,8 @@ impl Check<'_> {
             self.port(&format!("{path}.port"), port);
         }
         if let Some(weight) = weight.filter(|weight| *weight > Server::MAX_WEIGHT) {
-            let most = Server::MAX_WEIGHT;
-            let message = format!("{weight} is too large: use a weight from 0 to {most}");
+            let max = Server::MAX_WEIGHT;
+            let message = format!("{weight} is too large: use a weight from 0 to {max}");
             self.fault(format!("{path}.weight"), message);
         }
     }

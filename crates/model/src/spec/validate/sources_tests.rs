@@ -1,19 +1,19 @@
 use crate::spec::load;
 
-/// The paths of the faults of a spec with this `discovery`, and these sources of its backend.
+/// Returns the error paths for a spec with the given `discovery` section and backend `sources`.
 fn faults(discovery: &str, sources: &str) -> Vec<String> {
     let text = format!(
         "version: 1\ndiscovery: {discovery}\nbackends:\n- {{name: app, sources: {sources}}}\n"
     );
-    let findings = load(&text).err().map(|findings| findings.0);
-    let paths = findings.into_iter().flatten().map(|finding| finding.path);
+    let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
+    let paths = diagnostics.into_iter().flatten().map(|diagnostic| diagnostic.path);
     paths.collect()
 }
 
 const NONE: [&str; 0] = [];
 
 #[test]
-fn what_is_right_has_no_fault() {
+fn valid_sources_are_accepted() {
     let sources = "[
         {ec2: {security_groups: [sg-1], tags: {App: shop}, port: 80, roles: ['arn:aws:iam::123456789012:role/x']}},
         {dns: {name: app.internal., port: 80, resolvers: ['192.0.2.53', '[2001:db8::1]:5353']}},
@@ -23,8 +23,8 @@ fn what_is_right_has_no_fault() {
 }
 
 #[test]
-fn every_fault_is_at_its_path() {
-    let one = "backends[0].sources[0]";
+fn each_error_is_reported_at_its_path() {
+    let prefix = "backends[0].sources[0]";
     for (source, path) in [
         ("{ec2: {port: 80}}", "ec2"),
         ("{ec2: {vpc: v}}", "ec2"),
@@ -42,14 +42,14 @@ fn every_fault_is_at_its_path() {
     ] {
         assert_eq!(
             faults("{}", &format!("[{source}]")),
-            [format!("{one}.{path}")],
+            [format!("{prefix}.{path}")],
             "{source}"
         );
     }
 }
 
 #[test]
-fn believing_has_bounds() {
+fn discovery_settings_are_range_checked() {
     for (discovery, path) in [
         ("{poll_interval: 100ms}", "discovery.poll_interval"),
         ("{max_shrink: 101}", "discovery.max_shrink"),
@@ -60,7 +60,7 @@ fn believing_has_bounds() {
 }
 
 #[test]
-fn a_source_is_there_once() {
+fn duplicate_source_is_rejected() {
     let source = "{docker: {}}";
     assert_eq!(
         faults("{}", &format!("[{source}, {source}]")),
