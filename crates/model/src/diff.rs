@@ -30,7 +30,7 @@ pub fn shortened(difference: &str, lines: usize) -> String {
     let shown = difference.split_inclusive('\n').take(lines);
     let shown: String = shown.collect();
     // What follows a backslash is no line of a text.
-    format!("{shown}\\ and {more} lines more\n")
+    format!("{shown}\\ and {more} more lines\n")
 }
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ mod tests {
         let new: String = (0..100).map(|n| format!("{n}\n")).collect();
         let text = shortened(&unified("a", "", "b", &new), 10);
         assert_eq!(text.lines().count(), 11);
-        assert!(text.ends_with("\\ and 93 lines more\n"), "{text}");
+        assert!(text.ends_with("\\ and 93 more lines\n"), "{text}");
         assert_eq!(shortened("a\n", 10), "a\n");
     }
 

@@ -66,7 +66,7 @@ impl fmt::Display for DocumentKind {
 
 /// A text that names no document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("there is no document {found:?}: spec, endpoints, overrides, secrets and blocks are known")]
+#[error("unknown document {found:?}: use spec, endpoints, overrides, secrets or blocks")]
 pub struct UnknownDocument {
     found: String,
 }
@@ -108,7 +108,7 @@ pub struct Header {
 
 /// A body that is not what its header says.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the body of {kind} {revision} has digest {found}, but its header says {expected}")]
+#[error("the body of {kind} {revision} has digest {found}, but its header specifies {expected}")]
 pub struct DigestMismatch {
     kind: DocumentKind,
     revision: Revision,
@@ -232,11 +232,11 @@ impl Document {
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum BodyError {
     /// Not the JSON that is expected.
-    #[error("the {kind} document cannot be read: {why}")]
+    #[error("the {kind} document is malformed: {why}")]
     Malformed { kind: DocumentKind, why: String },
     /// Of another version.
     #[error(
-        "the {kind} document has version {found}, and this version of hafleet reads version {known}: install the later one"
+        "the {kind} document has format version {found}, but this hafleet supports version {known}: upgrade hafleet"
     )]
     OtherVersion {
         kind: DocumentKind,
@@ -244,7 +244,7 @@ pub enum BodyError {
         known: u32,
     },
     /// Too large.
-    #[error("there are {found} {kind}, and {most} are allowed: remove some")]
+    #[error("too many {kind}: {found} exceeds the limit of {most}; remove some")]
     TooMany {
         kind: DocumentKind,
         found: usize,

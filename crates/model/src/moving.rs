@@ -74,12 +74,12 @@ pub enum Cause {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Free => f.write_str("no node had it"),
+            Self::Free => f.write_str("previously unassigned"),
             Self::Unfit(node, Fitness::Drained) => write!(f, "{node} is drained"),
-            Self::Unfit(node, Fitness::Silent) => write!(f, "{node} is silent"),
-            Self::Unfit(node, _) => write!(f, "HAProxy of {node} does not serve"),
-            Self::Unreachable(node) => write!(f, "{node} cannot have it"),
-            Self::Balance(node) => write!(f, "{node} had more addresses"),
+            Self::Unfit(node, Fitness::Silent) => write!(f, "{node} is unreachable"),
+            Self::Unfit(node, _) => write!(f, "HAProxy on {node} is not serving"),
+            Self::Unreachable(node) => write!(f, "{node} cannot hold the address"),
+            Self::Balance(node) => write!(f, "rebalanced from {node}"),
         }
     }
 }

@@ -42,17 +42,17 @@ use Fitness::{Drained, Fails, Serves, Silent};
 fn one_address_stays_until_its_node_is_unfit() {
     let on = |number| BTreeMap::from([(0, id(number))]);
     for (fitness, holders, nodes, cause) in [
-        ([Serves; 3], BTreeMap::new(), "123", "no node had it"),
+        ([Serves; 3], BTreeMap::new(), "123", "previously unassigned"),
         ([Serves; 3], on(3), "312", ""),
         ([Serves, Serves, Drained], on(3), "12", "lb3 is drained"),
-        ([Serves, Serves, Silent], on(3), "12", "lb3 is silent"),
+        ([Serves, Serves, Silent], on(3), "12", "lb3 is unreachable"),
         (
             [Fails, Serves, Serves],
             on(1),
             "231",
-            "HAProxy of lb1 does not serve",
+            "HAProxy on lb1 is not serving",
         ),
-        ([Serves; 3], on(9), "123", "lb9 is silent"),
+        ([Serves; 3], on(9), "123", "lb9 is unreachable"),
         // Nobody does better.
         ([Fails, Fails, Drained], on(2), "21", ""),
         ([Drained; 3], on(2), "", ""),
@@ -80,7 +80,7 @@ fn all_nodes_work_and_those_of_a_dead_one_share_its_addresses() {
     let joined = plan(&hosts(&[Serves; 2], 2), &one);
     assert_eq!(
         told(&joined, 0),
-        ("21".into(), "lb1 had more addresses".into())
+        ("21".into(), "rebalanced from lb1".into())
     );
 }
 
@@ -93,7 +93,7 @@ fn nodes_get_only_what_they_can_have() {
     assert_eq!(
         told(&plan, 0).0,
         "",
-        "lb1 has no room beside the one that it has"
+        "lb1 is at capacity"
     );
     assert_eq!(told(&plan, 1), ("12".into(), String::new()));
     assert_eq!(told(&plan, 2).0, "");

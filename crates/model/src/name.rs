@@ -12,7 +12,8 @@ pub const MAX_NAME_LEN: usize = 63;
 /// A text that cannot be a name, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{what} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} of {allowed}, beginning with a letter or a digit"
+    "{what} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \
+     with a letter or digit"
 )]
 pub struct NameError {
     what: &'static str,
@@ -95,7 +96,7 @@ name!(
 name!(
     /// The stable identifier of an agent and its HAProxy, such as an instance ID or a hostname.
     NodeId,
-    "node id",
+    "node ID",
     "A-Z, a-z, 0-9, '.', '_' and '-'",
     |c| c.is_ascii_alphanumeric() || "._-".contains(c)
 );
@@ -116,7 +117,7 @@ mod tests {
         for text in ["", "-lb", "a b", "a/b", "ü", "a\nb", &"x".repeat(64)] {
             let error = NodeId::new(text).unwrap_err().to_string();
             assert!(
-                error.contains("node id") && error.contains("A-Z"),
+                error.contains("node ID") && error.contains("A-Z"),
                 "{error}"
             );
         }

@@ -49,7 +49,7 @@ impl FromStr for Origin {
         number.flatten().map(Self).ok_or_else(|| {
             TextError::new(
                 text,
-                "is no identity of a fleet: 32 hexadecimal digits are expected",
+                "is not a fleet ID: expected 32 hexadecimal digits",
             )
         })
     }

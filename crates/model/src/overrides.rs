@@ -53,7 +53,7 @@ impl FromStr for ServerPath {
             }),
             _ => Err(TextError::new(
                 text,
-                "is not a server: write BACKEND/SERVER, such as app/i-0123",
+                "is not a server: use BACKEND/SERVER, such as app/i-0123",
             )),
         }
     }

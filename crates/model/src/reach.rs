@@ -118,7 +118,8 @@ impl AgentPorts {
         let warnings = written.into_iter().filter_map(|(path, place)| {
             let node = self.at(place)?;
             let words = format!(
-                "{place} leads to a port of the agent of {node}, which clients would reach: give that of an application"
+                "{place} is an agent port of {node}, which would be exposed to clients: use the \
+                 application's address and port"
             );
             Some(Finding::new(path, words))
         });
@@ -131,12 +132,12 @@ impl AgentPorts {
         if let Some(kind) = nobodys(address) {
             let ip = place.ip();
             return Reach::Closed(format!(
-                "{ip} is {kind}, and no server's: give the address at which the load balancers reach it"
+                "{ip} is {kind} and cannot be a server: use the address at which the load balancers reach the server"
             ));
         }
         match self.at(place) {
             Some(node) => Reach::Closed(format!(
-                "{place} leads to a port of the agent of {node}: give that of an application"
+                "{place} is an agent port of {node}: use the application's address and port"
             )),
             None if address.is_loopback() => Reach::Loopback,
             None => Reach::Open,

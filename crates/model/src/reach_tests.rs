@@ -31,10 +31,10 @@ fn no_form_of_an_address_leads_to_an_agent() {
     ] {
         let place: SocketAddr = place.parse().unwrap();
         let Reach::Closed(why) = agents().judge(place) else {
-            panic!("{place} is let through");
+            panic!("{place} was not forbidden");
         };
         assert!(
-            why.contains(&place.to_string()) && why.contains("the agent of lb"),
+            why.contains(&place.to_string()) && why.contains("agent port of lb"),
             "{why}"
         );
     }
@@ -56,7 +56,7 @@ fn what_can_be_no_server_is_none_whatever_its_port() {
     ] {
         let place = SocketAddr::new(address.parse().unwrap(), 80);
         let Reach::Closed(why) = agents().judge(place) else {
-            panic!("{place} is let through");
+            panic!("{place} was not forbidden");
         };
         assert!(why.contains(address) && why.contains(words), "{why}");
     }
@@ -84,7 +84,7 @@ fn people_are_warned_of_servers_that_lead_to_an_agent() {
         let leads = |warning: &Finding| {
             let (place, _) = warning
                 .message
-                .split_once(" leads to a port of the agent of lb1")?;
+                .split_once(" is an agent port of lb1")?;
             Some(format!("{}: {place}", warning.path))
         };
         warnings.iter().filter_map(leads).collect::<Vec<_>>()

@@ -385,7 +385,7 @@ impl std::str::FromStr for InstanceName {
             }),
             _ => Err(TextError::new(
                 text,
-                "names no instance: REGION/ID does, such as eu-west-1/i-0123456789abcdef0",
+                "is not an EC2 instance: use REGION/ID, such as eu-west-1/i-0123456789abcdef0",
             )),
         }
     }

@@ -67,7 +67,7 @@ impl FromStr for Revision {
         let refused = || {
             TextError::new(
                 text,
-                "is not a revision: write TERM.SEQUENCE, two whole numbers such as 3.17",
+                "is not a revision: use TERM.SEQUENCE, such as 3.17",
             )
         };
         let (term, sequence) = text.split_once('.').ok_or_else(refused)?;
@@ -127,7 +127,7 @@ impl FromStr for Digest {
         let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
         let digest = bytes.and_then(|bytes| bytes.try_into().ok()).map(Self);
         digest.ok_or_else(|| {
-            TextError::new(text, "is not a digest: 64 hexadecimal digits are expected")
+            TextError::new(text, "is not a digest: expected 64 hexadecimal digits")
         })
     }
 }

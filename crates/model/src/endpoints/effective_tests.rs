@@ -101,7 +101,7 @@ fn a_service_becomes_a_backend_and_a_route() {
     };
     let effective = effective(&endpoints, None);
     let routes = &effective.frontends[0].routes;
-    assert_eq!(routes.len(), 1, "the spec has a backend `app` of its own");
+    assert_eq!(routes.len(), 1, "the service `app` conflicts with the spec's backend");
     assert!(routes[0].strip_prefix);
     let backend = effective.backends.last().unwrap();
     assert_eq!(

@@ -42,7 +42,7 @@ fn the_order_in_which_servers_were_found_does_not_matter() {
 #[test]
 fn bodies_that_are_none_are_refused_by_name() {
     for (body, words) in [
-        ("", "cannot be read"),
+        ("", "is malformed"),
         (r#"{"version":2}"#, "version 2"),
         (r#"{"version":1}"#, "backends"),
         (

@@ -23,7 +23,7 @@ pub fn unplaced(spec: &Spec, services: &[Service]) -> Vec<Unplaced> {
         return Vec::new();
     }
     if spec.haproxy_cfg.is_some() {
-        let why = "the spec is a whole `haproxy_cfg`, to which nothing is added";
+        let why = "services cannot be added to a spec that uses `haproxy_cfg`";
         return services
             .iter()
             .map(|service| service.unplaced(why))
@@ -38,7 +38,7 @@ pub fn unplaced(spec: &Spec, services: &[Service]) -> Vec<Unplaced> {
 /// decides: by host names, wildcards and any host, and then by the longest path.
 pub(super) fn place(spec: &mut Spec, services: &[Service]) -> Vec<Unplaced> {
     let Some(source) = spec.discovery.services.clone() else {
-        let why = "the spec does not ask for services: give `discovery.services`";
+        let why = "service discovery from etcd is not enabled: set `discovery.services`";
         return services
             .iter()
             .map(|service| service.unplaced(why))
@@ -132,7 +132,7 @@ impl Taken {
 
     fn name(&self, name: &str) -> Result<(), String> {
         if self.names.contains(name) {
-            let why = "a frontend, backend or service before has this name: give it another one";
+            let why = "a frontend, backend or another service already has this name: rename the service";
             return Err(why.to_owned());
         }
         Ok(())
@@ -143,7 +143,7 @@ impl Taken {
             return Ok(());
         }
         Err(format!(
-            "port {port} is bound already: give it another `external_port`"
+            "port {port} is already in use: choose another `external_port`"
         ))
     }
 }
@@ -182,7 +182,7 @@ fn add_routes(
         certificate,
     } = &service.kind
     else {
-        return Err("it is no HTTP service".to_owned());
+        return Err("not an HTTP service".to_owned());
     };
     let route = Route {
         host: domain.clone(),
@@ -193,7 +193,8 @@ fn add_routes(
     };
     let tls_frontend = source.tls_frontend.as_ref().or(source.frontend.as_ref());
     let tls_frontend = tls_frontend.filter(|_| certificate.is_some());
-    let mut why = "no frontend is there for it: give `discovery.services.frontend`, and `tls_frontend` for those with `cert`".to_owned();
+    let mut why = "no frontend is configured for the service: set `discovery.services.frontend`, and \
+         `tls_frontend` for services with `cert`".to_owned();
     let mut is_added = false;
     for frontend in &mut spec.frontends {
         let is_tls = tls_frontend == Some(&frontend.name);
@@ -203,7 +204,7 @@ fn add_routes(
         let matches = taken.matches.entry(frontend.name.clone()).or_default();
         if !matches.insert(match_of(&route)) {
             let name = &frontend.name;
-            why = format!("frontend {name:?} has a route for the same requests already");
+            why = format!("frontend {name:?} already has a route for the same host and path");
             continue;
         }
         frontend.routes.push(route.clone());

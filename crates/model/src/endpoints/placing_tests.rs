@@ -114,8 +114,8 @@ fn what_has_no_place_is_named() {
     let named: Vec<_> = unplaced.iter().map(|item| item.service.as_str()).collect();
     assert_eq!(named, ["app", "b", "own", "port"]);
     assert!(unplaced[0].why.contains("has this name"));
-    assert!(unplaced[1].why.contains("port 15432 is bound"));
-    assert!(unplaced[2].why.contains("route for the same requests"));
+    assert!(unplaced[1].why.contains("port 15432 is already in use"));
+    assert!(unplaced[2].why.contains("route for the same host and path"));
 }
 
 #[test]

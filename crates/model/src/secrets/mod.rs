@@ -39,7 +39,7 @@ pub const MAX_PEM_BYTES: usize = 128 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretsError {
     /// Not the JSON that is expected.
-    #[error("the secrets document cannot be read: {what} at line {line}, column {column}")]
+    #[error("the secrets document is malformed: {what} at line {line}, column {column}")]
     Malformed {
         /// What kind of fault.
         what: &'static str,
@@ -50,7 +50,7 @@ pub enum SecretsError {
     },
     /// Of another version.
     #[error(
-        "the secrets document has version {found}, and this version of hafleet reads version {}: install the later one",
+        "the secrets document has format version {found}, but this hafleet supports version {}: upgrade hafleet",
         Secrets::VERSION
     )]
     OtherVersion {
@@ -61,7 +61,7 @@ pub enum SecretsError {
     #[error(transparent)]
     Name(#[from] CertificateNameError),
     /// Too large a PEM.
-    #[error("certificate {name} has {len} bytes, and {MAX_PEM_BYTES} are allowed")]
+    #[error("certificate {name} is too large: {len} bytes exceeds the limit of {MAX_PEM_BYTES}")]
     TooLong {
         /// Which one.
         name: CertificateName,
@@ -69,13 +69,13 @@ pub enum SecretsError {
         len: usize,
     },
     /// Too many certificates.
-    #[error("a fleet may have {MAX_CERTIFICATES} certificates: remove one that is no longer used")]
+    #[error("the limit of {MAX_CERTIFICATES} certificates has been reached: remove an unused certificate")]
     TooMany,
     /// Too many access keys.
-    #[error("a fleet may have {MAX_ACCESS_KEYS} access keys: remove one that is no longer used")]
+    #[error("the limit of {MAX_ACCESS_KEYS} access keys has been reached: remove an unused key")]
     TooManyKeys,
     /// A certificate has the name of an access key, of the issuer or of the ACME account, or the other way round.
-    #[error("{0} is the name of a certificate already: take another")]
+    #[error("the certificate name {0} is already in use: choose another name")]
     Taken(CertificateName),
 }
 
@@ -273,9 +273,9 @@ impl Secrets {
 /// Where the fault is. serde's own words may quote what they found, and that may be a key.
 fn at(error: &serde_json::Error) -> SecretsError {
     let what = match error.classify() {
-        serde_json::error::Category::Data => "a value of another form than expected",
-        serde_json::error::Category::Eof => "an early end",
-        serde_json::error::Category::Syntax | serde_json::error::Category::Io => "no JSON",
+        serde_json::error::Category::Data => "unexpected value",
+        serde_json::error::Category::Eof => "unexpected end of input",
+        serde_json::error::Category::Syntax | serde_json::error::Category::Io => "invalid JSON",
     };
     SecretsError::Malformed {
         what,

@@ -13,7 +13,8 @@ const COMPANIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 /// A text that cannot be a certificate's name, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{found:?} is not a name of a certificate: use 1 to {MAX_LEN} of A-Z, a-z, 0-9, '-', '_', '.', '@' and '+', not beginning with '.', and none of the endings {} that HAProxy has a use for", COMPANIONS.join(", ")
+    "{found:?} is not a valid certificate name: use 1 to {MAX_LEN} characters from A-Z, a-z, 0-9, \
+     '-', '_', '.', '@' and '+', without a leading '.' or an extension that HAProxy reserves ({})", COMPANIONS.join(", ")
 )]
 pub struct CertificateNameError {
     found: String,
