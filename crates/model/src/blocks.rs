@@ -1,7 +1,7 @@
-//! The blocks document: networks whose clients every HAProxy refuses, until a time or until somebody takes it back.
+//! The blocklist document: client CIDRs that every HAProxy rejects until the block expires or is removed.
 //!
-//! Its body is JSON with a version: `{"version":1,"networks":{"203.0.113.7":{"author":"ada (operator)","since_ms":1,…}}}`. Whoever
-//! reads the document leaves out what is over; the next change takes it out.
+//! The body is versioned JSON: `{"version":1,"networks":{"203.0.113.7":{"author":"ada (operator)","since_ms":1,…}}}`.
+//! Readers ignore expired blocks, and the next write deletes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,42 +12,42 @@ use crate::document::{BodyError, DocumentKind, read_body, write_body};
 use crate::overrides::Provenance;
 use crate::spec::Network;
 
-/// The most networks that may be blocked. Longer lists are files of the spec.
+/// The maximum number of blocks. Longer lists belong in the spec's files.
 pub const MAX_BLOCKS: usize = 10_000;
 
-/// The networks whose clients are refused.
+/// The client CIDRs that the fleet rejects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocks {
-    /// Each with who has blocked it, why, and until when.
+    /// The blocked CIDRs, each with its author, comment and expiry.
     pub networks: BTreeMap<Network, Provenance>,
-    /// What a later version has in the document, as it stands there.
+    /// Fields from newer versions, preserved verbatim.
     #[serde(flatten)]
     pub others: BTreeMap<String, Value>,
 }
 
 impl Blocks {
-    /// The version of the form that is written.
+    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Reads a document's body.
+    /// Parses a document body.
     ///
     /// # Errors
-    /// When it is not JSON of the known version and form, or has too much in it.
+    /// Fails if the body is malformed, has an unsupported version, or has too many blocks.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut blocks: Self = read_body(DocumentKind::Blocks, Self::VERSION, body)?;
         blocks.others.remove("version");
         blocks.check_count().map(|()| blocks)
     }
 
-    /// The document's body: the same blocks give the same bytes.
+    /// Serializes the document body deterministically.
     pub fn body(&self) -> String {
         write_body(Self::VERSION, self)
     }
 
-    /// Whether there are no more than [`MAX_BLOCKS`].
+    /// Checks the number of blocks.
     ///
     /// # Errors
-    /// How many there are.
+    /// Fails if there are more than [`MAX_BLOCKS`].
     pub fn check_count(&self) -> Result<(), BodyError> {
         match self.networks.len() {
             0..=MAX_BLOCKS => Ok(()),
@@ -59,31 +59,31 @@ impl Blocks {
         }
     }
 
-    /// Those that still hold at `now_ms`.
+    /// Removes the blocks that have expired at `now_ms`.
     #[must_use]
     pub fn holding(mut self, now_ms: i64) -> Self {
-        self.networks.retain(|_, by| by.holds(now_ms));
+        self.networks.retain(|_, provenance| provenance.holds(now_ms));
         self
     }
 
-    /// The same by a clock that is ahead by `ms`: what ends by itself has as much time left there.
+    /// Translates the timestamps of expiring blocks to a clock that is `offset_ms` ahead, preserving their remaining
+    /// time.
     #[must_use]
-    pub fn by_clock_ahead(mut self, ms: i64) -> Self {
-        for by in self.networks.values_mut() {
-            if let Some(until_ms) = &mut by.until_ms {
-                *until_ms = until_ms.saturating_add(ms);
-                by.since_ms = by.since_ms.saturating_add(ms);
+    pub fn by_clock_ahead(mut self, offset_ms: i64) -> Self {
+        for provenance in self.networks.values_mut() {
+            if let Some(until_ms) = &mut provenance.until_ms {
+                *until_ms = until_ms.saturating_add(offset_ms);
+                provenance.since_ms = provenance.since_ms.saturating_add(offset_ms);
             }
         }
         self
     }
 
-    /// When the next of them is over, in milliseconds since 1970.
+    /// Returns the earliest expiry, in Unix milliseconds.
     pub fn next_expiry(&self) -> Option<i64> {
-        self.networks.values().filter_map(|by| by.until_ms).min()
+        self.networks.values().filter_map(|provenance| provenance.until_ms).min()
     }
 
-    /// The networks alone.
     pub fn names(&self) -> BTreeSet<Network> {
         self.networks.keys().copied().collect()
     }
@@ -94,8 +94,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_over_is_left_out_and_the_rest_reads_back() {
-        let by = |until_ms| Provenance {
+    fn blocklist_round_trips_and_expires() {
+        let provenance = |until_ms| Provenance {
             author: "ada (operator)".into(),
             comment: String::new(),
             since_ms: 1,
@@ -104,18 +104,18 @@ mod tests {
         let network = |text: &str| text.parse::<Network>().unwrap();
         let blocks = Blocks {
             networks: [
-                (network("203.0.113.7"), by(Some(10))),
-                (network("2001:db8::/64"), by(None)),
+                (network("203.0.113.7"), provenance(Some(10))),
+                (network("2001:db8::/64"), provenance(None)),
             ]
             .into(),
             others: [("later".to_owned(), Value::from(1))].into(),
         };
         assert_eq!(Blocks::parse(&blocks.body()).unwrap(), blocks);
         assert_eq!(blocks.next_expiry(), Some(10));
-        let later = blocks.clone().by_clock_ahead(5);
-        assert_eq!(later.clone().holding(14), later);
-        let left = blocks.holding(10);
-        assert_eq!(left.names(), [network("2001:db8::/64")].into());
+        let shifted = blocks.clone().by_clock_ahead(5);
+        assert_eq!(shifted.clone().holding(14), shifted);
+        let active = blocks.holding(10);
+        assert_eq!(active.names(), [network("2001:db8::/64")].into());
         assert!(Blocks::parse(r#"{"version":2,"networks":{}}"#).is_err());
     }
 }

@@ -1,19 +1,19 @@
-//! An error and its causes in one line, as logs, status and answers show them.
+//! Single-line formatting of an error and its sources, for logs, status and RPC responses.
 
 use std::error::Error;
 
-/// The words of `error`, then of each cause that they do not hold already.
+/// Joins the messages of `error` and its sources with colons, skipping any that the result already contains.
 pub fn with_causes(error: &dyn Error) -> String {
-    let mut words = error.to_string();
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let text = error.to_string();
-        if !words.contains(&text) {
-            words = format!("{words}: {text}");
+        if !message.contains(&text) {
+            message = format!("{message}: {text}");
         }
         cause = error.source();
     }
-    words
+    message
 }
 
 #[cfg(test)]
@@ -25,7 +25,7 @@ mod tests {
     struct Layer(&'static str, #[source] Option<Box<Layer>>);
 
     #[test]
-    fn each_cause_is_told_once() {
+    fn repeated_cause_is_skipped() {
         let error = Layer(
             "no: disk full",
             Some(Box::new(Layer(

@@ -1,13 +1,13 @@
-//! Differences between texts, as people read them.
+//! Unified diffs for display.
 
 use std::time::Duration;
 
 use similar::TextDiff;
 
-/// For how long the shortest difference is looked for. Texts of which every line differs would take for ever.
+/// The time limit for finding a minimal diff, which takes very long if every line differs.
 const SEARCH: Duration = Duration::from_millis(500);
 
-/// The unified difference from `old` to `new` with three lines of context; empty when they are equal.
+/// Returns the unified diff from `old` to `new` with three lines of context, or an empty string if they are equal.
 pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
     if old == new {
         return String::new();
@@ -21,15 +21,15 @@ pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
         .to_string()
 }
 
-/// `difference` with at most `lines` lines, and how many more there are.
-pub fn shortened(difference: &str, lines: usize) -> String {
-    let more = difference.lines().count().saturating_sub(lines);
+/// Truncates `diff` to `max_lines` lines, and appends the number of omitted lines.
+pub fn shortened(diff: &str, max_lines: usize) -> String {
+    let more = diff.lines().count().saturating_sub(max_lines);
     if more == 0 {
-        return difference.to_owned();
+        return diff.to_owned();
     }
-    let shown = difference.split_inclusive('\n').take(lines);
+    let shown = diff.split_inclusive('\n').take(max_lines);
     let shown: String = shown.collect();
-    // What follows a backslash is no line of a text.
+    // In a unified diff, a line that starts with a backslash is not content.
     format!("{shown}\\ and {more} more lines\n")
 }
 
@@ -38,12 +38,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_texts_differ_in_nothing() {
+    fn equal_texts_have_empty_diff() {
         assert_eq!(unified("a", "x\n", "b", "x\n"), "");
     }
 
     #[test]
-    fn a_changed_line_is_shown_with_both_names() {
+    fn diff_shows_names_and_changed_lines() {
         let text = unified("1.1", "a\nb\n", "1.2", "a\nc\n");
         assert!(
             text.contains("--- 1.1") && text.contains("+++ 1.2"),
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_difference_is_counted() {
+    fn long_diff_is_truncated() {
         let new: String = (0..100).map(|n| format!("{n}\n")).collect();
         let text = shortened(&unified("a", "", "b", &new), 10);
         assert_eq!(text.lines().count(), 11);
@@ -62,17 +62,17 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_have_nothing_in_common_are_compared_in_no_time() {
+    fn unrelated_texts_are_diffed_quickly() {
         let lines =
             |mark: char| -> String { (0..200_000).map(|n| format!("{mark}{n}\n")).collect() };
-        let begun = std::time::Instant::now();
+        let start = std::time::Instant::now();
         let text = unified("a", &lines('a'), "b", &lines('b'));
         assert_eq!(text.lines().count(), 3 + 400_000);
-        // The whole search would take some ten minutes.
+        // Without the timeout, the search would take about ten minutes.
         assert!(
-            begun.elapsed() < Duration::from_secs(60),
+            start.elapsed() < Duration::from_secs(60),
             "{:?}",
-            begun.elapsed()
+            start.elapsed()
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Documents: what the fleet replicates, whole, each under one revision.
+//! Documents, the unit of replication. Each revision of a document is replicated in full.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,24 +11,24 @@ use crate::origin::Origin;
 use crate::revision::{Digest, Revision, Stamp};
 use crate::texts::Texts;
 
-/// Which of the fleet's documents.
+/// The kinds of document that a fleet replicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DocumentKind {
-    /// What people write.
+    /// The desired configuration, written by users.
     Spec,
     /// The servers that discovery found for each backend.
     Endpoints,
-    /// What operators did by hand: server states and weights, node drains.
+    /// Temporary server states and weights, drained nodes, and the current rollout.
     Overrides,
-    /// Certificates and keys.
+    /// TLS certificates and private keys.
     Secrets,
-    /// Clients that every HAProxy refuses.
+    /// The blocklist: client CIDRs that every HAProxy rejects.
     Blocks,
 }
 
 impl DocumentKind {
-    /// All of them, in the order of their names in status.
+    /// All kinds, in the order in which `hafleet status` lists them.
     pub const ALL: [Self; 5] = [
         Self::Spec,
         Self::Endpoints,
@@ -37,10 +37,10 @@ impl DocumentKind {
         Self::Blocks,
     ];
 
-    /// Those that agents of every version know. Of the others only those are told who ask for them by name.
+    /// The kinds that every agent version supports. Newer kinds are sent only to peers that request them by name.
     pub const FIRST: [Self; 4] = [Self::Spec, Self::Endpoints, Self::Overrides, Self::Secrets];
 
-    /// The name by which the wire, the store and people know it.
+    /// Returns the name used in the protocol, the store and command output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Spec => "spec",
@@ -51,8 +51,8 @@ impl DocumentKind {
         }
     }
 
-    /// Whether agents find it out and nobody writes it. What is lost of it is found out again, so that it is written
-    /// without a majority, too, and a revision that loses against another is nothing for people to look at.
+    /// Returns whether agents derive the document from observation. Lost content is simply rediscovered, so such a
+    /// document is written without a quorum, and its losing revisions are not reported as conflicts.
     pub fn is_observed(self) -> bool {
         matches!(self, Self::Endpoints)
     }
@@ -64,7 +64,7 @@ impl fmt::Display for DocumentKind {
     }
 }
 
-/// A text that names no document.
+/// The error returned when parsing an unknown [`DocumentKind`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown document {found:?}: use spec, endpoints, overrides, secrets or blocks")]
 pub struct UnknownDocument {
@@ -75,38 +75,36 @@ impl FromStr for DocumentKind {
     type Err = UnknownDocument;
 
     fn from_str(text: &str) -> Result<Self, UnknownDocument> {
-        let known = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
-        known.ok_or_else(|| UnknownDocument {
+        let kind = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
+        kind.ok_or_else(|| UnknownDocument {
             found: text.chars().take(40).collect(),
         })
     }
 }
 
-/// All of a revision but its body: who wrote it, when, why, and what came before it.
+/// The metadata of a revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// Which document.
     pub kind: DocumentKind,
-    /// This version of it, and the digest of its body.
     pub stamp: Stamp,
-    /// The version that it replaced; none for the first.
+    /// The revision that this one replaced; `None` for the first revision.
     pub parent: Option<Stamp>,
-    /// Who asked for it, as their certificate names them.
+    /// The caller who made the change, as named in their certificate.
     pub author: String,
-    /// Why, in their words; may be empty.
+    /// The author's description of the change. May be empty.
     pub comment: String,
-    /// When the leader accepted it, in milliseconds since 1970 by the leader's clock. For people only: nothing
-    /// is ordered by it.
+    /// When the leader accepted the write, in Unix milliseconds by its own clock. Informational only: it never orders
+    /// revisions.
     pub written_at_ms: i64,
-    /// The identity of the fleet in which it was written; none of what was written before that had one.
+    /// The fleet in which the revision was written; `None` if it predates the fleet's ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// The texts that it has beside its body. It is whole only with them.
+    /// The digests of the revision's attachments. The revision is incomplete without them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<Digest>,
 }
 
-/// A body that is not what its header says.
+/// The error returned when a body does not match the digest in its header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the body of {kind} {revision} has digest {found}, but its header specifies {expected}")]
 pub struct DigestMismatch {
@@ -116,8 +114,10 @@ pub struct DigestMismatch {
     found: Digest,
 }
 
-/// One revision of a document. The body is kept as it was written, so that people get back their own comments
-/// and order. It is not shown by `Debug`, since it may hold keys.
+/// One revision of a document.
+///
+/// The body is stored verbatim, which preserves the user's comments and ordering. `Debug` omits it because it may
+/// contain private keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Document {
     header: Header,
@@ -134,10 +134,10 @@ impl fmt::Debug for Document {
 }
 
 impl Document {
-    /// Puts a header and its body together.
+    /// Creates a document without attachments.
     ///
     /// # Errors
-    /// When the body's digest is not the header's.
+    /// Fails if `body` does not match the digest in `header`.
     pub fn new(header: Header, body: impl Into<Arc<str>>) -> Result<Self, DigestMismatch> {
         let body = body.into();
         let found = Digest::of(body.as_bytes());
@@ -156,7 +156,7 @@ impl Document {
         })
     }
 
-    /// The one of `body` with the header that `header` makes of the body's digest.
+    /// Creates a document by hashing `body` and building its header from the digest.
     pub fn of(body: Arc<str>, header: impl FnOnce(Digest) -> Header) -> Self {
         let digest = Digest::of(body.as_bytes());
         let mut header = header(digest);
@@ -168,73 +168,67 @@ impl Document {
         }
     }
 
-    /// The same, with those of `texts` that it has beside its body.
+    /// Adds the entries of `available` that the header lists as attachments.
     #[must_use]
-    pub fn with(mut self, texts: &Texts) -> Self {
+    pub fn with(mut self, available: &Texts) -> Self {
         for digest in &self.header.kept {
-            self.texts.share(*digest, texts);
+            self.texts.share(*digest, available);
         }
         self
     }
 
-    /// The same, known to be of the fleet `origin`.
+    /// Records the fleet that the document belongs to.
     #[must_use]
-    pub fn of_fleet(mut self, origin: Origin) -> Self {
-        self.header.origin = Some(origin);
+    pub fn of_fleet(mut self, fleet_id: Origin) -> Self {
+        self.header.origin = Some(fleet_id);
         self
     }
 
-    /// All but the body.
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// Which document.
     pub fn kind(&self) -> DocumentKind {
         self.header.kind
     }
 
-    /// Its revision and digest.
     pub fn stamp(&self) -> Stamp {
         self.header.stamp
     }
 
-    /// Its revision.
     pub fn revision(&self) -> Revision {
         self.header.stamp.revision
     }
 
-    /// The text as written.
     pub fn body(&self) -> &str {
         &self.body
     }
 
-    /// The texts that it has beside its body, as far as they are here.
+    /// Returns the attachments that are available locally.
     pub fn texts(&self) -> &Texts {
         &self.texts
     }
 
-    /// Those that are not here.
+    /// Returns the digests of the attachments that are not available locally.
     pub fn lacking(&self) -> Vec<Digest> {
-        let kept = self.header.kept.iter().copied();
-        kept.filter(|digest| self.texts.get(*digest).is_none())
+        let digests = self.header.kept.iter().copied();
+        digests.filter(|digest| self.texts.get(*digest).is_none())
             .collect()
     }
 
-    /// The text as written, shared.
+    /// Returns a shared handle to the body.
     pub fn shared_body(&self) -> Arc<str> {
         Arc::clone(&self.body)
     }
 }
 
-/// A body that is no document of its kind.
+/// The error returned when a document body cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum BodyError {
-    /// Not the JSON that is expected.
     #[error("the {kind} document is malformed: {why}")]
     Malformed { kind: DocumentKind, why: String },
-    /// Of another version.
+    /// The body has a format version that this build does not support.
     #[error(
         "the {kind} document has format version {found}, but this hafleet supports version {known}: upgrade hafleet"
     )]
@@ -243,7 +237,7 @@ pub enum BodyError {
         found: u32,
         known: u32,
     },
-    /// Too large.
+    /// The document has more entries than its kind allows.
     #[error("too many {kind}: {found} exceeds the limit of {most}; remove some")]
     TooMany {
         kind: DocumentKind,
@@ -252,7 +246,7 @@ pub enum BodyError {
     },
 }
 
-/// Reads the body of a document of `kind`, whose form has the version `known`.
+/// Parses a JSON document body after checking its format version.
 pub(crate) fn read_body<T: DeserializeOwned>(
     kind: DocumentKind,
     known: u32,
@@ -268,7 +262,7 @@ pub(crate) fn read_body<T: DeserializeOwned>(
     }
 }
 
-/// The body that [`read_body`] reads.
+/// Serializes `content` together with its format version, for [`parse_body`].
 pub(crate) fn write_body(version: u32, content: &impl Serialize) -> String {
     #[derive(Serialize)]
     struct Body<'c, C> {
@@ -276,14 +270,14 @@ pub(crate) fn write_body(version: u32, content: &impl Serialize) -> String {
         #[serde(flatten)]
         content: &'c C,
     }
-    // Texts and numbers under text keys: there is nothing in it that JSON could not hold.
+    // Serialization cannot fail: the content has only strings and numbers, under string keys.
     serde_json::to_string(&Body { version, content }).unwrap_or_default()
 }
 
-/// The version of a stored form, which is read before the rest of it.
+/// Extracts the format version from stored JSON, so that it can be checked before the rest is parsed.
 ///
 /// # Errors
-/// When `text` is not JSON with a version.
+/// Fails if `text` is not a JSON object with a `version`.
 pub fn version_of(text: &str) -> Result<u32, serde_json::Error> {
     #[derive(Deserialize)]
     struct VersionOnly {
@@ -298,7 +292,7 @@ mod tests {
     use crate::revision::Term;
 
     #[test]
-    fn a_body_that_is_not_the_headers_is_refused() {
+    fn digest_mismatch_is_rejected() {
         let stamp = Stamp {
             revision: Revision::new(Term(1), 1),
             digest: Digest::of(b"version: 1"),
@@ -318,9 +312,9 @@ mod tests {
     }
 
     #[test]
-    fn a_document_takes_the_texts_that_it_names() {
-        let mut texts = Texts::default();
-        let (map, other) = (texts.add("a b\n"), texts.add("c d\n"));
+    fn only_listed_attachments_are_added() {
+        let mut attachments = Texts::default();
+        let (map, other) = (attachments.add("a b\n"), attachments.add("c d\n"));
         let header = Header {
             kind: DocumentKind::Spec,
             stamp: Stamp {
@@ -336,17 +330,17 @@ mod tests {
         };
         let document = Document::new(header, "").unwrap();
         assert_eq!(document.lacking(), [map]);
-        let document = document.with(&texts);
+        let document = document.with(&attachments);
         assert_eq!(document.lacking(), []);
         assert!(Arc::ptr_eq(
             document.texts().get(map).unwrap(),
-            texts.get(map).unwrap()
+            attachments.get(map).unwrap()
         ));
         assert_eq!(document.texts().get(other), None);
     }
 
     #[test]
-    fn kinds_read_back_as_written() {
+    fn kind_round_trips() {
         for kind in DocumentKind::ALL {
             assert_eq!(kind.as_str().parse::<DocumentKind>().unwrap(), kind);
         }
@@ -354,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_earlier_versions_are_of_no_known_fleet() {
+    fn legacy_header_has_no_fleet_id() {
         let stored = format!(
             r#"{{"kind":"spec","stamp":{{"revision":"1.1","digest":"{}"}},"parent":null,"author":"ada","comment":"","written_at_ms":5}}"#,
             Digest::of(b"x")

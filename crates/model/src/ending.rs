@@ -1,23 +1,23 @@
-//! When the end of a certificate is near: one rule for all of them.
+//! The shared rule for when a certificate counts as expiring soon.
 
 use std::time::Duration;
 
 const DAY: u64 = 86_400;
 
-/// The most that is left of a certificate whose end is near.
+/// The longest period before expiry during which a certificate causes a warning.
 pub const SOON: Duration = Duration::from_secs(21 * DAY);
 
-/// The same of a person's, who may be away for long.
+/// The longest warning period for user certificates, whose holders may be away for weeks.
 pub const SOON_FOR_PEOPLE: Duration = Duration::from_secs(30 * DAY);
 
-/// Whether the end of a certificate of the traffic is near at `now` that is valid from `begin` to `end`, all in seconds since 1970.
-pub fn is_near(begin: i64, end: i64, now: i64) -> bool {
-    let span = |from: i64| u64::try_from(end.saturating_sub(from)).unwrap_or_default();
-    span(now) < near_end(Duration::from_secs(span(begin)), SOON).as_secs()
+/// Returns whether a TLS certificate is within its warning period at `now`. All times are in Unix seconds.
+pub fn is_near(not_before: i64, not_after: i64, now: i64) -> bool {
+    let remaining_at = |from: i64| u64::try_from(not_after.saturating_sub(from)).unwrap_or_default();
+    remaining_at(now) < near_end(Duration::from_secs(remaining_at(not_before)), SOON).as_secs()
 }
 
-/// What is left of a certificate that is valid for `life` when its end is near: a quarter of that, and at most `most`. What renews
-/// itself has done so by then.
-pub fn near_end(life: Duration, most: Duration) -> Duration {
-    most.min(life / 4)
+/// Returns how long before expiry to warn: a quarter of `lifetime`, capped at `max`. Automatic renewal has normally
+/// happened by then.
+pub fn near_end(lifetime: Duration, max: Duration) -> Duration {
+    max.min(lifetime / 4)
 }

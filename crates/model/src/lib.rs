@@ -1,22 +1,21 @@
-//! What a fleet is: the spec that people write, the documents that agents replicate, and the words for both.
+//! The data model of hafleet: the spec that users write, the documents that agents replicate, and the reports that
+//! nodes gossip.
 //!
-//! This crate is values only. It reads no file, asks no clock and knows neither HAProxy's syntax (that is
-//! `hafleet-haproxy`) nor how documents travel (`hafleet-cluster`). Everything that enters hafleet as text
-//! becomes one of these types at the edge, in one place, and is valid from then on.
+//! This crate contains only values and pure functions. It does no I/O, and callers pass in the current time. Input is
+//! parsed and validated once, at the boundary, so other crates can rely on these types being valid. Rendering the
+//! HAProxy configuration is the job of `hafleet-haproxy-config`, and replication that of `hafleet-cluster`.
 //!
-//! - [`spec`]: frontends, backends, servers, templates; loading with field-exact errors; validation.
-//! - [`document`]: the unit of replication, its header and its revision.
-//! - [`ending`]: when the end of a certificate is near.
-//! - [`endpoints`]: the servers that discovery found, and what they make of a spec.
-//! - [`moving`]: addresses that move between nodes.
-//! - [`overrides`]: what operators did by hand.
-//! - [`reach`]: where programs may have HAProxy send traffic.
-//! - [`report`]: what a node says of itself.
-//! - [`rollout`]: a change that some nodes run before the others.
-//! - [`secrets`]: the certificates and keys of the traffic.
-//! - [`served`]: what is wrong with certificates that HAProxy shows.
-//! - [`text`]: values that are written as text.
-//! - [`texts`]: large texts that a revision has beside its body.
+//! The fleet's state consists of five replicated [`Document`]s, each versioned by a [`Revision`]:
+//!
+//! - [`Spec`]: the desired configuration. [`spec::load`] parses and validates it.
+//! - [`Endpoints`]: the servers that service discovery found.
+//! - [`Overrides`]: temporary server states, drained nodes and the current [`rollout`].
+//! - [`Secrets`]: TLS certificates and private keys.
+//! - [`Blocklist`]: the client CIDRs that the fleet rejects.
+//!
+//! In addition, each node gossips its own state as a [`report::NodeReport`]. The remaining modules hold rules that
+//! several crates share, such as [`floating_ip`] assignment, the [`address_policy`] for servers, and certificate
+//! [`expiry`] warnings.
 
 pub mod blocks;
 pub mod causes;

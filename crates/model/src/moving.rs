@@ -1,7 +1,7 @@
-//! Addresses that move between nodes: who should have which ([`plan`]). Pure.
+//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes.
 //!
-//! All nodes work: each gets as many addresses as the others, within one. What a node has it keeps while it is in service, so a single
-//! address never moves back by itself.
+//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. Otherwise a node keeps
+//! its addresses while it is in service, so a fleet's only address never fails back automatically.
 
 mod fence;
 
@@ -12,42 +12,40 @@ use crate::name::NodeId;
 
 pub use fence::{Fence, Hold};
 
-/// How well a node is fit to have addresses, the best first.
+/// A node's eligibility for floating IPs, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
-    /// It is in service.
     Serves,
-    /// Its HAProxy does not serve. It gets addresses only where no other node does better.
+    /// HAProxy is not serving. The node gets an address only if no better node can hold it.
     Fails,
-    /// An operator drains it. It gets none.
+    /// The node is drained, and gets no addresses.
     Drained,
-    /// Nobody hears of it. It gets none.
+    /// The node is unreachable, and gets no addresses.
     Silent,
 }
 
-/// A node that may have addresses.
+/// A node that can hold floating IPs of type `A`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host<A> {
-    /// How fit it is.
     pub fitness: Fitness,
-    /// The addresses that it can have at all: those of its networks, say.
+    /// The addresses that the node can hold, such as those in its subnets.
     pub reaches: BTreeSet<A>,
-    /// How many it can have at once.
+    /// The maximum number of addresses that the node can hold at a time.
     pub room: usize,
 }
 
-/// Who should have one address.
+/// The nodes that should hold one address, by priority.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Order {
-    /// The node that should have it, then those that get it should the ones before fail; [`Order::LONGEST`] at most. Empty when no
-    /// node is fit: then it stays where it is.
+    /// The desired holder followed by its standbys, at most [`FailoverOrder::MAX_NODES`] in total. If no node is
+    /// eligible, the list is empty and the address does not move.
     pub nodes: Vec<NodeId>,
-    /// Why it moves; none when it stays.
+    /// Why the address moves; `None` if it stays on its current node.
     pub cause: Option<Cause>,
 }
 
 impl Order {
-    /// How many nodes are told apart.
+    /// The number of distinct priorities.
     pub const LONGEST: usize = 4;
 
     fn stays() -> Self {
@@ -58,16 +56,15 @@ impl Order {
     }
 }
 
-/// Why an address moves.
+/// The reason why an address moves to another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cause {
-    /// No node had it.
     Free,
-    /// The node that had it is no longer fit.
+    /// The previous holder is no longer in service.
     Unfit(NodeId, Fitness),
-    /// The node that had it has no way to it any more.
+    /// The previous holder can no longer hold this address.
     Unreachable(NodeId),
-    /// The node that had it had at least two more than the one that gets it.
+    /// The previous holder had at least two more addresses than the new one.
     Balance(NodeId),
 }
 
@@ -84,29 +81,29 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Who should have which address, when `holders` have them now.
+/// Computes the failover order of each address, given its current holder.
 ///
-/// Whoever comes second for an address is who the plan would name if the first were gone, and so on. So it is the same whether an address
-/// moves by this plan, or to the next in order before anybody has made a new one.
+/// Each standby is the node that would be chosen if the nodes before it failed. An address therefore ends up on the
+/// same node whether it fails over to its standby or moves under a new plan.
 pub fn plan<A: Ord + Clone>(
     hosts: &BTreeMap<NodeId, Host<A>>,
     holders: &BTreeMap<A, NodeId>,
 ) -> BTreeMap<A, Order> {
-    let mut shares = Shares {
+    let mut cache = Shares {
         hosts,
         known: BTreeMap::new(),
     };
-    let first = shares.without(&BTreeSet::new(), holders);
+    let initial = cache.without(&BTreeSet::new(), holders);
     let addresses: BTreeSet<_> = hosts.values().flat_map(|host| &host.reaches).collect();
     let orders = addresses.into_iter().map(|address| {
-        let (mut nodes, mut gone, mut have) = (Vec::new(), BTreeSet::new(), first.clone());
-        while let Some(next) = have.get(address).cloned() {
-            gone.insert(next.clone());
+        let (mut nodes, mut failed, mut assignment) = (Vec::new(), BTreeSet::new(), initial.clone());
+        while let Some(next) = assignment.get(address).cloned() {
+            failed.insert(next.clone());
             nodes.push(next);
             if nodes.len() == Order::LONGEST {
                 break;
             }
-            have = shares.without(&gone, &have);
+            assignment = cache.without(&failed, &assignment);
         }
         let order = nodes.first().map(|next| Order {
             cause: cause(hosts, address, holders.get(address), next),
@@ -138,83 +135,84 @@ fn cause<A: Ord>(
     })
 }
 
-/// Who has which address.
+/// The holder of each address.
 type Holders<A> = BTreeMap<A, NodeId>;
 
-/// What the nodes would share, by those that are gone: the same question comes up for many addresses.
+/// Assignments memoized by the set of failed nodes, because many addresses need the same one.
 struct Shares<'h, A> {
     hosts: &'h BTreeMap<NodeId, Host<A>>,
     known: BTreeMap<BTreeSet<NodeId>, Holders<A>>,
 }
 
 impl<A: Ord + Clone> Shares<'_, A> {
-    /// Who should have which address without the nodes in `gone`, when `holders` have them now.
-    fn without(&mut self, gone: &BTreeSet<NodeId>, holders: &Holders<A>) -> Holders<A> {
-        if let Some(known) = self.known.get(gone) {
-            return known.clone();
+    /// Returns the assignment that follows from `holders` when the `failed` nodes are excluded.
+    fn without(&mut self, failed: &BTreeSet<NodeId>, holders: &Holders<A>) -> Holders<A> {
+        if let Some(cached) = self.known.get(failed) {
+            return cached.clone();
         }
-        let share = share(self.hosts, gone, holders);
-        self.known.insert(gone.clone(), share.clone());
-        share
+        let assignment = share(self.hosts, failed, holders);
+        self.known.insert(failed.clone(), assignment.clone());
+        assignment
     }
 }
 
+/// Keeps each address on its holder where possible, assigns the others to the least loaded nodes, and then rebalances.
 fn share<A: Ord + Clone>(
     hosts: &BTreeMap<NodeId, Host<A>>,
-    gone: &BTreeSet<NodeId>,
+    failed: &BTreeSet<NodeId>,
     holders: &Holders<A>,
 ) -> Holders<A> {
-    let left = hosts.iter().filter(|(id, _)| !gone.contains(*id));
-    let fit = |address: &A| {
-        let able = left.clone().filter(|(_, host)| {
+    let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
+    let best_hosts = |address: &A| {
+        let eligible = remaining.clone().filter(|(_, host)| {
             host.fitness <= Fitness::Fails && host.reaches.contains(address) && host.room > 0
         });
-        let best = able.clone().map(|(_, host)| host.fitness).min();
-        let best = able.filter(|(_, host)| Some(host.fitness) == best);
+        let best = eligible.clone().map(|(_, host)| host.fitness).min();
+        let best = eligible.filter(|(_, host)| Some(host.fitness) == best);
         best.collect::<Vec<_>>()
     };
-    let addresses: BTreeSet<_> = left.clone().flat_map(|(_, host)| &host.reaches).collect();
-    let mut share = Holders::new();
+    let addresses: BTreeSet<_> = remaining.clone().flat_map(|(_, host)| &host.reaches).collect();
+    let mut assignment = Holders::new();
     let mut counts: BTreeMap<&NodeId, usize> = BTreeMap::new();
     for address in &addresses {
         let holder = holders.get(*address);
-        let kept = fit(address).into_iter().find(|(id, host)| {
+        let kept = best_hosts(address).into_iter().find(|(id, host)| {
             Some(*id) == holder && counts.get(id).copied().unwrap_or_default() < host.room
         });
         if let Some((id, _)) = kept {
-            share.insert((*address).clone(), id.clone());
+            assignment.insert((*address).clone(), id.clone());
             *counts.entry(id).or_default() += 1;
         }
     }
-    let fewest = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
-        let counted = fit(address).into_iter().map(|(id, host)| {
+    let least_loaded = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
+        let loads = best_hosts(address).into_iter().map(|(id, host)| {
             let count = counts.get(id).copied().unwrap_or_default();
             (count, id, host.room)
         });
-        let free = counted.filter(|(count, _, room)| count < room);
+        let free = loads.filter(|(count, _, capacity)| count < capacity);
         free.min().map(|(count, id, _)| (count, id))
     };
     for address in &addresses {
-        if share.contains_key(*address) {
+        if assignment.contains_key(*address) {
             continue;
         }
-        if let Some((_, id)) = fewest(address, &counts) {
-            share.insert((*address).clone(), id.clone());
+        if let Some((_, id)) = least_loaded(address, &counts) {
+            assignment.insert((*address).clone(), id.clone());
             *counts.entry(id).or_default() += 1;
         }
     }
-    // Each move brings two nodes closer together, so there is a last one.
+    // Each move narrows the gap between two nodes, so the loop terminates.
     while let Some((address, from, to)) = addresses.iter().find_map(|address| {
-        let from = share.get(*address)?;
-        let (from, has) = counts.get_key_value(from)?;
-        let (count, to) = fewest(address, &counts)?;
-        (*has >= count + 2).then_some((*address, *from, to))
+        let from = assignment.get(*address)?;
+        let (from, from_count) = counts.get_key_value(from)?;
+        let (count, to) = least_loaded(address, &counts)?;
+        (*from_count >= count + 2).then_some((*address, *from, to))
     }) {
-        share.insert(address.clone(), to.clone());
+        assignment.insert(address.clone(), to.clone());
         *counts.entry(from).or_default() -= 1;
         *counts.entry(to).or_default() += 1;
     }
-    share
+    assignment
 }
 
 #[cfg(test)]

@@ -8,11 +8,11 @@ fn id(number: usize) -> NodeId {
     NodeId::new(format!("lb{number}")).unwrap()
 }
 
-/// Nodes of this fitness, each of which can have all of `addresses`.
-fn hosts(fitness: &[Fitness], addresses: u8) -> Hosts {
-    let hosts = fitness.iter().enumerate().map(|(index, fitness)| {
+/// Returns one node per entry of `eligibility`. Each can hold all of the addresses.
+fn hosts(eligibility: &[Fitness], addresses: u8) -> Hosts {
+    let hosts = eligibility.iter().enumerate().map(|(index, eligibility)| {
         let host = Host {
-            fitness: *fitness,
+            fitness: *eligibility,
             reaches: (0..addresses).collect(),
             room: usize::MAX,
         };
@@ -21,14 +21,14 @@ fn hosts(fitness: &[Fitness], addresses: u8) -> Hosts {
     hosts.collect()
 }
 
-/// Who comes first for each address.
+/// Returns the desired holder of each address.
 fn first(plan: &BTreeMap<u8, Order>) -> BTreeMap<u8, NodeId> {
-    let named = plan.iter();
-    let named = named.filter_map(|(address, order)| Some((*address, order.nodes.first()?.clone())));
-    named.collect()
+    let holders = plan.iter();
+    let holders = holders.filter_map(|(address, order)| Some((*address, order.nodes.first()?.clone())));
+    holders.collect()
 }
 
-/// The order of the nodes for one address, by their numbers, and why it moves.
+/// Returns the node numbers in the failover order of `address`, and the reason for its move.
 fn told(plan: &BTreeMap<u8, Order>, address: u8) -> (String, String) {
     let order = &plan[&address];
     let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();
@@ -39,45 +39,45 @@ fn told(plan: &BTreeMap<u8, Order>, address: u8) -> (String, String) {
 use Fitness::{Drained, Fails, Serves, Silent};
 
 #[test]
-fn one_address_stays_until_its_node_is_unfit() {
-    let on = |number| BTreeMap::from([(0, id(number))]);
-    for (fitness, holders, nodes, cause) in [
+fn address_stays_until_holder_is_ineligible() {
+    let held_by = |number| BTreeMap::from([(0, id(number))]);
+    for (eligibility, holders, nodes, reason) in [
         ([Serves; 3], BTreeMap::new(), "123", "previously unassigned"),
-        ([Serves; 3], on(3), "312", ""),
-        ([Serves, Serves, Drained], on(3), "12", "lb3 is drained"),
-        ([Serves, Serves, Silent], on(3), "12", "lb3 is unreachable"),
+        ([Serves; 3], held_by(3), "312", ""),
+        ([Serves, Serves, Drained], held_by(3), "12", "lb3 is drained"),
+        ([Serves, Serves, Silent], held_by(3), "12", "lb3 is unreachable"),
         (
             [Fails, Serves, Serves],
-            on(1),
+            held_by(1),
             "231",
             "HAProxy on lb1 is not serving",
         ),
-        ([Serves; 3], on(9), "123", "lb9 is unreachable"),
-        // Nobody does better.
-        ([Fails, Fails, Drained], on(2), "21", ""),
-        ([Drained; 3], on(2), "", ""),
+        ([Serves; 3], held_by(9), "123", "lb9 is unreachable"),
+        // A failing node keeps the address if no other node is better.
+        ([Fails, Fails, Drained], held_by(2), "21", ""),
+        ([Drained; 3], held_by(2), "", ""),
     ] {
-        let plan = plan(&hosts(&fitness, 1), &holders);
-        let expected = (nodes.to_owned(), cause.to_owned());
-        assert_eq!(told(&plan, 0), expected, "{fitness:?} {holders:?}");
+        let plan = plan(&hosts(&eligibility, 1), &holders);
+        let expected = (nodes.to_owned(), reason.to_owned());
+        assert_eq!(told(&plan, 0), expected, "{eligibility:?} {holders:?}");
     }
 }
 
 #[test]
-fn all_nodes_work_and_those_of_a_dead_one_share_its_addresses() {
+fn addresses_are_balanced_across_nodes() {
     let six = plan(&hosts(&[Serves; 3], 6), &BTreeMap::new());
     let orders: Vec<_> = (0..6).map(|address| told(&six, address).0).collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
-    // One that comes back gets some again, one that has nearly as many keeps them.
+    // A recovered node gets addresses again, but an imbalance of one moves nothing.
     let without_third = first(&plan(&hosts(&[Serves, Serves, Silent], 6), &first(&six)));
-    let back = plan(&hosts(&[Serves; 3], 6), &without_third);
-    let moved = back.values().filter(|order| order.cause.is_some()).count();
+    let recovered = plan(&hosts(&[Serves; 3], 6), &without_third);
+    let moved = recovered.values().filter(|order| order.cause.is_some()).count();
     assert_eq!(moved, 2);
-    let two = BTreeMap::from([(0, id(1)), (1, id(2))]);
-    let joined = plan(&hosts(&[Serves; 3], 2), &two);
-    assert_eq!(first(&joined), two);
-    let one = BTreeMap::from([(0, id(1)), (1, id(1))]);
-    let joined = plan(&hosts(&[Serves; 2], 2), &one);
+    let balanced = BTreeMap::from([(0, id(1)), (1, id(2))]);
+    let joined = plan(&hosts(&[Serves; 3], 2), &balanced);
+    assert_eq!(first(&joined), balanced);
+    let unbalanced = BTreeMap::from([(0, id(1)), (1, id(1))]);
+    let joined = plan(&hosts(&[Serves; 2], 2), &unbalanced);
     assert_eq!(
         told(&joined, 0),
         ("21".into(), "rebalanced from lb1".into())
@@ -85,7 +85,7 @@ fn all_nodes_work_and_those_of_a_dead_one_share_its_addresses() {
 }
 
 #[test]
-fn nodes_get_only_what_they_can_have() {
+fn capacity_and_assignable_addresses_are_respected() {
     let mut all = hosts(&[Serves; 2], 3);
     all.get_mut(&id(1)).unwrap().room = 1;
     all.get_mut(&id(2)).unwrap().reaches = BTreeSet::from([1]);
@@ -107,7 +107,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_plan_that_was_followed_stays_and_its_second_is_the_next_ones_first(
+    fn plan_is_stable_and_predicts_failover(
         fitness in prop::collection::vec(fitness(), 1..6),
         held in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
         dies in 1usize..6,
@@ -127,7 +127,7 @@ proptest! {
         };
         let counted = counts(&followed);
         prop_assert!(counted.iter().max().unwrap() - counted.iter().min().unwrap() <= 1);
-        // Whoever is second gets the address, whether or not the plan is made anew.
+        // The first standby gets the address, whether or not the plan is recomputed.
         if let Some(dead) = all.get_mut(&id(dies)) {
             dead.fitness = Silent;
             let then = first(&plan(&all, &followed));

@@ -1,4 +1,4 @@
-//! Names of fleets and nodes: short, printable, and safe in a file name, a certificate and a log line.
+//! Fleet names and node IDs, restricted to characters that are safe in file names, certificates and logs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 
-/// The longest fleet name or node id, in bytes (the length of a DNS label, RFC 1035 section 2.3.4).
+/// The maximum length of a fleet name or node ID, in bytes (that of a DNS label, RFC 1035 section 2.3.4).
 pub const MAX_NAME_LEN: usize = 63;
 
-/// A text that cannot be a name, and why.
+/// The error returned for an invalid fleet name or node ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{what} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \
@@ -27,11 +27,11 @@ fn check(
     found: &str,
     is_allowed: fn(char) -> bool,
 ) -> Result<(), NameError> {
-    let begins_well = found
+    let starts_alphanumeric = found
         .chars()
         .next()
         .is_some_and(|c| c.is_ascii_alphanumeric());
-    if begins_well && found.len() <= MAX_NAME_LEN && found.chars().all(is_allowed) {
+    if starts_alphanumeric && found.len() <= MAX_NAME_LEN && found.chars().all(is_allowed) {
         return Ok(());
     }
     Err(NameError {
@@ -51,17 +51,16 @@ macro_rules! name {
         pub struct $type(Arc<str>);
 
         impl $type {
-            /// Accepts `text` as a name.
+            /// Validates `text` as a name.
             ///
             /// # Errors
-            /// When it is empty, too long, or has a character that is not allowed.
+            /// Fails if `text` is empty, is too long, or contains an invalid character.
             pub fn new(text: impl Into<String>) -> Result<Self, NameError> {
                 let text = text.into();
                 check($what, $allowed, &text, $is_allowed)?;
                 Ok(Self(text.into()))
             }
 
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -106,14 +105,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_instances_and_hosts_have_are_accepted() {
+    fn instance_ids_and_hostnames_are_valid() {
         for text in ["i-0123456789abcdef0", "lb1.example.com", "LB_1", "1"] {
             assert_eq!(NodeId::new(text).unwrap().as_str(), text);
         }
     }
 
     #[test]
-    fn a_refused_name_is_shown_with_what_is_allowed() {
+    fn error_lists_allowed_characters() {
         for text in ["", "-lb", "a b", "a/b", "ü", "a\nb", &"x".repeat(64)] {
             let error = NodeId::new(text).unwrap_err().to_string();
             assert!(

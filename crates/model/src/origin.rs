@@ -1,4 +1,4 @@
-//! Which fleet a document is of.
+//! The unique ID that ties documents to their fleet (invariant I14).
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,24 +7,25 @@ use crate::TextError;
 
 crate::serde_as_text!(Origin);
 
-/// The identity of a fleet: a number that it draws at random once, and by which its documents are told from those of any
-/// other fleet, whatever the two are called and however high their revisions are. That of a fleet that was larger when it drew
-/// is higher.
+/// A random ID that a fleet generates once.
+///
+/// It distinguishes the fleet's documents from those of any other fleet, regardless of fleet names and revision
+/// numbers. The high 16 bits hold the number of nodes at the time of generation, so a larger fleet has a greater ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin(u128);
 
-/// How much of it is drawn.
+/// The number of random bits in an ID.
 const LOT_BITS: u32 = u128::BITS - u16::BITS;
 
 impl Origin {
-    /// That of all fleets that have drawn none.
+    /// The placeholder for a fleet that has not generated an ID.
     pub const NONE: Self = Self(0);
 
-    /// The identity of a fleet of `nodes` that drew `lot`.
-    pub fn drawn(nodes: usize, lot: u128) -> Self {
-        // At least one, so that it is never that of nobody.
-        let nodes = u16::try_from(nodes).unwrap_or(u16::MAX).max(1);
-        Self(u128::from(nodes) << LOT_BITS | lot >> u16::BITS)
+    /// Builds the ID of a fleet of `node_count` nodes from a random number.
+    pub fn drawn(node_count: usize, random: u128) -> Self {
+        // A count of at least one ensures that the result is never `NONE`.
+        let node_count = u16::try_from(node_count).unwrap_or(u16::MAX).max(1);
+        Self(u128::from(node_count) << LOT_BITS | random >> u16::BITS)
     }
 }
 
@@ -44,8 +45,8 @@ impl FromStr for Origin {
     type Err = TextError;
 
     fn from_str(text: &str) -> Result<Self, TextError> {
-        let is_plain = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = is_plain.then(|| u128::from_str_radix(text, 16).ok());
+        let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = is_hex.then(|| u128::from_str_radix(text, 16).ok());
         number.flatten().map(Self).ok_or_else(|| {
             TextError::new(
                 text,
@@ -60,13 +61,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_reads_back_as_written() {
-        for origin in [
+    fn fleet_id_round_trips_and_orders_by_fleet_size() {
+        for id in [
             Origin::NONE,
             Origin::drawn(3, 7),
             Origin::drawn(usize::MAX, u128::MAX),
         ] {
-            assert_eq!(origin.to_string().parse(), Ok(origin));
+            assert_eq!(id.to_string().parse(), Ok(id));
         }
         assert!(Origin::drawn(0, 0) > Origin::NONE);
         assert!(Origin::drawn(3, 0) > Origin::drawn(1, u128::MAX));

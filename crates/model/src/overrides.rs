@@ -1,7 +1,8 @@
-//! The overrides document: what operators did by hand, on top of the spec and of what sources say.
+//! The overrides document: operational state that takes precedence over the spec and discovery.
 //!
-//! Its body is JSON with a version: `{"version":1,"nodes":{"lb-1":{"drain":true,…}},"servers":{"app/s1":{"state":"maint",…}}}`.
-//! An override may expire. Whoever reads the document leaves out what has expired; the leader removes it in time.
+//! The body is versioned JSON:
+//! `{"version":1,"nodes":{"lb-1":{"drain":true,…}},"servers":{"app/s1":{"state":"maint",…}}}`. Readers ignore expired
+//! overrides, and the leader eventually deletes them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,24 +22,22 @@ use crate::rollout::{Promotion, Rollout, TakenBack};
 
 crate::serde_as_text!(ServerPath);
 
-/// The most overrides that a fleet may have.
+/// The maximum number of entries in the document.
 pub const MAX_OVERRIDES: usize = 10_000;
 
-/// How many removed nodes and dismissed conflicts are kept, each: the oldest give way. A node that was removed so long ago
-/// and comes back is a new one.
+/// The number of removed nodes, and of dismissed conflicts, that are remembered. The oldest are evicted first, and an
+/// evicted node that returns counts as new.
 pub const MAX_KEPT: usize = 1_000;
 
-/// The keys of the current rollout, and of the last ones that were promoted and rolled back.
+/// The JSON keys of the last promotion, the current rollout and the last rollback.
 const PROMOTION: &str = "promotion";
 const ROLLOUT: &str = "rollout";
 const TRIED: &str = "tried";
 
-/// Which server of which backend, written `BACKEND/SERVER` as HAProxy's Runtime API does.
+/// A server's qualified name, written as `BACKEND/SERVER` like in HAProxy's Runtime API.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServerPath {
-    /// The backend's name.
     pub backend: String,
-    /// The server's name.
     pub server: String,
 }
 
@@ -65,21 +64,21 @@ impl fmt::Display for ServerPath {
     }
 }
 
-/// What may be asked of a server by hand (HAProxy's Management Guide, section 9.3, `set server … state`).
+/// A server's administrative state (HAProxy's Management Guide, section 9.3, `set server … state`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AdminState {
-    /// Serves.
+    /// Receives traffic normally.
     #[default]
     Ready,
-    /// Finishes what it has; nothing new but what sticks to it.
+    /// Finishes existing connections, and accepts no new ones except for sticky sessions.
     Drain,
-    /// Finishes what it has; nothing new, and it is not checked.
+    /// Finishes existing connections, accepts no new ones, and is not health-checked.
     Maint,
 }
 
 impl AdminState {
-    /// HAProxy's word for it.
+    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -89,66 +88,65 @@ impl AdminState {
     }
 }
 
-/// Who did it, why, and for how long.
+/// The author, comment and lifetime of an override or block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance {
-    /// As their certificate names them.
+    /// The caller, as named in their certificate.
     pub author: String,
-    /// In their words; may be empty.
+    /// The author's description. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub comment: String,
-    /// In milliseconds since 1970, by the clock of the leader that wrote the document.
+    /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
     pub since_ms: i64,
-    /// When it is over, likewise; never if absent. What is left counts from the moment at which a node has stored the document.
+    /// The expiry time by the same clock, or `None` for no expiry. A node counts the remaining time from when it stored
+    /// the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
 }
 
 impl Provenance {
-    /// Whether it still holds at `now_ms`.
+    /// Returns whether the entry has not yet expired at `now_ms`.
     pub fn holds(&self, now_ms: i64) -> bool {
         self.until_ms.is_none_or(|until| now_ms < until)
     }
 }
 
-/// What was done to a node: it is drained, which takes it out of DNS while its HAProxy goes on serving.
+/// A node drain, which withdraws the node from DNS while its HAProxy keeps serving.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDrain {
-    /// Who, why, how long.
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// What was done to a server, on all nodes.
+/// A fleet-wide override of one server's state or weight.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerOverride {
-    /// Another state than the one it would have.
+    /// The state that replaces the server's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<AdminState>,
-    /// Another weight, 0 to 256.
+    /// The weight that replaces the server's own, 0 to 256.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Who, why, how long.
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// Why the fleet goes on without a node.
+/// The reason why a node was removed from the fleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RemovalReason {
-    /// It left.
+    /// The node left gracefully.
     Left,
-    /// Somebody said that it will not return.
+    /// An operator removed the node.
     Forgotten,
-    /// Its instance of EC2 is terminated.
+    /// The node's EC2 instance was terminated.
     Terminated,
-    /// It was dead for longer than the dead are kept.
+    /// The node was down for longer than the retention period.
     Expired,
 }
 
 impl RemovalReason {
-    /// The word for it in status.
+    /// Returns the name shown in status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Left => "left",
@@ -159,74 +157,67 @@ impl RemovalReason {
     }
 }
 
-/// A node without which the fleet goes on: it does not count when a majority is asked for, until it comes back and the
-/// leader takes it in again.
+/// The record of a removed node, which does not count toward the quorum unless it returns and the leader readmits it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// The last run of it that was known. One that left is taken in again when it has begun another.
+    /// The node's last known generation. A node that left is readmitted once it starts a newer generation.
     pub generation: u64,
-    /// Why.
     pub reason: RemovalReason,
-    /// Who, and since when.
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// A revision that lost in a conflict and about which nothing more is to be done. It stays where it is kept.
+/// The record of a dismissed conflict. The losing revision remains in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dismissal {
-    /// Of which document.
     pub kind: DocumentKind,
-    /// Which revision.
     pub stamp: Stamp,
-    /// Who said so, and why.
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// All that was done by hand, and who is no longer in the fleet.
+/// The content of the overrides document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overrides {
-    /// Drained nodes.
+    /// The drained nodes.
     pub nodes: BTreeMap<NodeId, NodeDrain>,
-    /// Servers.
     pub servers: BTreeMap<ServerPath, ServerOverride>,
-    /// Nodes without which the fleet goes on.
+    /// The nodes that were removed from the fleet.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub removed: BTreeMap<NodeId, Removal>,
-    /// Conflicts about which nothing more is to be done.
+    /// The conflicts that need no further action.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dismissed: Vec<Dismissal>,
-    /// The nodes that run a candidate in place of the spec. One that cannot be read counts as none.
+    /// The current rollout. A rollout that cannot be parsed is treated as absent, and preserved in `others`.
     #[serde(skip)]
     pub rollout: Option<Arc<Rollout>>,
-    /// The last candidate that was taken back.
+    /// The last rollout that was rolled back.
     #[serde(skip)]
     pub tried: Option<TakenBack>,
     /// The last rollout that completed.
     #[serde(skip)]
     pub promotion: Option<Promotion>,
-    /// What a later version has in the document, as it stands there.
+    /// Fields from newer versions, preserved verbatim.
     #[serde(flatten)]
     pub others: BTreeMap<String, Value>,
 }
 
-/// Takes the value of `key` out of `others`, if it can be read.
-fn take<T: DeserializeOwned>(others: &mut BTreeMap<String, Value>, key: &str) -> Option<T> {
-    let value = T::deserialize(others.get(key)?).ok()?;
-    others.remove(key);
+/// Removes and returns the value of `key`. A value that cannot be deserialized is left in place.
+fn take<T: DeserializeOwned>(fields: &mut BTreeMap<String, Value>, key: &str) -> Option<T> {
+    let value = T::deserialize(fields.get(key)?).ok()?;
+    fields.remove(key);
     Some(value)
 }
 
 impl Overrides {
-    /// The version of the form that is written.
+    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Reads a document's body.
+    /// Parses a document body.
     ///
     /// # Errors
-    /// When it is not JSON of the known version and form, or has too much in it.
+    /// Fails if the body is malformed, has an unsupported version, or has too many entries.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut overrides: Self = read_body(DocumentKind::Overrides, Self::VERSION, body)?;
         overrides.others.remove("version");
@@ -236,10 +227,10 @@ impl Overrides {
         overrides.check_count().map(|()| overrides)
     }
 
-    /// Whether there are no more than [`MAX_OVERRIDES`].
+    /// Checks the number of entries.
     ///
     /// # Errors
-    /// How many there are.
+    /// Fails if there are more than [`MAX_OVERRIDES`].
     pub fn check_count(&self) -> Result<(), BodyError> {
         let found =
             self.nodes.len() + self.servers.len() + self.removed.len() + self.dismissed.len();
@@ -253,21 +244,21 @@ impl Overrides {
         }
     }
 
-    /// The document's body: the same overrides give the same bytes.
+    /// Serializes the document body deterministically.
     pub fn body(&self) -> String {
-        let mut written = self.clone();
+        let mut stored = self.clone();
         let rollout = self.rollout.as_ref().map(serde_json::to_value);
-        let tried = self.tried.as_ref().map(serde_json::to_value);
+        let rollback = self.tried.as_ref().map(serde_json::to_value);
         let promotion = self.promotion.as_ref().map(serde_json::to_value);
-        for (key, value) in [(ROLLOUT, rollout), (TRIED, tried), (PROMOTION, promotion)] {
+        for (key, value) in [(ROLLOUT, rollout), (TRIED, rollback), (PROMOTION, promotion)] {
             if let Some(Ok(value)) = value {
-                written.others.insert(key.to_owned(), value);
+                stored.others.insert(key.to_owned(), value);
             }
         }
-        write_body(Self::VERSION, &written)
+        write_body(Self::VERSION, &stored)
     }
 
-    /// The fleet goes on without `node`. What was done to it by hand goes with it.
+    /// Records the removal of `node`, and clears its drain.
     pub fn remove(&mut self, node: NodeId, removal: Removal) {
         self.nodes.remove(&node);
         self.removed.insert(node, removal);
@@ -281,22 +272,22 @@ impl Overrides {
         }
     }
 
-    /// Nothing more is to be done about a conflict.
+    /// Records that a conflict needs no further action.
     pub fn dismiss(&mut self, dismissal: Dismissal) {
         self.dismissed.push(dismissal);
         let excess = self.dismissed.len().saturating_sub(MAX_KEPT);
         self.dismissed.drain(..excess);
     }
 
-    /// The dismissal of the revision `stamp`, if it was dismissed.
-    pub fn dismissal(&self, kind: DocumentKind, stamp: Stamp) -> Option<&Dismissal> {
+    /// Returns the dismissal of the revision `id`, if there is one.
+    pub fn dismissal(&self, kind: DocumentKind, id: Stamp) -> Option<&Dismissal> {
         let mut dismissed = self.dismissed.iter();
-        dismissed.find(|dismissal| dismissal.kind == kind && dismissal.stamp == stamp)
+        dismissed.find(|dismissal| dismissal.kind == kind && dismissal.stamp == id)
     }
 
-    /// All nodes run the spec again, for `reason`, since `now_ms`.
+    /// Ends the current rollout and records the rollback, so that all nodes run the spec again.
     pub fn take_back(&mut self, reason: String, now_ms: i64) {
-        // What has become the spec is no longer tried.
+        // A promoted candidate is already the spec, so there is no rollback to record.
         let rollout = self.rollout.clone();
         let rollout = rollout.filter(|rollout| rollout.promoted().is_none());
         self.drop_rollout();
@@ -313,19 +304,19 @@ impl Overrides {
         }
     }
 
-    /// Leaves out what says that nodes run a candidate, also where only a later version can read it.
+    /// Removes the current rollout, even if only a newer version can parse it.
     pub fn drop_rollout(&mut self) {
         self.rollout = None;
         self.others.remove(ROLLOUT);
     }
 
-    /// The candidate that nodes run beside the spec with the digest `spec`.
+    /// Returns the current rollout if it applies to the spec with digest `spec`.
     pub fn rollout_beside(&self, spec: Digest) -> Option<&Arc<Rollout>> {
         let rollout = self.rollout.as_ref();
         rollout.filter(|rollout| rollout.change_of(spec).is_some())
     }
 
-    /// Those that still hold at `now_ms`.
+    /// Removes the entries that have expired at `now_ms`.
     pub fn holding(mut self, now_ms: i64) -> Self {
         self.rollout
             .take_if(|rollout| !rollout.provenance.holds(now_ms));
@@ -335,8 +326,9 @@ impl Overrides {
         self
     }
 
-    /// The same by a clock that is ahead by `ms`: what ends by itself has as much time left there.
-    pub fn by_clock_ahead(mut self, ms: i64) -> Self {
+    /// Translates the timestamps of expiring entries to a clock that is `offset_ms` ahead, preserving their remaining
+    /// time.
+    pub fn by_clock_ahead(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();
         let servers = servers.map(|server| &mut server.provenance);
@@ -344,14 +336,14 @@ impl Overrides {
         let rollout = rollout.map(|rollout| &mut rollout.provenance);
         for provenance in nodes.chain(servers).chain(rollout) {
             if let Some(until_ms) = &mut provenance.until_ms {
-                *until_ms = until_ms.saturating_add(ms);
-                provenance.since_ms = provenance.since_ms.saturating_add(ms);
+                *until_ms = until_ms.saturating_add(offset_ms);
+                provenance.since_ms = provenance.since_ms.saturating_add(offset_ms);
             }
         }
         self
     }
 
-    /// When the next of them is over, in milliseconds since 1970.
+    /// Returns the earliest expiry, in Unix milliseconds.
     pub fn next_expiry(&self) -> Option<i64> {
         let nodes = self.nodes.values().map(|drain| &drain.provenance);
         let servers = self.servers.values().map(|server| &server.provenance);
@@ -394,8 +386,8 @@ mod tests {
     }
 
     #[test]
-    fn the_removed_and_the_dismissed_are_kept_and_the_oldest_give_way() {
-        let stamp = |sequence| Stamp {
+    fn oldest_removals_and_dismissals_are_evicted() {
+        let revision_id = |sequence| Stamp {
             revision: crate::Revision::new(crate::Term(1), sequence),
             digest: crate::Digest::of(b"x"),
         };
@@ -411,7 +403,7 @@ mod tests {
             overrides.remove(NodeId::new(format!("gone-{number}")).unwrap(), removal);
             overrides.dismiss(Dismissal {
                 kind: DocumentKind::Spec,
-                stamp: stamp(u64::try_from(number).unwrap()),
+                stamp: revision_id(u64::try_from(number).unwrap()),
                 provenance,
             });
         }
@@ -424,11 +416,11 @@ mod tests {
                 .removed
                 .contains_key(&NodeId::new("gone-0").unwrap())
         );
-        assert!(overrides.dismissal(DocumentKind::Spec, stamp(0)).is_none());
-        assert!(overrides.dismissal(DocumentKind::Spec, stamp(1)).is_some());
+        assert!(overrides.dismissal(DocumentKind::Spec, revision_id(0)).is_none());
+        assert!(overrides.dismissal(DocumentKind::Spec, revision_id(1)).is_some());
         assert!(
             overrides
-                .dismissal(DocumentKind::Secrets, stamp(1))
+                .dismissal(DocumentKind::Secrets, revision_id(1))
                 .is_none()
         );
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides.clone()));
@@ -439,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_ends_with_the_removal_of_its_node() {
+    fn removing_node_clears_its_drain() {
         let mut overrides = overrides();
         let removal = Removal {
             generation: 1,
@@ -451,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn body_round_trips() {
         let body = overrides().body();
         assert!(
             body.contains(r#""servers":{"app/s1":{"state":"maint""#),
@@ -461,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_expired_does_not_hold() {
+    fn expired_overrides_are_removed() {
         assert_eq!(overrides().next_expiry(), Some(10));
         assert_eq!(overrides().holding(9), overrides());
         assert!(overrides().holding(10).nodes.is_empty());
@@ -469,34 +461,34 @@ mod tests {
     }
 
     #[test]
-    fn by_another_clock_as_much_time_is_left() {
-        let later = overrides().by_clock_ahead(5);
-        let drain = &later.nodes[&NodeId::new("lb-1").unwrap()].provenance;
+    fn clock_offset_preserves_remaining_time() {
+        let shifted = overrides().by_clock_ahead(5);
+        let drain = &shifted.nodes[&NodeId::new("lb-1").unwrap()].provenance;
         assert_eq!((drain.since_ms, drain.until_ms), (6, Some(15)));
-        // What does not end by itself stays as it was written.
-        assert_eq!(later.servers, overrides().servers);
+        // An override without an expiry is unchanged.
+        assert_eq!(shifted.servers, overrides().servers);
     }
 
     #[test]
-    fn what_a_later_version_has_is_kept() {
+    fn unknown_fields_are_preserved() {
         let rollout = r#""rollout":{"waves":[1,2]}"#;
         let body = format!(r#"{{"version":1,"dreams":{{"of":[1,null]}},{rollout}}}"#);
         let mut overrides = Overrides::parse(&body).unwrap();
         assert_eq!(overrides.rollout, None);
         overrides.nodes = self::overrides().nodes;
-        let written = overrides.body();
-        assert!(written.contains(r#""dreams":{"of":[1,null]}"#), "{written}");
-        assert!(written.contains(rollout), "{written}");
+        let rewritten = overrides.body();
+        assert!(rewritten.contains(r#""dreams":{"of":[1,null]}"#), "{rewritten}");
+        assert!(rewritten.contains(rollout), "{rewritten}");
         overrides.take_back("it is over".into(), 9);
         assert!(!overrides.body().contains("rollout"));
     }
 
     #[test]
-    fn what_was_taken_back_is_remembered_with_its_reason() {
-        let change = crate::rollout::Change::between("a", "b");
+    fn rollback_is_recorded() {
+        let patch = crate::rollout::Change::between("a", "b");
         let rollout = Rollout {
-            given: change.makes,
-            changes: vec![change.clone()],
+            given: patch.makes,
+            changes: vec![patch.clone()],
             nodes: [NodeId::new("lb-1").unwrap()].into(),
             plan: None,
             provenance: provenance(Some(10)),
@@ -507,17 +499,17 @@ mod tests {
         };
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides.clone()));
         assert_eq!(overrides.next_expiry(), Some(10));
-        assert!(overrides.rollout_beside(change.of).is_some());
-        assert!(overrides.rollout_beside(change.makes).is_none());
+        assert!(overrides.rollout_beside(patch.of).is_some());
+        assert!(overrides.rollout_beside(patch.makes).is_none());
         assert_eq!(overrides.clone().holding(10).rollout, None);
         overrides.take_back("it is over".into(), 9);
-        let tried = overrides.tried.as_ref().unwrap();
-        assert_eq!((tried.spec, tried.at_ms), (change.makes, 9));
+        let rollback = overrides.tried.as_ref().unwrap();
+        assert_eq!((rollback.spec, rollback.at_ms), (patch.makes, 9));
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides));
     }
 
     #[test]
-    fn bodies_and_paths_that_are_none_are_refused() {
+    fn invalid_bodies_and_server_paths_are_rejected() {
         for body in [
             "",
             r#"{"version":9}"#,

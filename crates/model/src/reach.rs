@@ -1,7 +1,7 @@
-//! Where programs may have HAProxy send traffic: the one rule for servers that no person wrote into the spec.
+//! The policy for server addresses that come from discovery or an API rather than from a user's spec.
 //!
-//! HAProxy connects from the nodes themselves. What listens there for the machine alone, or for the fleet, would take clients
-//! that come through HAProxy for its own.
+//! HAProxy connects from the node itself. A service that trusts local or fleet-internal connections, such as the agent,
+//! would therefore extend that trust to any client whose traffic HAProxy forwards to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,49 +12,46 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Finding, Spec};
 
-/// The ports of agents that do not say theirs (0.2.0 and before), besides the one at which others reach them: those that
-/// they have unless they were told otherwise.
+/// The default ports, assumed in addition to the advertised one for agents that do not report theirs (0.2.0 and
+/// earlier).
 const USUAL_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
-/// Where the agents of a fleet listen: the nodes' addresses by port.
+/// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentPorts(BTreeMap<u16, BTreeMap<IpAddr, NodeId>>);
 
-/// Whether a program may name a server.
+/// Whether an address may be used for an automatically added server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
-    /// It may.
     Open,
-    /// It is on loopback, which is another machine at each node: only where a person has said so.
+    /// A loopback address, which is a different machine for each node. It is allowed only if a user has opted in.
     Loopback,
-    /// It may not, whoever has said so. Why, and what to do.
+    /// The address is never allowed. The message gives the reason and the remedy.
     Closed(String),
 }
 
 impl Reach {
-    /// Whether nobody's word opens it.
     pub fn is_closed(&self) -> bool {
         matches!(self, Self::Closed(_))
     }
 }
 
 impl FromIterator<(NodeId, SocketAddr)> for AgentPorts {
-    /// Of places at which agents listen.
-    fn from_iter<I: IntoIterator<Item = (NodeId, SocketAddr)>>(places: I) -> Self {
-        let mut all = BTreeMap::<u16, BTreeMap<_, _>>::new();
-        for (node, place) in places {
-            let there = all.entry(place.port()).or_default();
-            there.insert(meant(place.ip()), node);
+    fn from_iter<I: IntoIterator<Item = (NodeId, SocketAddr)>>(sockets: I) -> Self {
+        let mut by_port = BTreeMap::<u16, BTreeMap<_, _>>::new();
+        for (node, socket) in sockets {
+            let nodes = by_port.entry(socket.port()).or_default();
+            nodes.insert(meant(socket.ip()), node);
         }
-        Self(all)
+        Self(by_port)
     }
 }
 
 impl AgentPorts {
-    /// Those of the nodes that say `reports` of themselves: each of an agent's ports, at each address of its node.
+    /// Collects every port of each agent, combined with every address of its node.
     pub fn of<'r>(reports: impl IntoIterator<Item = &'r NodeReport>) -> Self {
-        let places = reports.into_iter().flat_map(|report| {
-            let known: Vec<_> = report
+        let sockets = reports.into_iter().flat_map(|report| {
+            let advertised: Vec<_> = report
                 .join_address
                 .into_iter()
                 .chain([report.address])
@@ -62,48 +59,49 @@ impl AgentPorts {
             let published = report.addresses.values().chain(&report.machine);
             let addresses = published.copied().chain([report.data_address]);
             let addresses: BTreeSet<_> =
-                addresses.chain(known.iter().map(SocketAddr::ip)).collect();
-            let told = match &report.ports {
-                Some(told) => told.iter().copied().collect(),
+                addresses.chain(advertised.iter().map(SocketAddr::ip)).collect();
+            let reported = match &report.ports {
+                Some(reported) => reported.iter().copied().collect(),
                 None => USUAL_PORTS.to_vec(),
             };
-            let ports: BTreeSet<_> = known.iter().map(SocketAddr::port).chain(told).collect();
-            let at = move |address| {
-                let places = ports.clone().into_iter();
-                places.map(move |port| (report.id.clone(), SocketAddr::new(address, port)))
+            let ports: BTreeSet<_> = advertised.iter().map(SocketAddr::port).chain(reported).collect();
+            let sockets_at = move |address| {
+                let sockets = ports.clone().into_iter();
+                sockets.map(move |port| (report.id.clone(), SocketAddr::new(address, port)))
             };
-            addresses.into_iter().flat_map(at)
+            addresses.into_iter().flat_map(sockets_at)
         });
-        places.collect()
+        sockets.collect()
     }
 
-    /// The node whose agent a connection to `place` may come to. On loopback that is any: each node connects to itself.
-    pub fn at(&self, place: SocketAddr) -> Option<&NodeId> {
-        let nodes = self.0.get(&place.port())?;
-        let address = meant(place.ip());
-        let own = || nodes.values().next().filter(|_| address.is_loopback());
-        nodes.get(&address).or_else(own)
+    /// Returns the node whose agent a connection to `socket` could reach. A loopback address matches any node, because
+    /// each node would connect to itself.
+    pub fn at(&self, socket: SocketAddr) -> Option<&NodeId> {
+        let nodes = self.0.get(&socket.port())?;
+        let address = meant(socket.ip());
+        let any_if_loopback = || nodes.values().next().filter(|_| address.is_loopback());
+        nodes.get(&address).or_else(any_if_loopback)
     }
 
-    /// A node whose agent listens at `port`, on whichever of its addresses: nobody else can have that port on all.
+    /// Returns a node whose agent listens on `port` at any address, which prevents a wildcard bind on that port.
     pub fn listening(&self, port: u16) -> Option<&NodeId> {
         self.0.get(&port)?.values().next()
     }
 
-    /// Warnings of servers that people wrote into `spec`, and that lead to an agent. They may, and hardly ever should.
+    /// Warns about static servers in `spec` that point to an agent. They are allowed, but almost always a mistake.
     pub fn warnings(&self, spec: &Spec) -> Vec<Finding> {
-        let mut written = Vec::new();
-        for (at, backend) in spec.backends.iter().enumerate() {
+        let mut targets = Vec::new();
+        for (backend_index, backend) in spec.backends.iter().enumerate() {
             let servers = backend.servers.iter().enumerate();
-            for (index, server) in servers.filter(|(_, one)| self.0.contains_key(&one.port)) {
-                let place = place(&server.address, server.port);
-                written.extend(
-                    place.map(|place| (format!("backends[{at}].servers[{index}].port"), place)),
+            for (index, server) in servers.filter(|(_, server)| self.0.contains_key(&server.port)) {
+                let socket = place(&server.address, server.port);
+                targets.extend(
+                    socket.map(|socket| (format!("backends[{backend_index}].servers[{index}].port"), socket)),
                 );
             }
             for (index, text) in backend.raw.iter().enumerate() {
-                let path = format!("backends[{at}].raw[{index}]");
-                written.extend(raw_servers(text).map(|place| (path.clone(), place)));
+                let path = format!("backends[{backend_index}].raw[{index}]");
+                targets.extend(raw_servers(text).map(|socket| (path.clone(), socket)));
             }
         }
         let texts = [
@@ -113,31 +111,31 @@ impl AgentPorts {
         ];
         for (path, text) in texts {
             let servers = text.iter().flat_map(|text| raw_servers(text));
-            written.extend(servers.map(|place| (path.to_owned(), place)));
+            targets.extend(servers.map(|socket| (path.to_owned(), socket)));
         }
-        let warnings = written.into_iter().filter_map(|(path, place)| {
-            let node = self.at(place)?;
-            let words = format!(
-                "{place} is an agent port of {node}, which would be exposed to clients: use the \
+        let warnings = targets.into_iter().filter_map(|(path, socket)| {
+            let node = self.at(socket)?;
+            let message = format!(
+                "{socket} is an agent port of {node}, which would be exposed to clients: use the \
                  application's address and port"
             );
-            Some(Finding::new(path, words))
+            Some(Finding::new(path, message))
         });
         warnings.collect()
     }
 
-    /// Whether a program may name `place` as a server.
-    pub fn judge(&self, place: SocketAddr) -> Reach {
-        let address = meant(place.ip());
+    /// Decides whether `socket` may be used for an automatically added server.
+    pub fn judge(&self, socket: SocketAddr) -> Reach {
+        let address = meant(socket.ip());
         if let Some(kind) = nobodys(address) {
-            let ip = place.ip();
+            let ip = socket.ip();
             return Reach::Closed(format!(
                 "{ip} is {kind} and cannot be a server: use the address at which the load balancers reach the server"
             ));
         }
-        match self.at(place) {
+        match self.at(socket) {
             Some(node) => Reach::Closed(format!(
-                "{place} is an agent port of {node}: use the application's address and port"
+                "{socket} is an agent port of {node}: use the application's address and port"
             )),
             None if address.is_loopback() => Reach::Loopback,
             None => Reach::Open,
@@ -145,7 +143,7 @@ impl AgentPorts {
     }
 }
 
-/// What people mean by `host` and `port`; none where a name has to be looked up.
+/// Parses a literal address or `localhost`. Returns `None` if `host` needs a DNS lookup.
 fn place(host: &str, port: u16) -> Option<SocketAddr> {
     let address = match host {
         "localhost" => Ipv4Addr::LOCALHOST.into(),
@@ -154,7 +152,7 @@ fn place(host: &str, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, port))
 }
 
-/// Where the `server` lines in `text` lead, which is in HAProxy's own words.
+/// Returns the literal addresses of the `server` lines in raw HAProxy configuration.
 fn raw_servers(text: &str) -> impl Iterator<Item = SocketAddr> {
     text.lines().filter_map(|line| {
         let words = plain_words(line);
@@ -166,15 +164,15 @@ fn raw_servers(text: &str) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// What an address is that no server can have.
+/// Describes `address` if it is of a kind that no server can have.
 fn nobodys(address: IpAddr) -> Option<&'static str> {
     let is_link_local = match address {
-        IpAddr::V4(four) => four.is_link_local(),
-        IpAddr::V6(six) => six.is_unicast_link_local(),
+        IpAddr::V4(v4) => v4.is_link_local(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
     match address {
-        // Linux takes 0.0.0.0 for loopback, and HAProxy for the address that a client came to.
-        IpAddr::V4(four) if four.octets()[0] == 0 => Some("an unspecified address"),
+        // Linux treats 0.0.0.0 as loopback, and HAProxy treats it as the address that the client connected to.
+        IpAddr::V4(v4) if v4.octets()[0] == 0 => Some("an unspecified address"),
         IpAddr::V4(Ipv4Addr::BROADCAST) => Some("the broadcast address"),
         _ if address.is_unspecified() => Some("an unspecified address"),
         _ if address.is_multicast() => Some("a multicast address"),
@@ -183,13 +181,13 @@ fn nobodys(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// The IPv4 address that one of IPv6 stands for, where it does: mapped and translated ones (RFC 4291, 2765), those of NAT64
-/// (RFC 6052) and of 6to4 (RFC 3056).
+/// Extracts the IPv4 address from a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056) address.
+/// Other addresses are returned unchanged.
 fn meant(address: IpAddr) -> IpAddr {
-    let IpAddr::V6(six) = address else {
+    let IpAddr::V6(v6) = address else {
         return address;
     };
-    let (high, low) = match six.segments() {
+    let (high, low) = match v6.segments() {
         [0, 0, 0, 0, 0, 0, 0, 0 | 1] => return address,
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low]
         | [0, 0, 0, 0, 0xffff, 0, high, low]

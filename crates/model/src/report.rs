@@ -1,7 +1,7 @@
-//! What a node says of itself, and what others may rely on it for.
+//! The state that each node publishes about itself through gossip.
 //!
-//! A report is small (gossip carries it, each field under a key of its own) and is a statement of one node about
-//! itself only. Nothing a report says can replace a document: bodies are fetched and their digests verified.
+//! A report must be small, because gossip carries each field under its own key. It describes only its own node, and
+//! never replaces a document: bodies are always fetched and verified against their digests.
 
 mod traffic;
 
@@ -23,135 +23,138 @@ crate::serde_as_text!(InstanceName);
 
 pub use traffic::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
 
-/// The facts that one node publishes about itself.
+/// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Which node.
     pub id: NodeId,
-    /// Grows at each start of the agent.
+    /// A counter that increases each time the agent starts (invariant I5).
     pub generation: u64,
-    /// Where its gRPC port is.
+    /// The agent's gRPC address.
     pub address: SocketAddr,
-    /// Where clients reach its HAProxy.
+    /// The address at which clients reach HAProxy.
     pub data_address: IpAddr,
-    /// Its addresses that may be published in DNS, as its agent was told.
+    /// The configured addresses that may be published in DNS.
     #[serde(default)]
     pub addresses: BTreeMap<NodeAddress, IpAddr>,
-    /// Its share of clients where names in DNS spread them by weight, 0 to 255.
+    /// The node's weight in weighted DNS records, 0 to 255.
     #[serde(default = "NodeReport::default_weight")]
     pub weight: u8,
-    /// Its availability zone, if it was told one.
+    /// The configured availability zone.
     pub zone: Option<String>,
     /// The agent's version.
     pub version: String,
-    /// It runs no HAProxy: it counts when a majority is asked for and may lead, and is never in service.
+    /// Whether the node is a witness: it runs no HAProxy and is never in service, but counts toward the quorum and can
+    /// lead.
     #[serde(default)]
     pub is_witness: bool,
-    /// The EC2 instance that it runs on, if it knows.
+    /// The EC2 instance that the node runs on, if known.
     #[serde(default)]
     pub instance: Option<InstanceName>,
-    /// The public key to which what only nodes may read is sealed for it; none of a version that knows of none.
+    /// The public key with which secrets are encrypted for this node; `None` for versions without one.
     #[serde(default)]
     pub sealing_key: Option<String>,
-    /// Why it cannot lead; none when it can.
+    /// Why the node cannot lead; `None` if it can.
     pub unfit: Option<String>,
-    /// Whether it can access each resource that the leader cannot, by a digest of the resource. Absent before 0.4.0.
+    /// Whether the node can access each resource that the leader cannot, by a digest of the resource. Absent before
+    /// 0.4.0.
     #[serde(default)]
     pub access: Option<BTreeMap<String, bool>>,
-    /// It is looking around, since it has just started or was stalled, and would not replace a leader that is gone.
+    /// Whether the node is still discovering its peers after a start or a stall. It does not replace a lost leader
+    /// meanwhile.
     #[serde(default)]
     pub is_settling: bool,
-    /// It is new: neither has it found most of its seeds, nor has an established leader counted it in a majority. It does
-    /// not lead while another node can.
+    /// Whether the node has neither found a majority of its seeds nor been counted in a quorum by an established
+    /// leader. A new node leads only if no other node can.
     #[serde(default)]
     pub is_new: bool,
-    /// The identity of the fleet whose documents it holds, once a majority had stored that.
+    /// The fleet whose documents the node holds, once a quorum has stored the fleet's ID.
     #[serde(default)]
     pub origin: Option<Origin>,
-    /// Whether its agent is of a version that knows of identities of fleets.
+    /// Whether the agent supports fleet IDs.
     #[serde(default)]
     pub knows_origins: bool,
-    /// Whether its agent is of a version that knows issuers of whole fleets.
+    /// Whether the agent supports a fleet-wide intermediate CA.
     #[serde(default)]
     pub knows_issuers: bool,
-    /// Whether its agent is of a version that knows files of specs.
+    /// Whether the agent supports `files` in specs.
     #[serde(default)]
     pub knows_files: bool,
-    /// The capabilities of its agent that were added since 0.3.0.
+    /// The agent's capabilities that were added since 0.3.0.
     #[serde(default)]
     pub capabilities: BTreeSet<Capability>,
-    /// The term in which it claims to lead.
+    /// The term in which the node claims leadership.
     pub claim: Option<Term>,
-    /// The newest revision of each document that it has stored.
+    /// The newest stored revision of each document.
     pub held: BTreeMap<DocumentKind, Stamp>,
-    /// What it last tried to bring its HAProxy to, and how that went.
+    /// The result of the last attempt to apply a spec to HAProxy.
     pub apply: ApplyState,
-    /// The configuration that it runs in place of the fleet's, if it was told to. It has applied no spec then.
+    /// The local configuration that replaces the fleet's spec on this node. No spec counts as applied while it is set.
     #[serde(default)]
     pub own_configuration: Option<OwnConfiguration>,
-    /// The candidate that it runs, or is to run, in place of the spec. It has a configuration of its own then, for agents that
-    /// do not know this.
+    /// The candidate that the node runs, or should run, as a canary. For older agents, a canary also reports a local
+    /// configuration.
     #[serde(default)]
     pub tries: Option<Tries>,
-    /// Whether its agent is of a version that can run candidates.
+    /// Whether the agent supports rollouts.
     #[serde(default)]
     pub knows_rollouts: bool,
-    /// How far it is with what discovery found.
+    /// The progress in applying the endpoints document.
     pub endpoints: EndpointsState,
-    /// Its HAProxy.
+    /// The state of the local HAProxy.
     pub data_plane: DataPlane,
-    /// Backends of which not every server is up, as its HAProxy sees them.
+    /// The backends in which the local HAProxy has servers that are not up.
     #[serde(default)]
     pub backends: TroubledBackends,
-    /// What is wrong with the certificates that its HAProxy shows.
+    /// Warnings about the certificates that HAProxy serves.
     #[serde(default)]
     pub served: TroubledCertificates,
-    /// What becomes of requests to its HAProxy; none from agents that do not say.
+    /// The proxies with elevated failure rates; `None` from agents that do not report them.
     #[serde(default)]
     pub answers: Option<Answers>,
-    /// How well its HAProxy reaches servers, where that is to be compared.
+    /// The performance of the backends that nodes are currently comparing.
     #[serde(default)]
     pub paces: Vec<BackendPace>,
-    /// Its analysis of the revision that HAProxy runs.
+    /// The traffic analysis of the running revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub analysis: Option<ChangeReport>,
-    /// The certificate that its agent shows; none from agents that do not say.
+    /// The agent's own certificate; `None` from agents that do not report it.
     #[serde(default)]
     pub certificate: Option<CertificateState>,
-    /// The numbers of the lists of revoked certificates that it holds, by authority.
+    /// The newest revocation list number that the node holds, by CA.
     #[serde(default)]
     pub revocations: BTreeMap<String, u64>,
-    /// A digest over all of its lists of each authority. Agents that say only the numbers have the newest of each alone.
+    /// A digest of all revocation lists that the node holds, by CA. Agents that report only the numbers keep just the
+    /// newest list.
     #[serde(default)]
     pub revocation_digests: BTreeMap<String, Digest>,
-    /// A digest of its record of admitted users and nodes; absent while that is empty, and before 0.4.0.
+    /// A digest of the node's record of admitted users and nodes; absent while that is empty, and before 0.4.0.
     #[serde(default)]
     pub admissions: Option<Digest>,
-    /// Where it takes requests of new nodes, if it does.
+    /// The address of the join listener, if enabled.
     #[serde(default)]
     pub join_address: Option<SocketAddr>,
-    /// All ports at which its agent listens; none from agents that do not say.
+    /// All ports on which the agent listens; `None` from agents that do not report them.
     #[serde(default)]
     pub ports: Option<BTreeSet<u16>>,
-    /// The addresses of its machine, but for link-local ones and those on loopback.
+    /// The machine's IP addresses, excluding link-local and loopback addresses.
     #[serde(default)]
     pub machine: BTreeSet<IpAddr>,
-    /// The addresses that move and that it can have; those that it has, with since when and why.
+    /// The VIPs that the node can hold. Those that it currently holds have a value.
     #[serde(default)]
     pub moving: BTreeMap<IpAddr, Option<Had>>,
-    /// Where the Elastic IPs of the spec are, as a leader has read last.
+    /// The holders of the spec's Elastic IPs, as last observed by a leader.
     #[serde(default)]
     pub elastic_ips: BTreeMap<Ipv4Addr, Placed>,
-    /// How far its clock is from the leader's; none where they agree, or nobody has compared them.
+    /// The offset from the leader's clock; `None` if it is insignificant or has not been measured.
     #[serde(default)]
     pub clock: Option<ClockOffset>,
-    /// Why its figures do not reach a receiver of StatsD; none when they do, or none is named.
+    /// The error that prevents sending metrics to StatsD, if any.
     #[serde(default)]
     pub unsent_figures: Option<String>,
-    /// Why its traces do not reach their collector; none when they do, or none is named.
+    /// The error that prevents sending traces to the collector, if any.
     #[serde(default)]
     pub unsent_traces: Option<String>,
-    /// What is wrong with its machine, or with what it does as the leader, as it has found out itself, in words.
+    /// The conditions that the node has detected, each with its details.
     #[serde(default)]
     pub troubles: BTreeMap<MachineTrouble, String>,
 }
@@ -160,11 +163,11 @@ pub struct NodeReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Capability {
-    /// It parses specs with any number of YAML aliases and merge keys.
+    /// The agent parses specs with any number of YAML aliases and merge keys.
     UnlimitedAliases,
-    /// It keeps a traffic baseline, and reports its analysis of each revision.
+    /// The agent keeps a traffic baseline, and reports its analysis of each revision.
     TrafficAnalysis,
-    /// A capability of a later version.
+    /// A capability of a newer version.
     #[serde(other)]
     Unknown,
 }
@@ -174,61 +177,62 @@ impl Capability {
     pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
 }
 
-/// Something that a node needs of its machine, and does not have; or, where it leads, that the spec wants and it cannot do.
+/// A fault that a node reports about its machine or, if it is the leader, about a part of the spec that it cannot
+/// fulfil.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MachineTrouble {
-    /// Nothing can be written down.
+    /// Writes to disk fail.
     Disk,
-    /// The address at which it is known is the machine's no more.
+    /// The machine no longer has the node's advertised address.
     Address,
-    /// Live nodes do not answer it, while others reach them.
+    /// The node cannot reach live nodes that others can reach.
     Path,
-    /// Another program has a port on which the agent is to listen beside its own.
+    /// Another program is using one of the agent's additional ports.
     Port,
-    /// Another machine wants to run as the same node.
+    /// Another machine is using the same node ID.
     Twin,
-    /// Nothing there moves addresses to it.
+    /// keepalived is not running, so VIPs cannot fail over to the node.
     Keepalived,
-    /// Names that the spec publishes are not in DNS.
+    /// DNS names in the spec have no records.
     Unpublished,
-    /// Names in DNS are not as the spec wants them, or not all nodes are there.
+    /// DNS records differ from the spec, or omit some nodes.
     Names,
-    /// Sources of servers do not answer.
+    /// Discovery sources are failing.
     Sources,
-    /// Removals of servers wait for somebody's word.
+    /// Server removals are deferred until they are approved.
     Held,
-    /// Servers are refused for their addresses.
+    /// Discovered servers were rejected because of their addresses.
     Refused,
-    /// Servers are on loopback without a person's word.
+    /// Discovered servers are on loopback, which the spec does not allow.
     Loopback,
-    /// The spec orders certificates, and there are none.
+    /// ACME certificates in the spec have not been issued.
     Uncertified,
-    /// Certificates that the spec orders get old, and cannot be renewed.
+    /// ACME certificates are due for renewal, but cannot be renewed.
     Unrenewed,
-    /// Elastic IPs of the spec are at no node in service.
+    /// Elastic IPs are not associated with a node in service.
     Stranded,
-    /// Elastic IPs would not find a new node, or not all of them.
+    /// Some or all Elastic IPs would be unable to fail over.
     Immovable,
-    /// Requests do not take the ways that the spec's tests want.
+    /// The spec fails its routing tests.
     Ways,
-    /// Users whom the agent's file lets change things are none of the machine's.
+    /// Users listed in `lb_agent.users` do not exist on the machine.
     Users,
-    /// Keys of certificates are uploaded without TLS.
+    /// Private keys are being uploaded without TLS.
     Clear,
-    /// Tokens of those that read its figures are not taken.
+    /// Tokens for scraping metrics are being rejected.
     Tokens,
-    /// A list of blocked clients has lost so much that the one before it stays.
+    /// A denylist shrank so much that the previous version is still in use.
     Lists,
-    /// Lists of blocked clients have lines that are no networks.
+    /// Denylists contain invalid lines.
     Lines,
-    /// Of a kind that a later version knows.
+    /// A condition of a newer version.
     #[serde(other)]
     Other,
 }
 
 impl MachineTrouble {
-    /// Whether it is about what the spec wants of the fleet, and not about the node's machine.
+    /// Returns whether the condition concerns the fleet's spec rather than the node's machine.
     pub fn is_of_spec(self) -> bool {
         matches!(
             self,
@@ -247,96 +251,95 @@ impl MachineTrouble {
     }
 }
 
-/// That a node has an address that moves.
+/// The details of a VIP that a node holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Had {
-    /// Since when, in milliseconds since 1970 by the node's clock.
+    /// When the node acquired the VIP, in Unix milliseconds by its own clock.
     pub since_ms: i64,
-    /// Why it got there, in words; empty where nobody knows.
+    /// Why the VIP moved to the node; empty if unknown.
     pub cause: String,
 }
 
-/// Where an Elastic IP is.
+/// The current holder of an Elastic IP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placed {
-    /// The node that has it; none while no node of the fleet does.
+    /// The holder; `None` if the address is not associated with any node of the fleet.
     pub node: Option<NodeId>,
-    /// Since when, in milliseconds since 1970 by the leader's clock; or since when a leader knows of it.
+    /// When the address moved there or a leader first observed it, in Unix milliseconds by the leader's clock.
     pub since_ms: i64,
-    /// Why it moved there, in words; empty where nobody knows.
+    /// Why the address moved there; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cause: String,
 }
 
-/// How far the wall clock of a node is from the leader's.
+/// The offset of a node's wall clock from the leader's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffset {
-    /// The leader.
     pub leader: NodeId,
-    /// How far the node's clock is ahead of it, in seconds; negative when it is behind.
+    /// How many seconds the node's clock is ahead; negative if it is behind.
     pub ahead_s: i64,
 }
 
 impl ClockOffset {
-    /// From so many seconds on it is worth a word. Clocks that a time server keeps are within a tenth of a second; agents compare
-    /// them to the second, and a busy one answers a second or two late. Who refuses others by their clocks does so from five
-    /// minutes on (AWS's signatures, TSIG): until then there is time to mend it.
+    /// The smallest offset that is reported. NTP keeps clocks within 0.1 s, but agents compare whole seconds, and a
+    /// busy agent responds a second or two late. AWS signatures and TSIG fail only at five minutes, which leaves time
+    /// to fix the clock.
     const NOTABLE_S: u64 = 5;
 
-    /// Whether a difference of `ahead_s` seconds is worth a word.
+    /// Returns whether an offset of `ahead_s` seconds should be reported.
     pub fn is_notable(ahead_s: i64) -> bool {
         ahead_s.unsigned_abs() >= Self::NOTABLE_S
     }
 
-    /// That of a node which is `ahead_s` seconds ahead of `leader`, if that is worth a word.
+    /// Returns the offset if it should be reported.
     pub fn notable(leader: NodeId, ahead_s: i64) -> Option<Self> {
         Self::is_notable(ahead_s).then_some(Self { leader, ahead_s })
     }
 }
 
-/// A configuration that one node alone has, in place of the fleet's.
+/// A configuration that replaces the fleet's spec on a single node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnConfiguration {
-    /// Who gave it to the node.
+    /// The caller who installed the configuration.
     pub author: String,
-    /// How it came, such as from which address; may be empty.
+    /// How it was installed, such as the client's address. May be empty.
     pub comment: String,
-    /// When, in milliseconds since 1970 by the node's clock.
+    /// When it was installed, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
-    /// Why HAProxy does not run it; none when it does, or is about to.
+    /// Why HAProxy cannot run it; `None` if it is running or about to run.
     pub error: Option<String>,
 }
 
-/// A candidate on one node ([`crate::rollout`]).
+/// A canary node's progress with its candidate (see [`crate::rollout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tries {
-    /// The digest of its text.
+    /// The digest of the candidate.
     pub spec: Digest,
-    /// Whether HAProxy runs it.
+    /// Whether HAProxy is running the candidate.
     pub runs: bool,
 }
 
-/// The certificate that an agent shows to others.
+/// The certificate that an agent presents to peers and callers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateState {
-    /// Its serial number in hexadecimal.
+    /// The serial number, in hexadecimal.
     pub serial: String,
-    /// Valid from, in milliseconds since 1970.
+    /// The start of the validity period, in Unix milliseconds.
     pub not_before_ms: i64,
-    /// Valid until, in milliseconds since 1970.
+    /// The end of the validity period, in Unix milliseconds.
     pub not_after_ms: i64,
-    /// What is wrong with it, or with the files that should take its place.
+    /// A problem with the certificate, or with the files that should replace it.
     pub error: Option<String>,
 }
 
 impl CertificateState {
-    /// Whether it ends soon ([`near_end`]).
+    /// Returns whether `now_ms` is within the [`expiry_warning_period`].
     pub fn is_ending(&self, now_ms: i64) -> bool {
-        let span = |from: i64| {
-            let span = self.not_after_ms.saturating_sub(from);
-            Duration::from_millis(u64::try_from(span).unwrap_or_default())
+        let remaining_at = |from: i64| {
+            let remaining_ms = self.not_after_ms.saturating_sub(from);
+            Duration::from_millis(u64::try_from(remaining_ms).unwrap_or_default())
         };
-        span(now_ms) < near_end(span(self.not_before_ms), SOON)
+        remaining_at(now_ms) < near_end(remaining_at(self.not_before_ms), SOON)
     }
 }
 
@@ -344,23 +347,21 @@ impl NodeReport {
     /// The number of entries of `access` that fit into one gossip value.
     pub const MAX_ACCESS: usize = 32;
 
-    /// The weight of a node that was told none.
+    /// Returns the DNS weight of a node that does not configure one.
     pub fn default_weight() -> u8 {
         100
     }
 }
 
-/// An instance of EC2 and where it is, written `REGION/ID`, such as `eu-west-1/i-0123456789abcdef0`.
+/// An EC2 instance, written as `REGION/ID`, such as `eu-west-1/i-0123456789abcdef0`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InstanceName {
-    /// Its region.
     pub region: String,
-    /// Its id.
     pub id: String,
 }
 
 impl InstanceName {
-    /// Whether `text` has the form of an instance's id (EC2 API Reference, Instance, `instanceId`).
+    /// Returns whether `text` is a well-formed instance ID (EC2 API Reference, Instance, `instanceId`).
     pub fn is_id(text: &str) -> bool {
         text.strip_prefix("i-").is_some_and(|digits| {
             matches!(digits.len(), 8 | 17) && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -397,38 +398,35 @@ impl std::fmt::Display for InstanceName {
     }
 }
 
-/// How far a node is with the spec.
+/// A node's progress in applying the spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub enum ApplyState {
-    /// It has no spec yet.
+    /// The node has no spec yet.
     #[default]
     Waiting,
-    /// It is bringing HAProxy to this revision.
+    /// The node is applying the revision.
     Applying {
-        /// The revision under way.
         revision: Revision,
     },
-    /// HAProxy runs this revision.
+    /// HAProxy is running the revision.
     Applied {
-        /// The revision that runs.
         revision: Revision,
-        /// What it took.
+        /// How the revision was applied.
         change: Change,
     },
-    /// HAProxy could not be brought to this revision and runs what it ran before (a NACK).
+    /// The revision could not be applied, and HAProxy keeps its previous configuration (a NACK).
     Failed {
-        /// The revision that failed.
         revision: Revision,
-        /// The reason, in one line and under 1 kB.
+        /// A single-line error message of less than 1 kB.
         error: String,
-        /// The revision that still runs, if any.
+        /// The revision that is still running, if any.
         running: Option<Revision>,
     },
 }
 
 impl ApplyState {
-    /// The revision that HAProxy runs, as far as the node knows.
+    /// Returns the revision that HAProxy is known to be running.
     pub fn running(&self) -> Option<Revision> {
         match self {
             Self::Applied { revision, .. } => Some(*revision),
@@ -438,32 +436,32 @@ impl ApplyState {
     }
 }
 
-/// How far a node is with the endpoints.
+/// A node's progress in applying the endpoints document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointsState {
-    /// The revision whose servers HAProxy has; none when it has none, or nobody knows.
+    /// The revision whose servers HAProxy has; `None` if there is none or it is unknown.
     pub applied: Option<Revision>,
-    /// Why it does not have the newest; none when it does, or is about to.
+    /// Why the newest revision could not be applied; `None` if it is applied or about to be.
     pub error: Option<String>,
 }
 
-/// What it takes to bring HAProxy from what it runs to what it should run, from least to most.
+/// The way in which a configuration is applied to HAProxy, ordered from least to most disruptive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Change {
-    /// It runs that already.
+    /// HAProxy already runs the configuration.
     #[default]
     Nothing,
-    /// Commands over the Runtime API.
+    /// Runtime API commands are sufficient.
     Runtime,
-    /// A new process that takes over from the old one.
+    /// A new process takes over from the old one.
     Reload,
-    /// HAProxy does not run and is started.
+    /// HAProxy is not running, and has to be started.
     Start,
 }
 
 impl Change {
-    /// The word for it in status and plans.
+    /// Returns the name shown in status and plans.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Nothing => "nothing",
@@ -474,102 +472,99 @@ impl Change {
     }
 }
 
-/// A node's HAProxy as its agent sees it.
+/// The state of a node's HAProxy, as observed by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPlane {
-    /// Whether it serves.
     pub health: DataPlaneHealth,
-    /// The process that listens.
+    /// The ID of the listening process.
     pub pid: Option<u32>,
-    /// Its version, such as 2.6.12.
+    /// The running HAProxy version, such as 2.6.12.
     pub version: Option<String>,
-    /// Old processes that are finishing their connections.
+    /// The number of old processes that are draining connections.
     pub old_processes: u32,
-    /// How the next reload would hand over, and why that way.
+    /// The handover method for the next reload, and the reason for it.
     pub handover: String,
-    /// Why the process that should serve does not, though it runs.
+    /// Why the process is running but not serving.
     #[serde(default)]
     pub standstill: Option<Standstill>,
-    /// The version of the program that is installed, where the process runs another.
+    /// The version of the installed binary, if it differs from the running version.
     #[serde(default)]
     pub installed: Option<String>,
-    /// That it ends again and again.
+    /// Recent crashes, if HAProxy keeps exiting.
     #[serde(default)]
     pub ends: Option<RepeatedEnds>,
 }
 
-/// Why a process that runs does not serve.
+/// The reason why a running HAProxy process is not serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Standstill {
-    /// A signal has stopped it (SIGSTOP). Another has it go on.
+    /// The process was suspended by SIGSTOP, and SIGCONT would resume it.
     Stopped,
-    /// It answers nothing.
+    /// The process does not respond.
     Silent,
-    /// It answers, and does not listen where it should; or what a later version knows.
+    /// The process responds but is not listening on its ports, or the reason is from a newer version.
     #[serde(other)]
     Other,
 }
 
-/// HAProxy has ended several times, though nobody had told it to.
+/// A series of unexpected HAProxy exits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepeatedEnds {
-    /// How often.
     pub count: u32,
-    /// When it did first, in milliseconds since 1970 by the node's clock.
+    /// The time of the first exit, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
-    /// How it ended last, such as `signal: 11 (SIGSEGV)`; empty where nobody knows.
+    /// The last exit status, such as `signal: 11 (SIGSEGV)`; empty if unknown.
     pub how: String,
 }
 
-/// The backends of one HAProxy of which not every server is up. Gossip carries it, so it is cut to a few.
+/// The backends of one HAProxy that have servers which are not up, truncated to fit into gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TroubledBackends {
-    /// The worst, first those without a server.
+    /// The worst backends, starting with those that have no usable server.
     pub worst: Vec<BackendTrouble>,
-    /// How many more there are.
+    /// The number of backends omitted from `worst`.
     pub more: u32,
 }
 
-/// A backend of which not every server is up, as one HAProxy sees it.
+/// A backend with servers that are not up, as seen by one HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendTrouble {
-    /// Its name.
     pub backend: String,
-    /// No server takes requests: clients get errors.
+    /// Whether no server accepts requests, so that clients get errors.
     pub is_down: bool,
-    /// Servers that take requests, backups too while they are needed.
+    /// The number of servers that accept requests, including backups while they are in use.
     pub up: u32,
-    /// Servers that should: all but those in maintenance or draining.
+    /// The number of servers that should be up, which excludes those in maintenance or draining.
     pub wanted: u32,
-    /// Some that are DOWN, by name.
+    /// The names of the first few servers that are DOWN.
     pub down: Vec<String>,
-    /// HAProxy's words for the last check of the first of them; empty when there are none.
+    /// HAProxy's description of the last health check of the first server in `down`, or empty.
     pub cause: String,
-    /// Since when, in milliseconds since 1970 by the node's clock.
+    /// When the backend became degraded, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
 }
 
 impl BackendTrouble {
-    /// How many servers are named.
+    /// The maximum length of `down`.
     pub const NAMED: usize = 4;
 }
 
-/// Whether a node's HAProxy serves.
+/// Whether a node's HAProxy is serving.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DataPlaneHealth {
-    /// Nobody has asked it to.
+    /// HAProxy has not been given a configuration to serve.
     #[default]
     Idle,
-    /// It answers on its runtime socket, and its sockets listen.
+    /// HAProxy responds on its Runtime API socket, and is listening on its ports.
     Up,
-    /// It should serve and does not.
+    /// HAProxy should be serving, but is not.
     Down,
 }
 
 impl DataPlaneHealth {
-    /// The word for it in status.
+    /// Returns the name shown in status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Idle => "idle",
@@ -579,62 +574,60 @@ impl DataPlaneHealth {
     }
 }
 
-/// What a configuration may depend on besides the spec: the facts of the node it is rendered for.
+/// The node-specific inputs for rendering a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeContext {
     /// The fleet's name.
     pub fleet: String,
-    /// The node's id.
     pub id: NodeId,
-    /// Where clients reach its HAProxy: what a bind on `node` listens on.
+    /// The address at which clients reach HAProxy. A bind with `address: node` listens on it.
     pub address: IpAddr,
-    /// Its availability zone, if it was told one.
+    /// The configured availability zone.
     pub zone: Option<String>,
-    /// The directory in which the node keeps the certificates that binds name.
+    /// The directory with the certificates that binds refer to.
     pub certificate_dir: String,
 }
 
-/// Certificates that have ended or end soon, and names without one. Gossip carries it, so it is cut to a few.
+/// Expiring certificates and hosts without a certificate, truncated to fit into gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TroubledCertificates {
-    /// Those that have ended or end soon, the first to end first.
+    /// Certificates that have expired or expire soon, earliest first.
     pub ending: Vec<EndingCertificate>,
-    /// Frontends to which clients come for names that none of their certificates has.
+    /// Frontends that route hosts which none of their certificates covers.
     pub nameless: Vec<NamelessFrontend>,
 }
 
 impl TroubledCertificates {
-    /// Leaves out one of them; whether there was any.
+    /// Drops the least important entry. Returns `false` if there was none.
     pub fn leave_out_one(&mut self) -> bool {
         self.nameless.pop().is_some() || self.ending.pop().is_some()
     }
 }
 
-/// A certificate that has ended or ends soon.
+/// A certificate that has expired or expires soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndingCertificate {
-    /// What binds call it, or its file.
+    /// The name used in binds, or the file path.
     pub name: String,
-    /// Whether the fleet keeps it; else it is a file of the node's.
+    /// Whether it is a fleet certificate rather than a file on the node.
     pub is_fleets: bool,
-    /// Whether the spec has the fleet renew it.
+    /// Whether the fleet renews it automatically.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_renewed: bool,
-    /// Valid until, in milliseconds since 1970.
+    /// The expiry time, in Unix milliseconds.
     pub not_after_ms: i64,
 }
 
-/// A frontend that has routes for names without a certificate.
+/// The hosts that a frontend routes, but that none of its certificates covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamelessFrontend {
-    /// Its name.
     pub frontend: String,
-    /// Some of those names, as its routes have them.
+    /// The first few of the hosts, as written in the routes.
     pub hosts: Vec<String>,
 }
 
 impl NamelessFrontend {
-    /// How many names are told.
+    /// The maximum length of `hosts`.
     pub const NAMED: usize = 4;
 }
 
@@ -643,21 +636,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_ending_in_its_last_three_weeks_or_the_last_quarter_of_a_short_life() {
+    fn expiry_warning_covers_three_weeks_or_a_quarter_of_lifetime() {
         const DAY: i64 = 24 * 3_600_000;
-        let lasting = |days: i64| CertificateState {
+        let valid_for = |days: i64| CertificateState {
             serial: "01".into(),
             not_before_ms: 0,
             not_after_ms: days * DAY,
             error: None,
         };
-        assert!(!lasting(365).is_ending(344 * DAY));
-        assert!(lasting(365).is_ending(344 * DAY + 1));
-        // It is renewed on day 20.
-        assert!(!lasting(30).is_ending(22 * DAY));
-        assert!(lasting(30).is_ending(23 * DAY));
-        assert!(!lasting(8).is_ending(6 * DAY));
-        assert!(lasting(8).is_ending(6 * DAY + 1));
-        assert!(lasting(9).is_ending(i64::MAX));
+        assert!(!valid_for(365).is_ending(344 * DAY));
+        assert!(valid_for(365).is_ending(344 * DAY + 1));
+        // A 30-day certificate is renewed on day 20, before the warning starts.
+        assert!(!valid_for(30).is_ending(22 * DAY));
+        assert!(valid_for(30).is_ending(23 * DAY));
+        assert!(!valid_for(8).is_ending(6 * DAY));
+        assert!(valid_for(8).is_ending(6 * DAY + 1));
+        assert!(valid_for(9).is_ending(i64::MAX));
     }
 }

@@ -1,4 +1,4 @@
-//! Terms, revisions and digests: how any two copies of a document are compared.
+//! Terms, revisions and digests, which identify and order the versions of a document.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use crate::TextError;
 
 crate::serde_as_text!(Revision, Digest);
 
-/// A leader's time in office, counted up at each change of leader (invariant I1: it only grows).
+/// A leadership term. It increases with each election and never decreases (invariant I1).
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -19,7 +19,7 @@ crate::serde_as_text!(Revision, Digest);
 pub struct Term(pub u64);
 
 impl Term {
-    /// The term that a claim made after seeing this one has to have.
+    /// Returns the term for a leadership claim that supersedes this one.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -31,24 +31,23 @@ impl fmt::Display for Term {
     }
 }
 
-/// The version of a document: totally ordered, first by the term of the leader that wrote it, then by the
-/// number of writes before it in its line. Written `TERM.SEQUENCE`.
+/// The version of a document, written as `TERM.SEQUENCE`. Revisions are totally ordered, by term and then by sequence
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
-    /// The term of the leader that wrote it.
+    /// The term of the leader that wrote the revision.
     pub term: Term,
-    /// One more than its parent's, from 1.
+    /// The parent's sequence number plus one, starting at 1.
     pub sequence: u64,
 }
 
 impl Revision {
-    /// That of no document: what a node runs which has a configuration of its own.
+    /// The placeholder revision of a node that runs a local configuration. No document has it.
     pub const OWN: Self = Self {
         term: Term(0),
         sequence: 0,
     };
 
-    /// The revision of `sequence` in `term`.
     pub fn new(term: Term, sequence: u64) -> Self {
         Self { term, sequence }
     }
@@ -64,44 +63,44 @@ impl FromStr for Revision {
     type Err = TextError;
 
     fn from_str(text: &str) -> Result<Self, TextError> {
-        let refused = || {
+        let invalid = || {
             TextError::new(
                 text,
                 "is not a revision: use TERM.SEQUENCE, such as 3.17",
             )
         };
-        let (term, sequence) = text.split_once('.').ok_or_else(refused)?;
-        let number = |part: &str| {
-            let is_plain = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-            is_plain
+        let (term, sequence) = text.split_once('.').ok_or_else(invalid)?;
+        let parse_number = |part: &str| {
+            let is_digits = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+            is_digits
                 .then(|| part.parse::<u64>().ok())
                 .flatten()
-                .ok_or_else(refused)
+                .ok_or_else(invalid)
         };
         Ok(Self {
-            term: Term(number(term)?),
-            sequence: number(sequence)?,
+            term: Term(parse_number(term)?),
+            sequence: parse_number(sequence)?,
         })
     }
 }
 
-/// The SHA-256 of a document's body.
+/// A SHA-256 digest, usually of a document body.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// The digest of `bytes`.
+    /// Hashes `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }
 
-    /// Its first 32 bits, where that many are enough.
+    /// Returns the first 32 bits, for use as a short hash.
     pub fn number(&self) -> u32 {
         let [a, b, c, d, ..] = self.0;
         u32::from_be_bytes([a, b, c, d])
     }
 
-    /// The first eight hexadecimal digits, for people.
+    /// Returns the first eight hexadecimal digits, for display.
     pub fn short(&self) -> String {
         self.to_string().chars().take(8).collect()
     }
@@ -109,7 +108,7 @@ impl Digest {
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // In one piece: notes and lists have thousands of them.
+        // Use a single write, because some stored state contains thousands of digests.
         f.write_str(&HEXLOWER.encode(&self.0))
     }
 }
@@ -132,14 +131,13 @@ impl FromStr for Digest {
     }
 }
 
-/// A revision together with the digest of the body that it names. Two nodes hold the same document exactly
-/// when their stamps are equal. Equal revisions with unequal digests are an alarm (invariant I3), and the greater digest
-/// stays: stamps are ordered by their revision first.
+/// A revision together with the digest of its body. Two nodes hold the same document exactly when their IDs are equal.
+///
+/// IDs are ordered by revision and then by digest. Two digests for one revision indicate a conflict, in which the
+/// greater digest wins (invariant I3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Which version.
     pub revision: Revision,
-    /// What its body must hash to.
     pub digest: Digest,
 }
 
@@ -154,14 +152,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_term_wins_over_a_longer_line() {
+    fn term_takes_precedence_over_sequence() {
         let earlier = Revision::new(Term(2), 900);
         let later = Revision::new(Term(3), 7);
         assert!(later > earlier);
     }
 
     #[test]
-    fn revisions_read_back_as_written() {
+    fn revision_round_trips() {
         let revision: Revision = "3.17".parse().unwrap();
         assert_eq!(revision, Revision::new(Term(3), 17));
         assert_eq!(revision.to_string(), "3.17");
@@ -181,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_read_back_as_written() {
+    fn digest_round_trips() {
         let digest = Digest::of(b"");
         assert_eq!(
             digest.to_string(),

@@ -1,7 +1,8 @@
-//! A change of the spec that some nodes run before the others: the *candidate*.
+//! The replicated state of a canary rollout.
 //!
-//! The newest spec stays the one that is proved. The overrides name the nodes that run the candidate, and when that ends
-//! ([`Rollout`]). What a node runs follows from its documents and a clock alone ([`wanted`]).
+//! During a rollout, the spec document keeps the current spec. A [`Rollout`] in the overrides describes the *candidate*
+//! spec, the nodes that run it, and its deadline. Each node derives what to run from its documents and its clock alone
+//! ([`desired_config`]).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,22 +16,22 @@ use crate::overrides::{Overrides, Provenance};
 use crate::revision::{Digest, Revision, Stamp};
 use crate::spec::RolloutRules;
 
-/// How a candidate differs from a text of the spec: what stands in place of one part of it.
+/// The difference between a spec and its candidate, as the replacement of one byte range.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The digest of the text that it changes.
+    /// The digest of the spec text that the patch applies to.
     pub of: Digest,
-    /// The byte at which the part begins.
+    /// The start of the replaced range.
     from: usize,
-    /// The byte after it.
+    /// The exclusive end of the replaced range.
     to: usize,
-    /// What stands in its place.
+    /// The replacement text.
     text: Arc<str>,
-    /// The digest of the candidate.
+    /// The digest of the resulting candidate.
     pub makes: Digest,
 }
 
-/// Passwords may be in the text.
+/// Omits the replacement text, which may contain passwords.
 impl fmt::Debug for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Change")
@@ -41,77 +42,79 @@ impl fmt::Debug for Change {
 }
 
 impl Change {
-    /// The most bytes that may stand in place of the part: each write of the overrides sends them to all nodes.
+    /// The maximum size of the replacement text, which every write of the overrides sends to all nodes.
     pub const MAX_BYTES: usize = 1024 * 1024;
 
-    /// What makes `new` of `old`.
+    /// Computes the patch that turns `old` into `new`.
     pub fn between(old: &str, new: &str) -> Self {
         let from = alike(old.chars(), new.chars());
         let old_rest = old.get(from..).unwrap_or_default();
         let new_rest = new.get(from..).unwrap_or_default();
-        let after = alike(old_rest.chars().rev(), new_rest.chars().rev());
-        let text = new_rest.get(..new_rest.len().saturating_sub(after));
+        let suffix_len = alike(old_rest.chars().rev(), new_rest.chars().rev());
+        let text = new_rest.get(..new_rest.len().saturating_sub(suffix_len));
         Self {
             of: Digest::of(old.as_bytes()),
             from,
-            to: old.len().saturating_sub(after),
+            to: old.len().saturating_sub(suffix_len),
             text: text.unwrap_or_default().into(),
             makes: Digest::of(new.as_bytes()),
         }
     }
 
-    /// The candidate that it makes of `spec`; none where that is not the text that was meant.
+    /// Returns the candidate, or `None` if patching `spec` does not produce the expected digest.
     pub fn apply(&self, spec: &str) -> Option<String> {
-        let made = [spec.get(..self.from)?, &*self.text, spec.get(self.to..)?].concat();
-        (Digest::of(made.as_bytes()) == self.makes).then_some(made)
+        let candidate = [spec.get(..self.from)?, &*self.text, spec.get(self.to..)?].concat();
+        (Digest::of(candidate.as_bytes()) == self.makes).then_some(candidate)
     }
 
-    /// How many bytes stand in place of the part.
+    /// Returns the size of the replacement text in bytes.
     pub fn size(&self) -> usize {
         self.text.len()
     }
 }
 
-/// How many bytes two texts have alike, from where they begin.
-fn alike(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>) -> usize {
-    let alike = one.zip(other).take_while(|(one, other)| one == other);
-    alike.map(|(one, _)| one.len_utf8()).sum()
+/// Returns the length in bytes of the common prefix of two character sequences.
+fn alike(left: impl Iterator<Item = char>, right: impl Iterator<Item = char>) -> usize {
+    let common = left.zip(right).take_while(|(left, right)| left == right);
+    common.map(|(left, _)| left.len_utf8()).sum()
 }
 
-/// Nodes that run a candidate, since when and until when.
+/// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// How the candidate differs from the spec, for each text of the spec beside which it holds.
+    /// The patches that produce the candidate, one for each spec text that the rollout applies to.
     pub changes: Vec<Change>,
-    /// The digest of the candidate as it was given. Edits of the spec change the candidate, and not this.
+    /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
-    /// Which nodes.
+    /// The canary nodes.
     pub nodes: BTreeSet<NodeId>,
-    /// How it goes on by itself; none where a person has it in hand.
+    /// The state of an automatic rollout; `None` for a manual canary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<Plan>,
-    /// Who began it, why, and until when.
+    /// The author, comment and deadline.
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// How a candidate gets from some nodes to all.
+/// The rules and progress of an automatic rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// What the spec said when it began.
+    /// The spec's rollout rules when the rollout started.
     pub rules: RolloutRules,
-    /// Frontends and backends whose figures take nothing back.
+    /// Frontends and backends whose regressions do not cause a rollback.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<String>,
-    /// What was critically wrong with the fleet when it began, by id and subject. Nothing else may be when it goes on.
+    /// The critical problems that predate the rollout, by ID and subject. Any other critical problem prevents it from
+    /// advancing.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<String>,
-    /// The place of the current wave in `rules.waves`.
+    /// The index of the current wave in `rules.waves`.
     pub wave: usize,
-    /// Why it waits for a person; none while it goes on by itself.
+    /// Why the rollout is waiting for a user; `None` while it advances automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
-    /// The revision of the spec that the candidate has become. It is watched for a while, and tried by nobody.
+    /// The spec revision that the candidate was promoted to. From then on it is only monitored, and there are no
+    /// canaries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
     /// The verdict of the current wave if it has caused a pause, or of the wave that led to the promotion.
@@ -119,13 +122,13 @@ pub struct Plan {
     pub conclusion: Option<Conclusion>,
 }
 
-/// What the traffic analysis says about a change.
+/// The result of the traffic analysis of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// Every changed proxy served enough requests, and no metric became worse.
     Passed,
-    /// The change harms clients.
+    /// The change caused a regression.
     Failed,
     /// The evidence is missing or unclear.
     #[serde(other)]
@@ -135,26 +138,22 @@ pub enum Verdict {
 /// A verdict and its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conclusion {
-    /// The verdict.
     pub verdict: Verdict,
-    /// The evidence for it, or what is missing.
+    /// The evidence for the verdict, or the evidence that is missing.
     pub reason: String,
 }
 
 impl Conclusion {
-    /// Returns the verdict "passed".
     pub fn passed(reason: String) -> Self {
         let verdict = Verdict::Passed;
         Self { verdict, reason }
     }
 
-    /// Returns the verdict "failed".
     pub fn failed(reason: String) -> Self {
         let verdict = Verdict::Failed;
         Self { verdict, reason }
     }
 
-    /// Returns the verdict "inconclusive".
     pub fn inconclusive(reason: String) -> Self {
         let verdict = Verdict::Inconclusive;
         Self { verdict, reason }
@@ -166,21 +165,20 @@ impl Conclusion {
 pub struct Promotion {
     /// The digest of the spec as it was submitted.
     pub spec: Digest,
-    /// The revision that it became.
+    /// The spec revision that the candidate was promoted to.
     pub revision: Revision,
-    /// When the last wave ended, in milliseconds since 1970 by the leader's clock.
+    /// When the last wave ended, in Unix milliseconds by the leader's clock.
     pub at_ms: i64,
-    /// The verdict.
     pub conclusion: Conclusion,
 }
 
-/// How long a candidate holds that waits for a person.
+/// How long a paused rollout waits for a user before it expires.
 const WAITING: Duration = Duration::from_secs(24 * 3_600);
-/// For how much longer than a wave is watched its nodes run the candidate.
+/// The time by which a rollout's deadline exceeds the longest analysis of a wave.
 const SPARE: Duration = Duration::from_secs(60);
 
 impl Plan {
-    /// Returns the plan of a rollout that has not begun.
+    /// Creates a plan that starts at the first wave.
     pub fn new(rules: RolloutRules) -> Self {
         Self {
             rules,
@@ -193,7 +191,7 @@ impl Plan {
         }
     }
 
-    /// For how long it holds if the leader says no more: as long as a wave may be watched, and a minute.
+    /// Returns how long the rollout remains active if the leader does not renew it.
     fn lasting(&self) -> Duration {
         let (settle, patience) = (self.rules.settle, self.rules.patience);
         match self.paused {
@@ -205,52 +203,52 @@ impl Plan {
 }
 
 impl Rollout {
-    /// Has the nodes run the candidate for as long from `now_ms` as its plan asks for. By hand its end stays.
+    /// Moves the deadline to one TTL after `now_ms`. A manual canary keeps its deadline.
     pub fn renew(&mut self, now_ms: i64) {
         if let Some(plan) = &self.plan {
-            let lasting = i64::try_from(plan.lasting().as_millis()).unwrap_or(i64::MAX);
-            self.provenance.until_ms = Some(now_ms.saturating_add(lasting));
+            let ttl_ms = i64::try_from(plan.lasting().as_millis()).unwrap_or(i64::MAX);
+            self.provenance.until_ms = Some(now_ms.saturating_add(ttl_ms));
         }
     }
 
-    /// Whether so little time is left at `now_ms` that a wave which is watched from now on would end before that.
+    /// Returns whether the deadline is too close for the analysis of a wave that starts at `now_ms`.
     pub fn is_short(&self, now_ms: i64) -> bool {
         let mut renewed = self.clone();
         renewed.renew(now_ms);
-        let missing = renewed.provenance.until_ms.zip(self.provenance.until_ms);
-        let spare = i64::try_from(SPARE.as_millis() / 2).unwrap_or(i64::MAX);
-        missing.is_some_and(|(wanted, has)| wanted.saturating_sub(has) > spare)
+        let deadlines = renewed.provenance.until_ms.zip(self.provenance.until_ms);
+        let tolerance_ms = i64::try_from(SPARE.as_millis() / 2).unwrap_or(i64::MAX);
+        deadlines.is_some_and(|(needed, current)| needed.saturating_sub(current) > tolerance_ms)
     }
 
-    /// Since when it waits for a person, and why.
+    /// Returns when and why the rollout was paused.
     pub fn paused(&self) -> Option<(i64, &str)> {
         let reason = self.plan.as_ref()?.paused.as_deref()?;
-        let waiting = i64::try_from(WAITING.as_millis()).ok()?;
-        Some((self.provenance.until_ms?.saturating_sub(waiting), reason))
+        let timeout_ms = i64::try_from(WAITING.as_millis()).ok()?;
+        Some((self.provenance.until_ms?.saturating_sub(timeout_ms), reason))
     }
 
-    /// Whether the text with the digest `made` is the candidate, beside whichever text of the spec.
-    pub fn makes(&self, made: Digest) -> bool {
-        self.changes.iter().any(|change| change.makes == made)
+    /// Returns whether any of the patches produces the text with `digest`.
+    pub fn makes(&self, digest: Digest) -> bool {
+        self.changes.iter().any(|patch| patch.makes == digest)
     }
 
-    /// Whether both have nodes run the same candidate.
+    /// Returns whether both rollouts were started with the same candidate.
     pub fn is_of(&self, other: &Self) -> bool {
         self.given == other.given
     }
 
-    /// Whether the candidate has become the spec with `stamp`, and is still watched.
-    pub fn has_become(&self, stamp: Stamp) -> bool {
+    /// Returns whether this automatic rollout's candidate was promoted to the spec revision `id`.
+    pub fn has_become(&self, id: Stamp) -> bool {
         let Some(plan) = &self.plan else {
             return false;
         };
         match plan.promoted {
-            Some(revision) => revision == stamp.revision,
-            None => self.makes(stamp.digest),
+            Some(revision) => revision == id.revision,
+            None => self.makes(id.digest),
         }
     }
 
-    /// The revision of the spec that the candidate has become, while that is watched.
+    /// Returns the revision that the candidate was promoted to, while that revision is being monitored.
     pub fn promoted(&self) -> Option<Revision> {
         self.plan.as_ref()?.promoted
     }
@@ -260,19 +258,21 @@ impl Rollout {
         self.changes.is_empty()
     }
 
-    /// What makes the candidate of the spec with the digest `spec`; none where it was not begun beside that one.
+    /// Returns the patch for the spec with digest `spec`, or `None` if the rollout does not apply to that spec or was
+    /// promoted.
     pub fn change_of(&self, spec: Digest) -> Option<&Change> {
         if self.promoted().is_some() {
             return None;
         }
-        self.changes.iter().find(|change| change.of == spec)
+        self.changes.iter().find(|patch| patch.of == spec)
     }
 
-    /// The same where the spec `old` becomes `new`, and its candidate `candidate`.
+    /// Returns the rollout after an edit changes the spec from `old` to `new`, and the candidate to `candidate`. The
+    /// patch for `old` is kept for nodes that have not received the new spec yet (invariant I19).
     pub fn edited(&self, (old, new): (&str, &str), candidate: &str) -> Self {
-        let change = self.change_of(Digest::of(old.as_bytes())).cloned();
+        let patch = self.change_of(Digest::of(old.as_bytes())).cloned();
         let next = Change::between(new, candidate);
-        let changes = change.filter(|change| change.of != next.of).into_iter();
+        let changes = patch.filter(|patch| patch.of != next.of).into_iter();
         Self {
             changes: changes.chain([next]).collect(),
             ..self.clone()
@@ -280,56 +280,58 @@ impl Rollout {
     }
 }
 
-/// The last candidate that was taken back.
+/// The record of the last rollout that was rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenBack {
-    /// The digest of its text.
+    /// The digest of the candidate as submitted.
     pub spec: Digest,
-    /// The nodes that were to run it.
+    /// The canary nodes.
     pub nodes: BTreeSet<NodeId>,
-    /// When it was taken back, in milliseconds since 1970 by the leader's clock.
+    /// When the rollback happened, in Unix milliseconds by the leader's clock.
     pub at_ms: i64,
-    /// Why, in words that begin a sentence.
+    /// The reason, phrased as the start of a sentence.
     pub reason: String,
-    /// Whether the fleet took it back because of what it did there, and no person.
+    /// Whether the fleet rolled back automatically because of a regression.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub does_harm: bool,
-    /// Whether a person has aborted it.
+    /// Whether a user aborted the rollout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_aborted: bool,
-    /// Who had begun it, and why.
+    /// The author and comment of the rollout.
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// What a node runs.
+/// The configuration that a node should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted<'a> {
-    /// Its own configuration.
+    /// The node's local configuration.
     Own,
-    /// The candidate that this makes of the spec.
+    /// The candidate that this patch produces from the spec.
     Candidate(&'a Change),
-    /// The spec.
+    /// The current spec.
     Spec,
 }
 
-/// What `node` runs at `now_ms`, by the clock that the times in `overrides` count by, where `spec` is the digest of the newest
-/// spec that it has stored.
+/// Determines the configuration that `node` should run (invariant I15).
+///
+/// `spec` is the digest of the newest spec that the node has stored. `now_ms` must use the same clock as the timestamps
+/// in `overrides`.
 pub fn wanted<'a>(
-    has_own: bool,
+    has_local_config: bool,
     spec: Digest,
     overrides: &'a Overrides,
     now_ms: i64,
     node: &NodeId,
 ) -> Wanted<'a> {
-    if has_own {
+    if has_local_config {
         return Wanted::Own;
     }
     let rollout = overrides.rollout.as_deref();
     let rollout = rollout.filter(|rollout| rollout.provenance.holds(now_ms));
     let rollout = rollout.filter(|rollout| rollout.nodes.contains(node));
-    let change = rollout.and_then(|rollout| rollout.change_of(spec));
-    change.map_or(Wanted::Spec, Wanted::Candidate)
+    let patch = rollout.and_then(|rollout| rollout.change_of(spec));
+    patch.map_or(Wanted::Spec, Wanted::Candidate)
 }
 
 #[cfg(test)]

@@ -32,16 +32,16 @@ fn overrides(until_ms: i64) -> Overrides {
     }
 }
 
-/// The text that a node runs.
+/// Returns the spec text that a node should run.
 fn runs(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
     match wanted(false, digest(spec), overrides, now_ms, &node(node_id)) {
-        Wanted::Candidate(change) => change.apply(spec).unwrap(),
+        Wanted::Candidate(patch) => patch.apply(spec).unwrap(),
         Wanted::Own | Wanted::Spec => spec.to_owned(),
     }
 }
 
 #[test]
-fn the_nodes_that_are_named_run_the_candidate_until_its_end() {
+fn canary_runs_candidate_until_deadline() {
     let overrides = overrides(10);
     assert_eq!(runs("lb3", OLD, &overrides, 9), NEW);
     assert_eq!(runs("lb3", OLD, &overrides, 10), OLD);
@@ -53,7 +53,7 @@ fn the_nodes_that_are_named_run_the_candidate_until_its_end() {
 }
 
 #[test]
-fn another_spec_ends_it() {
+fn rollout_does_not_apply_to_another_spec() {
     let overrides = overrides(10);
     for other in ["version: 1\n", NEW] {
         assert_eq!(runs("lb3", other, &overrides, 9), other);
@@ -61,16 +61,16 @@ fn another_spec_ends_it() {
 }
 
 #[test]
-fn an_edit_of_the_spec_reaches_the_candidate() {
+fn spec_edit_is_applied_to_candidate() {
     let edit = |text: &str| format!("{text}# More.\n");
     let (edited, candidate) = (edit(OLD), edit(NEW));
-    let with = |rollout: Rollout| Overrides {
+    let overrides_with = |rollout: Rollout| Overrides {
         rollout: Some(Arc::new(rollout)),
         ..Overrides::default()
     };
     let before = overrides(10).rollout.unwrap();
-    let after = with(before.edited((OLD, &edited), &candidate));
-    // Whichever of the two a node stores first.
+    let after = overrides_with(before.edited((OLD, &edited), &candidate));
+    // A node may store the overrides and the edited spec in either order.
     assert_eq!(runs("lb3", OLD, &after, 9), NEW);
     assert_eq!(runs("lb3", &edited, &after, 9), candidate);
     assert_eq!(runs("lb1", &edited, &after, 9), edited);
@@ -80,41 +80,41 @@ fn an_edit_of_the_spec_reaches_the_candidate() {
 
     let next = rollout.edited((&edited, &edit(&edited)), &edit(&candidate));
     assert_eq!(next.changes.len(), 2);
-    assert_eq!(runs("lb3", &edited, &with(next), 9), candidate);
-    // The spec had it already.
-    let alone = with(before.edited((OLD, OLD), &candidate));
-    assert_eq!(runs("lb3", OLD, &alone, 9), candidate);
+    assert_eq!(runs("lb3", &edited, &overrides_with(next), 9), candidate);
+    // The spec already contained the edit, so only the candidate changes.
+    let candidate_only = overrides_with(before.edited((OLD, OLD), &candidate));
+    assert_eq!(runs("lb3", OLD, &candidate_only, 9), candidate);
 }
 
 #[test]
-fn a_change_makes_nothing_of_another_text() {
-    let change = Change::between(OLD, NEW);
+fn patch_rejects_other_text() {
+    let patch = Change::between(OLD, NEW);
     for other in ["", "version: 1\nbackends: [{name: web}]\n", "é"] {
-        assert_eq!(change.apply(other), None, "{other}");
+        assert_eq!(patch.apply(other), None, "{other}");
     }
-    assert!(change.size() < NEW.len());
-    assert!(!format!("{change:?}").contains("api"));
+    assert!(patch.size() < NEW.len());
+    assert!(!format!("{patch:?}").contains("api"));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_change_makes_the_new_text_of_the_old_one(old in "[aé\n]{0,12}", new in "[aé\n]{0,12}") {
+    fn patch_turns_old_text_into_new(old in "[aé\n]{0,12}", new in "[aé\n]{0,12}") {
         let change = Change::between(&old, &new);
         let read: Change = serde_json::from_str(&serde_json::to_string(&change).unwrap()).unwrap();
         prop_assert_eq!(read.apply(&old), Some(new));
     }
 }
 
-/// What a leader is asked.
+/// A request to the leader.
 #[derive(Debug, Clone, Copy)]
 enum Asked {
     Begin,
     Edit,
     Abort,
     Promote,
-    /// The first spec is written again, whole.
+    /// Applies the initial spec again.
     Return,
 }
 
@@ -126,126 +126,126 @@ const ALL: [Asked; 5] = [
     Asked::Return,
 ];
 
-/// Both documents after a write.
+/// The spec and the overrides after a write.
 #[derive(Debug, Clone)]
 struct Written {
     spec: String,
     overrides: Overrides,
-    /// The trial that goes on, by the number of what began it.
+    /// The index of the operation that started the active rollout.
     trial: Option<usize>,
 }
 
-/// Does what is asked as `number`, in the order in which leaders write.
-fn write(history: &mut Vec<Written>, number: usize, asked: Asked) {
-    let mut now = history.last().unwrap().clone();
-    let of = digest(&now.spec);
-    let rollout = now.overrides.rollout_beside(of).cloned();
+/// Performs `operation`, and appends each write to `history` in the order in which a leader makes them.
+fn write(history: &mut Vec<Written>, index: usize, operation: Asked) {
+    let mut state = history.last().unwrap().clone();
+    let spec_digest = digest(&state.spec);
+    let rollout = state.overrides.rollout_beside(spec_digest).cloned();
     let candidate = rollout.as_ref().map(|rollout| {
-        let change = rollout.change_of(of).unwrap();
-        change.apply(&now.spec).unwrap()
+        let patch = rollout.change_of(spec_digest).unwrap();
+        patch.apply(&state.spec).unwrap()
     });
-    let edited = |text: &str| format!("{text}edit {number}\n");
-    match (asked, rollout.zip(candidate)) {
+    let edited = |text: &str| format!("{text}edit {index}\n");
+    match (operation, rollout.zip(candidate)) {
         (Asked::Begin, _) => {
-            let candidate = format!("{}try {number}\n", now.spec);
+            let candidate = format!("{}try {index}\n", state.spec);
             let rollout = Rollout {
-                changes: vec![Change::between(&now.spec, &candidate)],
+                changes: vec![Change::between(&state.spec, &candidate)],
                 given: digest(&candidate),
                 ..Rollout::clone(overrides(10).rollout.as_ref().unwrap())
             };
-            now.overrides.rollout = Some(Arc::new(rollout));
-            now.trial = Some(number);
-            history.push(now);
+            state.overrides.rollout = Some(Arc::new(rollout));
+            state.trial = Some(index);
+            history.push(state);
         }
-        (Asked::Edit, tried) => {
-            let next = edited(&now.spec);
-            if let Some((rollout, candidate)) = tried {
-                let rollout = rollout.edited((&now.spec, &next), &edited(&candidate));
-                now.overrides.rollout = Some(Arc::new(rollout));
-                history.push(now.clone());
+        (Asked::Edit, active) => {
+            let next = edited(&state.spec);
+            if let Some((rollout, candidate)) = active {
+                let rollout = rollout.edited((&state.spec, &next), &edited(&candidate));
+                state.overrides.rollout = Some(Arc::new(rollout));
+                history.push(state.clone());
             }
-            now.spec = next;
-            history.push(now);
+            state.spec = next;
+            history.push(state);
         }
         (Asked::Abort, Some(_)) => {
-            now.overrides.take_back("it was aborted".into(), 9);
-            now.trial = None;
-            history.push(now);
+            state.overrides.take_back("it was aborted".into(), 9);
+            state.trial = None;
+            history.push(state);
         }
         (Asked::Promote, Some((_, candidate))) => {
-            (now.spec, now.trial) = (candidate, None);
-            history.push(now);
+            (state.spec, state.trial) = (candidate, None);
+            history.push(state);
         }
         (Asked::Abort | Asked::Promote, None) => {}
         (Asked::Return, _) => {
             let next = history[0].spec.clone();
-            if next != now.spec && now.overrides.rollout_beside(digest(&next)).is_some() {
-                now.overrides.take_back("another was written".into(), 9);
-                now.trial = None;
-                history.push(now.clone());
+            if next != state.spec && state.overrides.rollout_beside(digest(&next)).is_some() {
+                state.overrides.take_back("another was written".into(), 9);
+                state.trial = None;
+                history.push(state.clone());
             }
-            now.trial = now.trial.filter(|_| next == now.spec);
-            now.spec = next;
-            history.push(now);
+            state.trial = state.trial.filter(|_| next == state.spec);
+            state.spec = next;
+            history.push(state);
         }
     }
 }
 
-/// Nodes get the revisions of both documents in any order, and may miss some. What a node runs follows from the two that it has, so
-/// all pairs of them are all that can happen.
+/// Nodes may receive the revisions of the two documents in any order, and may miss some. A node's configuration depends
+/// only on the pair that it holds, so checking every pair covers every delivery order.
 #[test]
-fn in_whatever_order_documents_come_a_node_runs_what_it_should() {
+fn desired_config_is_correct_in_any_delivery_order() {
     let histories = 5_usize.pow(5);
     for code in 0..histories {
-        let asked = (0..5).map(|place| ALL[code / 5_usize.pow(place) % 5]);
-        let asked: Vec<_> = asked.collect();
+        let operations = (0..5).map(|digit| ALL[code / 5_usize.pow(digit) % 5]);
+        let operations: Vec<_> = operations.collect();
         let mut history = vec![Written {
             spec: "spec\n".into(),
             overrides: Overrides::default(),
             trial: None,
         }];
-        for (number, asked) in asked.iter().enumerate() {
-            write(&mut history, number, *asked);
+        for (index, operation) in operations.iter().enumerate() {
+            write(&mut history, index, *operation);
         }
-        for spec in history.iter().map(|written| &written.spec) {
+        for spec in history.iter().map(|snapshot| &snapshot.spec) {
             for other in &history {
                 let text = runs("lb3", spec, &other.overrides, 9);
-                let has = |edit: &&str| text.lines().any(|line| line == *edit);
+                let contains = |edit: &&str| text.lines().any(|line| line == *edit);
                 let edits = spec.lines().filter(|line| line.starts_with("edit "));
-                let lost: Vec<_> = edits.filter(|edit| !has(edit)).collect();
-                assert!(lost.is_empty(), "{asked:?}: {text} lacks {lost:?}");
+                let lost: Vec<_> = edits.filter(|edit| !contains(edit)).collect();
+                assert!(lost.is_empty(), "{operations:?}: {text} lacks {lost:?}");
                 assert_eq!(runs("lb1", spec, &other.overrides, 9), *spec);
             }
         }
-        // A node that misses nothing leaves a trial when it is over, and not before.
-        for now in &history {
-            let text = runs("lb3", &now.spec, &now.overrides, 9);
-            let tried = text.lines().rfind(|line| line.starts_with("try "));
-            let tried = tried.filter(|_| text != now.spec);
-            let wanted = now.trial.map(|trial| format!("try {trial}"));
-            assert_eq!(tried, wanted.as_deref(), "{asked:?}: {text}");
+        // A node that misses no write runs the candidate exactly as long as the rollout is active.
+        for state in &history {
+            let text = runs("lb3", &state.spec, &state.overrides, 9);
+            let running = text.lines().rfind(|line| line.starts_with("try "));
+            let running = running.filter(|_| text != state.spec);
+            let expected = state.trial.map(|started_by| format!("try {started_by}"));
+            assert_eq!(running, expected.as_deref(), "{operations:?}: {text}");
         }
     }
 }
 
 #[test]
-fn a_candidate_that_has_become_the_spec_is_tried_by_nobody() {
+fn promoted_rollout_has_no_canaries() {
     let mut rollout = Rollout::clone(overrides(10).rollout.as_deref().unwrap());
-    let stamp = |sequence, text: &str| Stamp {
+    let revision_id = |sequence, text: &str| Stamp {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
     };
-    assert!(!rollout.has_become(stamp(2, NEW)));
+    assert!(!rollout.has_become(revision_id(2, NEW)));
     rollout.plan = Some(Plan::new(RolloutRules::default()));
     rollout.renew(0);
-    // As long as a wave may be watched, and a minute.
+    // The deadline is the longest analysis of a wave plus one minute.
     assert_eq!(rollout.provenance.until_ms, Some(660_000));
     assert!(!rollout.is_short(1_000));
     assert!(rollout.is_short(60_000));
-    assert!(rollout.has_become(stamp(2, NEW)) && !rollout.has_become(stamp(2, OLD)));
-    rollout.plan.as_mut().unwrap().promoted = Some(stamp(2, NEW).revision);
-    assert!(!rollout.has_become(stamp(3, NEW)));
-    // The spec before is the newest again.
+    assert!(rollout.has_become(revision_id(2, NEW)) && !rollout.has_become(revision_id(2, OLD)));
+    rollout.plan.as_mut().unwrap().promoted = Some(revision_id(2, NEW).revision);
+    assert!(!rollout.has_become(revision_id(3, NEW)));
+    // The previous spec is current again.
     assert_eq!(rollout.change_of(digest(OLD)), None);
     let mut overrides = overrides(10);
     overrides.rollout = Some(Arc::new(rollout));

@@ -1,6 +1,6 @@
-//! Values that are written as text.
+//! Support for types that are parsed from and serialized as strings.
 
-/// A text that cannot be read.
+/// The error returned when a string is not a valid value. It quotes the first 80 characters of the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{begin:?} {fault}")]
 pub struct TextError {
@@ -9,14 +9,14 @@ pub struct TextError {
 }
 
 impl TextError {
-    /// `fault` says what `text` is not, and what to write instead.
+    /// Creates an error whose message is the quoted `text` followed by the reason, such as `is not a revision: use …`.
     pub fn new(text: &str, fault: &'static str) -> Self {
         let begin = text.chars().take(80).collect();
         Self { begin, fault }
     }
 }
 
-/// Has serde write types as their `Display` does, and read them by their `FromStr`.
+/// Implements `Serialize` and `Deserialize` in terms of `Display` and `FromStr`.
 #[macro_export]
 macro_rules! serde_as_text {
     ($($type:ty),+) => {$(

@@ -1,5 +1,6 @@
-//! Texts that a revision has beside its body, such as maps of megabytes: each under its digest, and in memory once, however
-//! many revisions have it.
+//! Large files, such as HAProxy maps, that are stored separately from a revision's body.
+//!
+//! Attachments are addressed by content, so all revisions that use a file share one copy in memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,47 +8,46 @@ use std::sync::Arc;
 
 use crate::revision::Digest;
 
-/// Texts by their digests. Two are equal if they have the same digests.
+/// File contents, keyed by digest. Equality compares only the digests.
 #[derive(Clone, Default)]
 pub struct Texts(BTreeMap<Digest, Arc<str>>);
 
 impl Texts {
-    /// The most bytes that a revision may have beside its body, in all: 64 MiB.
+    /// The maximum total size of one revision's attachments.
     pub const MAX_BYTES: usize = 64 * 1024 * 1024;
 
     /// Adds `text`, and returns its digest.
     pub fn add(&mut self, text: impl Into<Arc<str>>) -> Digest {
         let text = text.into();
         let digest = Digest::of(text.as_bytes());
-        // The first stays: others share it.
+        // Keep an existing entry, because other revisions share its allocation.
         self.0.entry(digest).or_insert(text);
         digest
     }
 
-    /// Adds `text`, which the caller has found under `digest`.
+    /// Adds `text` without hashing it. The caller guarantees that `digest` matches.
     pub fn insert(&mut self, digest: Digest, text: Arc<str>) {
         self.0.entry(digest).or_insert(text);
     }
 
-    /// The text of that digest.
     pub fn get(&self, digest: Digest) -> Option<&Arc<str>> {
         self.0.get(&digest)
     }
 
-    /// Takes over the text of that digest from `others`, if they have it; whether it is here now.
-    pub fn share(&mut self, digest: Digest, others: &Self) -> bool {
-        if let (false, Some(text)) = (self.0.contains_key(&digest), others.get(digest)) {
+    /// Shares the entry for `digest` from `source` unless it is already present. Returns whether it is present
+    /// afterwards.
+    pub fn share(&mut self, digest: Digest, source: &Self) -> bool {
+        if let (false, Some(text)) = (self.0.contains_key(&digest), source.get(digest)) {
             self.0.insert(digest, Arc::clone(text));
         }
         self.0.contains_key(&digest)
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = (Digest, &Arc<str>)> {
         self.0.iter().map(|(digest, text)| (*digest, text))
     }
 
-    /// How many bytes they have together.
+    /// Returns the total size in bytes.
     pub fn bytes(&self) -> usize {
         self.0.values().map(|text| text.len()).sum()
     }

@@ -1,4 +1,4 @@
-//! Spec and endpoints together.
+//! Merges the endpoints document into the spec.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use super::{Endpoint, Endpoints};
 use crate::reach::AgentPorts;
 use crate::spec::{Backend, DiscoveredServers, Server, Spec};
 
-/// `spec` with the services and servers that were found, as a node in `zone` has them.
+/// Returns `spec` with the discovered services and servers added, for a node in `zone`.
 ///
-/// What people wrote comes first: a service that the spec leaves no place for is left out ([`unplaced`]), and so is a
-/// server whose name the backend lists. Nothing is added to a spec that is a whole `haproxy_cfg`, and no server that is at the port of
-/// one of `agents`.
+/// The spec takes precedence: conflicting services are skipped (see [`skipped_services`]), as are servers with the name
+/// of a static server. Servers that [`AgentPorts::check`] forbids are skipped too. A spec that uses `haproxy_cfg` is
+/// returned unchanged.
 ///
-/// [`unplaced`]: super::unplaced
+/// [`skipped_services`]: super::skipped_services
 pub fn effective_spec(
     mut spec: Spec,
     endpoints: &Endpoints,
@@ -24,10 +24,10 @@ pub fn effective_spec(
     if spec.haproxy_cfg.is_some() {
         return spec;
     }
-    let own = spec.backends.len();
+    let static_backends = spec.backends.len();
     place(&mut spec, &endpoints.services);
     for (index, backend) in spec.backends.iter_mut().enumerate() {
-        let is_service = index >= own;
+        let is_service = index >= static_backends;
         if is_service || !backend.sources.is_empty() {
             add_servers(backend, endpoints.of(&backend.name), zone, agents);
         }
@@ -35,40 +35,40 @@ pub fn effective_spec(
     spec
 }
 
-fn add_servers(backend: &mut Backend, found: &[Endpoint], zone: Option<&str>, agents: &AgentPorts) {
-    let is_near = |endpoint: &Endpoint| zone.is_some() && endpoint.zone.as_deref() == zone;
-    let prefers = backend.discovered.prefer_own_zone && found.iter().any(is_near);
-    let listed: BTreeSet<_> = backend
+fn add_servers(backend: &mut Backend, endpoints: &[Endpoint], zone: Option<&str>, agents: &AgentPorts) {
+    let is_in_zone = |endpoint: &Endpoint| zone.is_some() && endpoint.zone.as_deref() == zone;
+    let prefers_zone = backend.discovered.prefer_own_zone && endpoints.iter().any(is_in_zone);
+    let static_names: BTreeSet<_> = backend
         .servers
         .iter()
         .map(|server| server.name.clone())
         .collect();
-    let added = found
+    let added = endpoints
         .iter()
-        .filter(|endpoint| !listed.contains(&endpoint.name))
-        // Leaders of 0.2.0 and before write them.
+        .filter(|endpoint| !static_names.contains(&endpoint.name))
+        // Leaders running 0.2.0 or earlier do not filter out forbidden addresses.
         .filter(|endpoint| !agents.judge(endpoint.place()).is_closed());
-    let common = backend.discovered.clone();
+    let settings = backend.discovered.clone();
     let servers = added.map(|endpoint| {
-        let is_backup = prefers && !is_near(endpoint);
-        Arc::new(endpoint.server(&common, is_backup))
+        let is_backup = prefers_zone && !is_in_zone(endpoint);
+        Arc::new(endpoint.server(&settings, is_backup))
     });
     backend.servers.extend(servers);
 }
 
 impl Endpoint {
-    /// The server that a backend gets of it, with what is `common` to all that are found for that one.
-    pub fn server(&self, common: &DiscoveredServers, backup: bool) -> Server {
+    /// Converts the endpoint to a server with the backend's `settings` for discovered servers.
+    pub fn server(&self, settings: &DiscoveredServers, backup: bool) -> Server {
         Server {
             name: self.name.clone(),
             address: self.address.to_string(),
             port: self.port,
             weight: self.weight,
             backup,
-            maxconn: common.maxconn,
-            tls: common.tls.clone(),
-            send_proxy: common.send_proxy,
-            send_proxy_v2: common.send_proxy_v2,
+            maxconn: settings.maxconn,
+            tls: settings.tls.clone(),
+            send_proxy: settings.send_proxy,
+            send_proxy_v2: settings.send_proxy_v2,
             check: true,
         }
     }

@@ -61,7 +61,7 @@ fn found(backend: &str, servers: Vec<Endpoint>) -> Endpoints {
 }
 
 #[test]
-fn servers_join_those_that_the_spec_lists_and_never_replace_them() {
+fn discovered_servers_never_replace_static_servers() {
     let endpoints = found("app", vec![endpoint("fixed", "a"), endpoint("i-1", "a")]);
     let effective = effective(&endpoints, None);
     let servers = &effective.backends[0].servers;
@@ -75,13 +75,13 @@ fn servers_join_those_that_the_spec_lists_and_never_replace_them() {
 }
 
 #[test]
-fn a_backend_without_sources_gets_none() {
+fn backend_without_sources_ignores_endpoints() {
     let endpoints = found("other", vec![endpoint("i-1", "a")]);
     assert_eq!(effective(&endpoints, None), spec());
 }
 
 #[test]
-fn servers_of_other_zones_are_backups_only_where_the_own_zone_has_some() {
+fn other_zones_are_backups_only_if_own_zone_has_servers() {
     let endpoints = found("app", vec![endpoint("i-1", "a"), endpoint("i-2", "b")]);
     let backups = |zone| {
         let effective = effective(&endpoints, zone);
@@ -94,7 +94,7 @@ fn servers_of_other_zones_are_backups_only_where_the_own_zone_has_some() {
 }
 
 #[test]
-fn a_service_becomes_a_backend_and_a_route() {
+fn http_service_becomes_backend_and_route() {
     let endpoints = Endpoints {
         services: vec![http("shop"), http("app")],
         ..found("shop", vec![endpoint("shop-1", "a")])
@@ -112,34 +112,34 @@ fn a_service_becomes_a_backend_and_a_route() {
 }
 
 #[test]
-fn a_tcp_service_gets_its_port_unless_the_spec_has_it() {
+fn tcp_service_gets_frontend_unless_port_is_in_use() {
     let tcp = |external_port| Service {
         kind: ServiceKind::Tcp { external_port },
         ..http("db")
     };
-    let with = |service| Endpoints {
+    let with_service = |service| Endpoints {
         services: vec![service],
         ..Endpoints::default()
     };
-    assert_eq!(effective(&with(tcp(80)), None), spec());
-    let effective = effective(&with(tcp(5432)), None);
+    assert_eq!(effective(&with_service(tcp(80)), None), spec());
+    let effective = effective(&with_service(tcp(5432)), None);
     let frontend = effective.frontends.last().unwrap();
     assert_eq!(frontend.default_backend.as_deref(), Some("db"));
 }
 
 #[test]
-fn nothing_is_left_at_the_port_of_an_agent_whoever_wrote_the_endpoints() {
+fn forbidden_addresses_are_filtered_out() {
     let agent = ("lb1".parse().unwrap(), "192.0.2.1:8081".parse().unwrap());
     let agents = [agent].into_iter().collect();
-    let at = |name: &str, address: &str, port| Endpoint {
+    let endpoint_at = |name: &str, address: &str, port| Endpoint {
         address: address.parse().unwrap(),
         port,
         ..endpoint(name, "a")
     };
-    let bad = [("127.0.0.1", 8081), ("192.0.2.1", 8081), ("0.0.0.0", 80)];
-    let bad = bad.map(|(address, port)| at(address, address, port));
-    let good = [at("good", "192.0.2.1", 8080), at("old", "127.0.0.1", 80)];
-    let endpoints = found("app", bad.into_iter().chain(good).collect());
+    let forbidden = [("127.0.0.1", 8081), ("192.0.2.1", 8081), ("0.0.0.0", 80)];
+    let forbidden = forbidden.map(|(address, port)| endpoint_at(address, address, port));
+    let allowed = [endpoint_at("good", "192.0.2.1", 8080), endpoint_at("old", "127.0.0.1", 80)];
+    let endpoints = found("app", forbidden.into_iter().chain(allowed).collect());
     let effective = effective_spec(spec(), &endpoints, None, &agents);
     let servers = effective.backends[0].servers.iter();
     let names: Vec<_> = servers.map(|server| server.name.as_str()).collect();

@@ -28,20 +28,20 @@ fn endpoints(names: &[&str]) -> Endpoints {
 }
 
 #[test]
-fn what_is_written_reads_back() {
+fn body_round_trips() {
     let endpoints = endpoints(&["a", "b"]);
     assert_eq!(Endpoints::parse(&endpoints.body()), Ok(endpoints));
 }
 
 #[test]
-fn the_order_in_which_servers_were_found_does_not_matter() {
-    let (one, other) = (endpoints(&["a", "b", "c"]), endpoints(&["c", "a", "b"]));
-    assert_eq!(one.body(), other.body());
+fn body_is_independent_of_discovery_order() {
+    let (sorted, shuffled) = (endpoints(&["a", "b", "c"]), endpoints(&["c", "a", "b"]));
+    assert_eq!(sorted.body(), shuffled.body());
 }
 
 #[test]
-fn bodies_that_are_none_are_refused_by_name() {
-    for (body, words) in [
+fn invalid_body_is_rejected_with_reason() {
+    for (body, expected) in [
         ("", "is malformed"),
         (r#"{"version":2}"#, "version 2"),
         (r#"{"version":1}"#, "backends"),
@@ -51,6 +51,6 @@ fn bodies_that_are_none_are_refused_by_name() {
         ),
     ] {
         let error = Endpoints::parse(body).unwrap_err().to_string();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,8 +1,9 @@
-//! The endpoints document: the servers that discovery found for each backend, and the services it found whole.
+//! The endpoints document: the servers that discovery found for each backend, and the services defined in etcd.
 //!
-//! Its body is JSON with a version: `{"version":1,"backends":{"app":[{"name":"i-1","address":"192.0.2.7","port":80,
-//! "weight":100,"source":"ec2 …"}]},"services":[…]}`. The leader writes it; every node puts it together with the spec by
-//! [`effective_spec`] and renders the result.
+//! The body is versioned JSON:
+//! `{"version":1,"backends":{"app":[{"name":"i-1","address":"192.0.2.7","port":80,"weight":100,"source":"ec2
+//! …"}]},"services":[…]}`. The leader writes it, and each node merges it into the spec with [`effective_spec`] before
+//! rendering.
 
 mod effective;
 mod placing;
@@ -17,56 +18,53 @@ use crate::document::{BodyError, DocumentKind, read_body, write_body};
 pub use effective::effective_spec;
 pub use placing::{Unplaced, unplaced};
 
-/// The most servers that all backends together may have from sources.
+/// The maximum number of discovered servers across all backends.
 pub const MAX_ENDPOINTS: usize = 50_000;
 
-/// What endpoints have as their source that are copies of servers in the spec: they serve on when sources take the place of those,
-/// until all of them have answered.
+/// The `source` of endpoints that are copies of static servers. They stay in service until all the discovery sources
+/// that replace them have responded.
 pub const OF_SPEC: &str = "spec";
 
-/// One server that a source found.
+/// A discovered server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// The server's name, unique in its backend, a name of HAProxy's.
+    /// A valid HAProxy server name that is unique within the backend.
     pub name: String,
-    /// Where it is.
     pub address: IpAddr,
-    /// TCP port.
     pub port: u16,
-    /// Its share of the load, 0 (what has begun there goes on, nothing new comes) to 256.
+    /// The weight, 0 to 256. With 0, existing connections continue but no new ones arrive.
     pub weight: u16,
-    /// Its availability zone, if the source knows one.
+    /// The availability zone, if the source reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Which source found it, as `hafleet sources` names that.
+    /// The source that found the server, as shown by `hafleet source list`.
     pub source: String,
 }
 
 impl Endpoint {
-    /// Where it is.
     pub fn place(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 }
 
-/// What discovery found.
+/// The content of the endpoints document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
-    /// The servers of each backend, by backend, sorted by name.
+    /// The servers of each backend, sorted by name.
     pub backends: BTreeMap<String, Vec<Endpoint>>,
-    /// Services that are not in the spec, sorted by name.
+    /// The services defined in etcd, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<Service>,
 }
 
 impl Endpoints {
-    /// The version of the form that is written.
+    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Reads a document's body.
+    /// Parses a document body.
     ///
     /// # Errors
-    /// When it is not JSON of the known version and form, or has too many servers.
+    /// Fails if the body is malformed, has an unsupported version, or has too many servers.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let endpoints: Self = read_body(DocumentKind::Endpoints, Self::VERSION, body)?;
         let found = endpoints.backends.values().map(Vec::len).sum();
@@ -80,12 +78,12 @@ impl Endpoints {
         Ok(endpoints.in_order())
     }
 
-    /// The document's body: the same endpoints give the same bytes, in whatever order they were found.
+    /// Serializes the document body deterministically, regardless of discovery order.
     pub fn body(&self) -> String {
         write_body(Self::VERSION, &self.clone().in_order())
     }
 
-    /// The servers of a backend; none if nothing is known of it.
+    /// Returns the servers of `backend`, or an empty slice if it has no entry.
     pub fn of(&self, backend: &str) -> &[Endpoint] {
         self.backends.get(backend).map_or(&[], Vec::as_slice)
     }
@@ -99,43 +97,42 @@ impl Endpoints {
     }
 }
 
-/// A service out of etcd. It becomes a backend of its name, and a route or a frontend.
+/// A service defined in etcd. It becomes a backend, plus a route or a frontend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Service {
-    /// Its name, which is also its backend's and, without `upstreams`, its servers' in DNS.
+    /// The name of the service and its backend. Without `upstreams`, it is also resolved in DNS to find the servers.
     pub name: String,
-    /// The TCP port of its servers.
+    /// The servers' TCP port.
     pub port: u16,
-    /// HAProxy's `balance`, if it says one.
+    /// The value of HAProxy's `balance` directive, if specified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<String>,
-    /// Its servers, if they are not to be found in DNS.
+    /// Explicit server addresses that replace the DNS lookup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<SocketAddr>,
-    /// How requests come to it.
     #[serde(flatten)]
     pub kind: ServiceKind,
 }
 
-/// How requests come to a service.
+/// The way in which traffic reaches a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum ServiceKind {
-    /// By a route in a frontend of the spec. At least one of `domain` and `path_prefix` is there; both have to match.
+    /// A route in one of the spec's frontends. At least one of `domain` and `path_prefix` is set, and all that are set
+    /// must match.
     Http {
-        /// The host that requests name.
+        /// The request host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
-        /// What their paths begin with.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         path_prefix: Option<String>,
-        /// The fleet's certificate that its domain is served with.
+        /// The fleet certificate for the domain.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         certificate: Option<String>,
     },
-    /// By a frontend of its own.
+    /// A dedicated TCP frontend.
     Tcp {
-        /// The port of that frontend.
+        /// The port on which the frontend listens.
         external_port: u16,
     },
 }

@@ -1,4 +1,4 @@
-//! Where services find a place in a spec: a backend each, and a route or a frontend.
+//! Adds discovered services to a spec, each as a backend plus a route or a frontend.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,94 +8,92 @@ use hafleet_haproxy_text::{raw_binds, sections};
 use super::{Service, ServiceKind};
 use crate::spec::{Backend, Bind, BindAddress, Frontend, Mode, Route, ServicesSource, Spec};
 
-/// A service that the spec leaves no place for.
+/// A service that cannot be added to the spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unplaced {
-    /// Its name.
     pub service: String,
-    /// Why, and what to do.
+    /// The reason and the remedy.
     pub why: String,
 }
 
-/// Those of `services` that [`effective_spec`](super::effective_spec) leaves out, by name.
+/// Returns the services that [`effective_spec`](super::effective_spec) skips.
 pub fn unplaced(spec: &Spec, services: &[Service]) -> Vec<Unplaced> {
     if services.is_empty() {
         return Vec::new();
     }
     if spec.haproxy_cfg.is_some() {
-        let why = "services cannot be added to a spec that uses `haproxy_cfg`";
+        let reason = "services cannot be added to a spec that uses `haproxy_cfg`";
         return services
             .iter()
-            .map(|service| service.unplaced(why))
+            .map(|service| service.unplaced(reason))
             .collect();
     }
     place(&mut spec.clone(), services)
 }
 
-/// Adds the services to the spec, the first by name first, and says which have no place.
+/// Adds `services` to `spec` in name order, and returns those that were skipped.
 ///
-/// Their routes come after the spec's own. Among them the most specific comes first, since the first that matches
-/// decides: by host names, wildcards and any host, and then by the longest path.
+/// Their routes follow the spec's own. Because the first match wins, they are sorted from most to least specific.
 pub(super) fn place(spec: &mut Spec, services: &[Service]) -> Vec<Unplaced> {
     let Some(source) = spec.discovery.services.clone() else {
-        let why = "service discovery from etcd is not enabled: set `discovery.services`";
+        let reason = "service discovery from etcd is not enabled: set `discovery.services`";
         return services
             .iter()
-            .map(|service| service.unplaced(why))
+            .map(|service| service.unplaced(reason))
             .collect();
     };
-    let own: Vec<_> = spec
+    let static_route_counts: Vec<_> = spec
         .frontends
         .iter()
         .map(|frontend| frontend.routes.len())
         .collect();
     let mut sorted: Vec<_> = services.iter().collect();
     sorted.sort();
-    let mut taken = Taken::of(spec);
-    let mut unplaced = Vec::new();
+    let mut in_use = Taken::of(spec);
+    let mut skipped = Vec::new();
     for service in sorted {
-        let placed = taken
+        let result = in_use
             .name(&service.name)
             .and_then(|()| match &service.kind {
-                ServiceKind::Http { .. } => add_routes(spec, &source, service, &mut taken),
+                ServiceKind::Http { .. } => add_routes(spec, &source, service, &mut in_use),
                 ServiceKind::Tcp { external_port } => {
-                    taken.port(*external_port)?;
+                    in_use.port(*external_port)?;
                     spec.frontends.push(listener(service, *external_port));
                     Ok(Mode::Tcp)
                 }
             });
-        match placed {
+        match result {
             Ok(mode) => {
-                taken.names.insert(service.name.clone());
+                in_use.names.insert(service.name.clone());
                 spec.backends.push(backend(service, mode));
             }
-            Err(why) => unplaced.push(service.unplaced(&why)),
+            Err(reason) => skipped.push(service.unplaced(&reason)),
         }
     }
-    for (frontend, own) in spec.frontends.iter_mut().zip(own) {
-        frontend.routes[own..].sort_by_cached_key(order);
+    for (frontend, static_routes) in spec.frontends.iter_mut().zip(static_route_counts) {
+        frontend.routes[static_routes..].sort_by_cached_key(order);
     }
-    unplaced
+    skipped
 }
 
 impl Service {
-    fn unplaced(&self, why: &str) -> Unplaced {
+    fn unplaced(&self, reason: &str) -> Unplaced {
         Unplaced {
             service: self.name.clone(),
-            why: why.to_owned(),
+            why: reason.to_owned(),
         }
     }
 }
 
-/// What the spec and the services before have.
+/// The names, ports and routes used by the spec and by the services added so far.
 struct Taken {
     names: BTreeSet<String>,
     ports: BTreeSet<u16>,
-    /// What routes match, by frontend.
+    /// The route conditions, by frontend name.
     matches: BTreeMap<String, BTreeSet<Match>>,
 }
 
-/// A host in lower case, and a path without the slash at its end.
+/// A lowercase host, and a path prefix without a trailing slash.
 type Match = (Option<String>, String);
 
 impl Taken {
@@ -109,31 +107,31 @@ impl Taken {
         let backends = spec.backends.iter().map(|backend| backend.name.clone());
         let names = frontends.clone().map(|frontend| frontend.name.clone());
         let binds = frontends.clone().flat_map(|frontend| &frontend.binds);
-        let mut taken = Self {
+        let mut in_use = Self {
             matches: matches.collect(),
             names: names.chain(backends).collect(),
             ports: binds.map(|bind| bind.port).collect(),
         };
         let raw = frontends.flat_map(|frontend| &frontend.raw);
-        raw.chain(&spec.raw).for_each(|text| taken.raw(text));
-        taken
+        raw.chain(&spec.raw).for_each(|text| in_use.raw(text));
+        in_use
     }
 
-    /// Notes what raw text defines: names of sections, and ports of binds as far as they are plain numbers.
+    /// Records the section names and the numeric bind ports in raw HAProxy configuration.
     fn raw(&mut self, text: &str) {
         let sections = sections(text).into_iter();
         let proxies =
-            sections.filter(|one| ["frontend", "backend", "listen"].contains(&one.kind()));
+            sections.filter(|section| ["frontend", "backend", "listen"].contains(&section.kind()));
         self.names
-            .extend(proxies.filter_map(|one| one.name().map(str::to_owned)));
+            .extend(proxies.filter_map(|section| section.name().map(str::to_owned)));
         let binds = raw_binds(text).into_iter();
         self.ports.extend(binds.flat_map(|bind| bind.ports));
     }
 
     fn name(&self, name: &str) -> Result<(), String> {
         if self.names.contains(name) {
-            let why = "a frontend, backend or another service already has this name: rename the service";
-            return Err(why.to_owned());
+            let reason = "a frontend, backend or another service already has this name: rename the service";
+            return Err(reason.to_owned());
         }
         Ok(())
     }
@@ -157,7 +155,7 @@ fn match_of(route: &Route) -> Match {
     (host, path.trim_end_matches('/').to_owned())
 }
 
-/// The place of a route: hosts before wildcards before any host, the longer before the shorter.
+/// Returns a sort key that orders exact hosts before wildcards before routes without a host, and longer patterns first.
 fn order(route: &Route) -> impl Ord + use<> {
     let (host, path) = match_of(route);
     let (kind, length) = match &host {
@@ -168,13 +166,13 @@ fn order(route: &Route) -> impl Ord + use<> {
     (kind, Reverse(length), host, Reverse(path.len()), path)
 }
 
-/// Adds the service's route to the frontends that the source names: to the plain one, and with a certificate to the one
-/// with TLS.
+/// Adds the service's route to the source's `frontend`, and also to its `tls_frontend` if the service has a
+/// certificate.
 fn add_routes(
     spec: &mut Spec,
     source: &ServicesSource,
     service: &Service,
-    taken: &mut Taken,
+    in_use: &mut Taken,
 ) -> Result<Mode, String> {
     let ServiceKind::Http {
         domain,
@@ -193,7 +191,7 @@ fn add_routes(
     };
     let tls_frontend = source.tls_frontend.as_ref().or(source.frontend.as_ref());
     let tls_frontend = tls_frontend.filter(|_| certificate.is_some());
-    let mut why = "no frontend is configured for the service: set `discovery.services.frontend`, and \
+    let mut reason = "no frontend is configured for the service: set `discovery.services.frontend`, and \
          `tls_frontend` for services with `cert`".to_owned();
     let mut is_added = false;
     for frontend in &mut spec.frontends {
@@ -201,10 +199,10 @@ fn add_routes(
         if !is_tls && source.frontend.as_ref() != Some(&frontend.name) {
             continue;
         }
-        let matches = taken.matches.entry(frontend.name.clone()).or_default();
+        let matches = in_use.matches.entry(frontend.name.clone()).or_default();
         if !matches.insert(match_of(&route)) {
             let name = &frontend.name;
-            why = format!("frontend {name:?} already has a route for the same host and path");
+            reason = format!("frontend {name:?} already has a route for the same host and path");
             continue;
         }
         frontend.routes.push(route.clone());
@@ -213,7 +211,7 @@ fn add_routes(
             add_certificate(frontend, certificate);
         }
     }
-    if is_added { Ok(Mode::Http) } else { Err(why) }
+    if is_added { Ok(Mode::Http) } else { Err(reason) }
 }
 
 fn add_certificate(frontend: &mut Frontend, certificate: &String) {

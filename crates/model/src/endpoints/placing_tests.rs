@@ -56,7 +56,7 @@ fn routes(spec: &Spec, frontend: usize) -> Vec<&str> {
 }
 
 #[test]
-fn the_most_specific_route_comes_first_after_the_specs_own() {
+fn service_routes_follow_static_routes_by_specificity() {
     let services = [
         http("a-any", None, Some("/")),
         http("b-path", None, Some("/long/path")),
@@ -66,9 +66,9 @@ fn the_most_specific_route_comes_first_after_the_specs_own() {
         http("f-host-path", Some("shop.test"), Some("/cart")),
         http("g-host-path", Some("shop.test"), Some("/cart/now/")),
     ];
-    let mut placed = spec();
-    assert_eq!(place(&mut placed, &services), []);
-    let wanted = [
+    let mut merged = spec();
+    assert_eq!(place(&mut merged, &services), []);
+    let expected = [
         "app",
         "g-host-path",
         "f-host-path",
@@ -78,8 +78,8 @@ fn the_most_specific_route_comes_first_after_the_specs_own() {
         "b-path",
         "a-any",
     ];
-    assert_eq!(routes(&placed, 0), wanted);
-    let strips: Vec<_> = placed.frontends[0]
+    assert_eq!(routes(&merged, 0), expected);
+    let strips: Vec<_> = merged.frontends[0]
         .routes
         .iter()
         .map(|route| route.strip_prefix)
@@ -88,21 +88,21 @@ fn the_most_specific_route_comes_first_after_the_specs_own() {
 }
 
 #[test]
-fn a_service_with_a_certificate_is_on_the_frontend_with_tls_too() {
+fn service_with_certificate_is_added_to_tls_frontend() {
     let secured = with_certificate(http("shop", Some("shop.test"), None), "etcd-shop.pem");
-    let mut placed = spec();
+    let mut merged = spec();
     assert_eq!(
-        place(&mut placed, &[http("plain", Some("p.test"), None), secured]),
+        place(&mut merged, &[http("plain", Some("p.test"), None), secured]),
         []
     );
-    assert_eq!(routes(&placed, 0), ["app", "plain", "shop"]);
-    assert_eq!(routes(&placed, 1), ["shop"]);
-    let tls = placed.frontends[1].binds[0].tls.as_ref().unwrap();
+    assert_eq!(routes(&merged, 0), ["app", "plain", "shop"]);
+    assert_eq!(routes(&merged, 1), ["shop"]);
+    let tls = merged.frontends[1].binds[0].tls.as_ref().unwrap();
     assert_eq!(tls.certificates, ["default.pem", "etcd-shop.pem"]);
 }
 
 #[test]
-fn what_has_no_place_is_named() {
+fn conflicting_services_are_skipped() {
     let services = [
         http("app", Some("app.test"), None),
         http("own", Some("own.test"), Some("/x")),
@@ -110,28 +110,28 @@ fn what_has_no_place_is_named() {
         tcp("a", 15432),
         tcp("b", 15432),
     ];
-    let unplaced = unplaced(&spec(), &services);
-    let named: Vec<_> = unplaced.iter().map(|item| item.service.as_str()).collect();
-    assert_eq!(named, ["app", "b", "own", "port"]);
-    assert!(unplaced[0].why.contains("has this name"));
-    assert!(unplaced[1].why.contains("port 15432 is already in use"));
-    assert!(unplaced[2].why.contains("route for the same host and path"));
+    let skipped = unplaced(&spec(), &services);
+    let names: Vec<_> = skipped.iter().map(|item| item.service.as_str()).collect();
+    assert_eq!(names, ["app", "b", "own", "port"]);
+    assert!(skipped[0].why.contains("has this name"));
+    assert!(skipped[1].why.contains("port 15432 is already in use"));
+    assert!(skipped[2].why.contains("route for the same host and path"));
 }
 
 #[test]
-fn without_a_frontend_for_them_http_services_have_no_place() {
+fn http_service_needs_a_frontend() {
     let mut spec = spec();
     let services = [http("shop", Some("shop.test"), None), tcp("db", 15432)];
     spec.discovery.services.as_mut().unwrap().frontend = None;
-    let named = unplaced(&spec, &services);
-    assert_eq!(named.len(), 1);
-    assert!(named[0].why.contains("discovery.services.frontend"));
+    let skipped = unplaced(&spec, &services);
+    assert_eq!(skipped.len(), 1);
+    assert!(skipped[0].why.contains("discovery.services.frontend"));
     spec.discovery.services = None;
     assert_eq!(unplaced(&spec, &services).len(), 2);
 }
 
 #[test]
-fn what_raw_text_has_is_taken_too() {
+fn names_and_ports_in_raw_config_conflict() {
     let mut spec = spec();
     spec.raw = Some("listen stats\n  bind 127.0.0.1:9000,[::1]:9100-9101 tfo\n".into());
     spec.frontends[0].raw = vec!["bind :9200".into(), "bind abns@x".into()];
@@ -142,14 +142,14 @@ fn what_raw_text_has_is_taken_too() {
         tcp("c", 9200),
         tcp("d", 9102),
     ];
-    let unplaced = unplaced(&spec, &services);
-    let named: Vec<_> = unplaced.iter().map(|item| item.service.as_str()).collect();
-    assert_eq!(named, ["a", "b", "c", "stats"]);
+    let skipped = unplaced(&spec, &services);
+    let names: Vec<_> = skipped.iter().map(|item| item.service.as_str()).collect();
+    assert_eq!(names, ["a", "b", "c", "stats"]);
 }
 
 proptest! {
     #[test]
-    fn the_order_of_services_does_not_matter(
+    fn result_is_independent_of_service_order(
         parts in prop::collection::vec(("[a-c]", prop::option::of("[a-b][.]test"), prop::option::of("/[a-b]{0,2}/?")), 0..6)
             .prop_flat_map(|parts| (Just(parts.clone()), Just(parts).prop_shuffle()))
     ) {

@@ -1,13 +1,14 @@
 //! The rules that decide when a leader may move an Elastic IP (invariant I21).
 //!
-//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum therefore
-//! leaves an address alone for a moment after another client moved it. A leader without a quorum leaves all addresses alone from
-//! then on, until it regains a quorum.
+//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum
+//! therefore waits briefly before it moves an address that another client has just moved. A leader without a quorum
+//! that sees such a move stops moving all addresses until it regains a quorum.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long an address stays where another client put it. Two leaders that both count a quorum have found out by then.
+/// How long an address stays where another client put it. By then, two leaders that both assume a quorum have detected
+/// the conflict.
 const FOREIGN_MOVE_HOLD: Duration = Duration::from_secs(10);
 
 /// How long EC2 may report the association from before a move (Amazon EC2 Developer Guide, "Eventual consistency").
@@ -44,7 +45,7 @@ enum Mover<A> {
 /// The reason why an address must not move yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Hold {
-    /// Another client moved the address a moment ago.
+    /// Another client moved the address within [`FOREIGN_MOVE_HOLD`].
     #[error("another client has just moved it")]
     RecentlyMoved,
     /// Another leader may be renewing a DNS ownership record.
@@ -53,7 +54,7 @@ pub enum Hold {
     /// Another leader is moving addresses.
     #[error("the leader has no quorum, and another leader is moving addresses")]
     Rival,
-    /// The lease period, which is given, has not passed since the quorum was lost.
+    /// The given lease TTL has not yet elapsed since the loss of the quorum or the last move.
     #[error("the leader has no quorum, and waits {} s in case another leader exists", .0.as_secs())]
     LeaseRunning(Duration),
 }
@@ -79,9 +80,9 @@ impl<A: Clone + Eq> Fence<A> {
         self.has_rival &= !has_quorum;
         let mover = match self.addresses.get(id) {
             None => Mover::Unknown,
-            Some(known) if known.association == *reported => return,
-            Some(known) if known.is_stale(reported.as_ref(), now) => {
-                reported.clone_from(&known.association);
+            Some(observation) if observation.association == *reported => return,
+            Some(observation) if observation.is_stale(reported.as_ref(), now) => {
+                reported.clone_from(&observation.association);
                 return;
             }
             Some(_) if reported.is_none() => Mover::Unknown,
@@ -117,10 +118,10 @@ impl<A: Clone + Eq> Fence<A> {
         lease_ttl: Duration,
         now: Instant,
     ) -> Option<Hold> {
-        let known = self.addresses.get(id)?;
-        let unchanged = now.saturating_duration_since(known.since);
+        let observation = self.addresses.get(id)?;
+        let unchanged = now.saturating_duration_since(observation.since);
         let Some(quorum_lost_at) = self.quorum_lost_at else {
-            let is_foreign = matches!(known.mover, Mover::OtherClient);
+            let is_foreign = matches!(observation.mover, Mover::OtherClient);
             return (is_foreign && unchanged < FOREIGN_MOVE_HOLD).then_some(Hold::RecentlyMoved);
         };
         if !holds_dns {

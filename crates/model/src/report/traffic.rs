@@ -1,16 +1,16 @@
-//! What a node gossips about the requests to its HAProxy.
+//! The traffic statistics that a node gossips.
 
 use serde::{Deserialize, Serialize};
 
 use crate::revision::Revision;
 use crate::rollout::Conclusion;
 
-/// The proxies at which one HAProxy fails more requests than usual.
+/// The proxies of one HAProxy that have an elevated failure rate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answers {
-    /// The running revision, once its analysis is over. Clients of release 0.3.0 wait for this.
+    /// The running revision, once its analysis is complete. Clients of release 0.3.0 wait for this.
     pub watched: Option<Revision>,
-    /// Frontends whose requests match no route, and backends whose servers do not answer.
+    /// Frontends whose requests match no route, and backends whose servers do not respond.
     pub unanswered: Vec<Unanswered>,
     /// Backends whose servers respond with 5xx.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -20,15 +20,14 @@ pub struct Answers {
 /// The failed requests of one proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unanswered {
-    /// The name of the proxy.
     pub name: String,
-    /// Whether it is a frontend.
+    /// Whether the proxy is a frontend rather than a backend.
     pub is_frontend: bool,
-    /// Its requests, or TCP connections, since the failures began, for at most the last minute.
+    /// The number of requests or TCP connections since the failures started, limited to the last minute.
     pub requests: u64,
-    /// How many of them failed.
+    /// The number of those requests that failed.
     pub unanswered: u64,
-    /// When the failures began, in milliseconds since 1970 by the node's clock.
+    /// When the failures started, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
     /// The revision that had just changed the proxy at that time.
     pub change: Option<Revision>,
@@ -37,7 +36,6 @@ pub struct Unanswered {
 /// One node's analysis of the revision that its HAProxy runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeReport {
-    /// The revision.
     pub revision: Revision,
     /// The node's requests per second before the change.
     pub load: u64,
@@ -50,44 +48,46 @@ pub struct ChangeReport {
 /// A metric of a proxy that became worse after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficAlarm {
-    /// The names with which `--accept` excuses it. The first is the proxy's own.
+    /// The names for which `--accept` ignores the alarm. The first is the proxy's own.
     pub names: Vec<String>,
-    /// What was measured.
+    /// A description of the measurement.
     pub description: String,
-    /// It began with the change, and is not the intended effect of a deny rule or a timeout.
+    /// Whether the regression started with the change, and is not the intended effect of a deny rule or a timeout.
     pub is_attributable: bool,
-    /// At least 90% of the proxy's requests fail, so that one node's report is enough to fail the change.
+    /// Whether at least 90% of the proxy's requests fail, in which case one node's report is enough to fail the change.
     pub is_outage: bool,
 }
 
-/// How well one HAProxy reaches the servers of a backend, told where it does badly, or another node has said so of itself.
+/// The connection failures and latency of one backend, as seen by one HAProxy.
+///
+/// A node reports a backend if it performs badly there, or if another node has reported it and needs a comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendPace {
-    /// Its name.
     pub backend: String,
-    /// Requests of the last minute; of mode tcp, connections.
+    /// The number of requests in the last minute, or of connections in `tcp` mode.
     pub requests: u64,
-    /// Those of them that no server answered.
+    /// The number of those requests to which no server responded.
     pub unanswered: u64,
-    /// How often a server was tried for them.
+    /// The number of connection attempts, including retries.
     pub tries: u64,
-    /// How often that failed: clients notice only the last of several tries.
+    /// The number of failed attempts. Clients notice a failure only if the last retry fails.
     pub failed: u64,
-    /// Since when tries fail steadily, in milliseconds since 1970 by the node's clock; none when they do not.
+    /// Since when attempts have been failing steadily, in Unix milliseconds by the node's clock.
     pub failing_since_ms: Option<i64>,
-    /// The least and the greatest of the last mean times until an answer, in milliseconds; none after too few requests.
+    /// The minimum and maximum of the recent mean response times, in milliseconds; `None` if there were too few
+    /// requests.
     pub times_ms: Option<(u64, u64)>,
 }
 
 impl BackendPace {
-    /// From such a mean time on, in milliseconds, others compare theirs.
+    /// The mean response time at which a backend is reported, so that other nodes compare theirs.
     pub const SLOW_MS: u64 = 100;
 
-    /// Whether it is told for its own sake, and not for comparison.
+    /// Returns whether the backend performs badly here, as opposed to being reported only for comparison.
     pub fn is_notable(&self) -> bool {
         self.failing_since_ms.is_some()
             || self
                 .times_ms
-                .is_some_and(|(least, _)| least >= Self::SLOW_MS)
+                .is_some_and(|(min, _)| min >= Self::SLOW_MS)
     }
 }

@@ -1,15 +1,15 @@
-//! Access keys: with what a program signs its requests, and in whose name it does.
+//! Access keys, with which API clients sign their requests.
 
 use serde::{Deserialize, Serialize};
 
 use super::Confidential;
 
-/// A secret that a program shares with the fleet, and the person for whom it stands.
+/// A shared secret that lets an API client act on behalf of a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessKey {
-    /// What requests are signed with.
+    /// The signing secret.
     pub secret: Confidential,
-    /// The person's certificate, as PEM. What they may is what it says, for as long as it counts.
+    /// The user's certificate, as PEM. The key has that certificate's role, for as long as the certificate is valid.
     pub certificate: String,
 }
 
@@ -25,7 +25,7 @@ struct Parts<T> {
 }
 
 impl AccessKey {
-    /// Reads what [`AccessKey::text`] wrote; none if `text` is something else, such as a certificate.
+    /// Parses the output of [`Self::encode`]. Returns `None` for any other text, such as a certificate.
     pub fn parse(text: &str) -> Option<Self> {
         if !text.starts_with('{') {
             return None;
@@ -37,14 +37,14 @@ impl AccessKey {
         })
     }
 
-    /// As it is stored.
+    /// Returns the stored form.
     pub fn text(&self) -> Confidential {
-        let text = Text {
+        let entry = Text {
             access_key: Parts {
                 secret: self.secret.expose(),
                 certificate: self.certificate.as_str(),
             },
         };
-        Confidential::new(serde_json::to_string(&text).unwrap_or_default())
+        Confidential::new(serde_json::to_string(&entry).unwrap_or_default())
     }
 }

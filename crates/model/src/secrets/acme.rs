@@ -1,4 +1,5 @@
-//! What the fleet is to ACME issuers (RFC 8555): a key, the accounts that it has, and the certificates that it got by them.
+//! The fleet's ACME state (RFC 8555): its account key, its registrations with CAs, and the certificates that they
+//! issued.
 
 use std::collections::BTreeMap;
 
@@ -6,66 +7,65 @@ use serde::{Deserialize, Serialize};
 
 use super::{CertificateName, Confidential};
 
-/// The fleet's key at all ACME issuers, and what belongs to it.
+/// The account key that the fleet uses with every ACME CA, and the state associated with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeAccount {
-    /// The private key: P-256, PKCS #8, DER in base64.
+    /// The P-256 private key, as base64-encoded PKCS #8 DER.
     pub key: Confidential,
-    /// What the key is called in answers to challenges (RFC 7638): the SHA-256 of its public part, in base64url.
+    /// The key's JWK thumbprint (RFC 7638) in base64url, which is part of every challenge response.
     pub thumbprint: String,
-    /// Its accounts, by the address of the issuer's directory.
+    /// The registrations, by the CA's directory URL.
     pub issuers: BTreeMap<String, AcmeIssuer>,
-    /// The certificates that it got, by name: those that the fleet renews.
+    /// The certificates obtained through ACME, by name. The fleet renews these.
     pub issued: BTreeMap<CertificateName, Issued>,
-    /// Certificates that were replaced and are to be revoked, by their SHA-256 in hexadecimal.
+    /// Replaced certificates that await revocation, by hexadecimal SHA-256 fingerprint.
     pub to_revoke: BTreeMap<String, Replaced>,
 }
 
-/// What the fleet has at an issuer.
+/// The fleet's registration with one ACME CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AcmeIssuer {
-    /// The address of the account; none until the first order.
+    /// The account URL; `None` until the first order.
     pub account: Option<String>,
-    /// What binds the account to a customer (external account binding), where the issuer asks for it.
+    /// The external account binding, if the CA requires one.
     pub binding: Option<AccountBinding>,
-    /// The private key that the account has until the issuer is told the fleet's new one; in the form of [`AcmeAccount::key`].
+    /// The previous account key, until the key rollover with this CA completes. Encoded like [`AcmeAccount::key`].
     pub former_key: Option<Confidential>,
 }
 
-/// Key id and key that an issuer gave to a customer.
+/// The external account binding (EAB) credentials that a CA gave to its customer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountBinding {
-    /// The id.
     pub key_id: String,
-    /// The key for the signature (HMAC), in base64url.
+    /// The HMAC key, in base64url.
     pub hmac_key: Confidential,
 }
 
-/// Where a certificate came from.
+/// The record of a certificate that was obtained through ACME.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
-    /// The address of the issuer's directory.
+    /// The CA's directory URL.
     pub directory: String,
-    /// The SHA-256 of the certificate, in hexadecimal. Another certificate under that name was put by hand.
+    /// The hexadecimal SHA-256 fingerprint. A different certificate under the same name was uploaded manually.
     pub sha256: String,
-    /// Others may have its key: it is replaced at once, and revoked then.
+    /// Whether the key may be compromised. The certificate is then replaced immediately and revoked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_exposed: bool,
-    /// A person wants another in its place at once.
+    /// Whether a user has requested an immediate renewal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_wanted: bool,
 }
 
-/// A certificate that the fleet had.
+/// A replaced certificate that awaits revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
-    /// Under this name.
+    /// The name under which the certificate was stored.
     pub name: String,
-    /// The address of its issuer's directory.
+    /// The directory URL of the CA that issued it.
     pub directory: String,
-    /// The certificate alone, as PEM.
+    /// The leaf certificate, as PEM.
     pub certificate: String,
-    /// When it ends, in seconds since 1970.
+    /// The expiry time, in Unix seconds.
     pub until: i64,
 }
 
@@ -96,32 +96,33 @@ struct IssuerParts<T> {
 }
 
 impl AcmeAccount {
-    /// The name under which it stands among the certificates.
+    /// The name under which the entry is stored among the certificates.
     pub const NAME: &str = "@acme";
 
-    /// Takes the key of `other`. Accounts keep the one that they have until their issuers are told.
-    pub fn take_key(&mut self, other: Self) {
+    /// Switches to the key of `new`. Each existing registration keeps its previous key until the rollover with its CA
+    /// completes.
+    pub fn take_key(&mut self, new: Self) {
         let accounts = self.issuers.values_mut();
-        for issuer in accounts.filter(|issuer| issuer.account.is_some()) {
-            issuer.former_key.get_or_insert_with(|| self.key.clone());
+        for registration in accounts.filter(|registration| registration.account.is_some()) {
+            registration.former_key.get_or_insert_with(|| self.key.clone());
         }
-        (self.key, self.thumbprint) = (other.key, other.thumbprint);
+        (self.key, self.thumbprint) = (new.key, new.thumbprint);
     }
 
-    /// Reads what [`AcmeAccount::text`] wrote; none if `text` is something else.
+    /// Parses the output of [`Self::encode`]. Returns `None` for any other text.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let Text { acme } = serde_json::from_str::<Text<String>>(text).ok()?;
-        let issuers = acme.issuers.into_iter().map(|(directory, parts)| {
-            let binding = parts.key_id.zip(parts.hmac_key);
-            let issuer = AcmeIssuer {
-                account: parts.account,
+        let issuers = acme.issuers.into_iter().map(|(directory, stored)| {
+            let binding = stored.key_id.zip(stored.hmac_key);
+            let registration = AcmeIssuer {
+                account: stored.account,
                 binding: binding.map(|(key_id, hmac_key)| AccountBinding {
                     key_id,
                     hmac_key: Confidential::new(hmac_key),
                 }),
-                former_key: parts.former_key.map(Confidential::new),
+                former_key: stored.former_key.map(Confidential::new),
             };
-            (directory, issuer)
+            (directory, registration)
         });
         let issued = acme.issued.into_iter();
         let issued = issued.map(|(name, issued)| Some((CertificateName::new(name).ok()?, issued)));
@@ -134,20 +135,20 @@ impl AcmeAccount {
         })
     }
 
-    /// As it is stored. It is no PEM in any form, as [`super::IssuerKey`] is none.
+    /// Returns the stored form, which avoids PEM for the same reason as [`super::IntermediateCaKey`].
     pub(super) fn text(&self) -> Confidential {
-        let issuers = self.issuers.iter().map(|(directory, issuer)| {
-            let binding = issuer.binding.as_ref();
-            let parts = IssuerParts {
-                account: issuer.account.as_deref(),
+        let issuers = self.issuers.iter().map(|(directory, registration)| {
+            let binding = registration.binding.as_ref();
+            let stored = IssuerParts {
+                account: registration.account.as_deref(),
                 key_id: binding.map(|binding| binding.key_id.as_str()),
                 hmac_key: binding.map(|binding| binding.hmac_key.expose()),
-                former_key: issuer.former_key.as_ref().map(Confidential::expose),
+                former_key: registration.former_key.as_ref().map(Confidential::expose),
             };
-            (directory.clone(), parts)
+            (directory.clone(), stored)
         });
         let issued = self.issued.iter();
-        let text = Text {
+        let entry = Text {
             acme: Parts {
                 key: self.key.expose(),
                 thumbprint: self.thumbprint.as_str(),
@@ -158,6 +159,6 @@ impl AcmeAccount {
                 to_revoke: self.to_revoke.clone(),
             },
         };
-        Confidential::new(serde_json::to_string(&text).unwrap_or_default())
+        Confidential::new(serde_json::to_string(&entry).unwrap_or_default())
     }
 }

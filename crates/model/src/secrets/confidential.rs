@@ -1,22 +1,23 @@
-//! Text that nobody sees by accident.
+//! A string wrapper that prevents accidental disclosure of secrets.
 
 use std::fmt;
 use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-/// A text that must not be printed: a private key, or something that holds one. It has no `Display` and no form in JSON,
-/// and its `Debug` says only how long it is. Cheap to clone; when the last clone is dropped, it is cleared from memory.
+/// A secret string, such as a private key.
+///
+/// It implements neither `Display` nor `Serialize`, and `Debug` shows only its length. Clones share one allocation,
+/// which is zeroized when the last of them is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Confidential(Arc<Zeroizing<String>>);
 
 impl Confidential {
-    /// Keeps `text`.
     pub fn new(text: impl Into<String>) -> Self {
         Self(Arc::new(Zeroizing::new(text.into())))
     }
 
-    /// The text itself, for those who write it to where it belongs.
+    /// Returns the secret. The caller must keep it out of logs and errors.
     pub fn expose(&self) -> &str {
         &self.0
     }

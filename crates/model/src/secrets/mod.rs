@@ -1,12 +1,10 @@
-//! The secrets document: the certificates and keys that the fleet's traffic is served with.
+//! The secrets document: the TLS certificates and keys that the fleet serves, and its other credentials.
 //!
-//! Its body is JSON with a version, so that it can be read by later versions:
-//! `{"version":1,"certificates":{"www.pem":{"pem":"…"}}}`. Each PEM is what HAProxy loads: the certificate, its chain,
-//! its key. In that form it is sealed (`hafleet-identity`), and only as such does it leave a node or get to its disk.
-//! Whether those belong together is looked at before they get here (`hafleet-identity`); this module knows
-//! names and forms.
+//! The body is versioned JSON: `{"version":1,"certificates":{"www.pem":{"pem":"…"}}}`. Each PEM contains a certificate,
+//! its chain and its key, as HAProxy expects. `hafleet-identity` verifies that they match before they get here, and
+//! encrypts the body before it leaves a node or is written to disk. This module checks only names and formats.
 //!
-//! A key can be had by [`Confidential::expose`] alone. Nothing else here shows one: no `Debug`, no error, no JSON.
+//! Private keys are accessible through [`Confidential::expose`], and never appear in `Debug` output or errors.
 
 mod access_key;
 mod acme;
@@ -25,93 +23,82 @@ pub use acme::{AccountBinding, AcmeAccount, AcmeIssuer, Issued, Replaced};
 pub use confidential::Confidential;
 pub use name::{CertificateName, CertificateNameError};
 
-/// The most certificates that a fleet may have.
 pub const MAX_CERTIFICATES: usize = 5_000;
 
-/// The most access keys that a fleet may have.
 pub const MAX_ACCESS_KEYS: usize = 1_000;
 
-/// The longest PEM of one certificate with its chain and key, in bytes. HAProxy replaces those above its `tune.bufsize`
-/// (16 kB) only by a reload.
+/// The maximum size of a certificate with its chain and key. Replacing one that exceeds HAProxy's `tune.bufsize` (16
+/// kB) requires a reload.
 pub const MAX_PEM_BYTES: usize = 128 * 1024;
 
-/// A body that is no secrets document. Says where, never what is there.
+/// An error in parsing or changing the secrets document. It never quotes secret content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretsError {
-    /// Not the JSON that is expected.
     #[error("the secrets document is malformed: {what} at line {line}, column {column}")]
     Malformed {
-        /// What kind of fault.
+        /// The category of the JSON error.
         what: &'static str,
-        /// From 1.
+        /// The 1-based line.
         line: usize,
-        /// From 1.
+        /// The 1-based column.
         column: usize,
     },
-    /// Of another version.
+    /// The body has a format version that this build does not support.
     #[error(
         "the secrets document has format version {found}, but this hafleet supports version {}: upgrade hafleet",
         Secrets::VERSION
     )]
     OtherVersion {
-        /// What it says.
         found: u32,
     },
-    /// A name that is none.
     #[error(transparent)]
     Name(#[from] CertificateNameError),
-    /// Too large a PEM.
     #[error("certificate {name} is too large: {len} bytes exceeds the limit of {MAX_PEM_BYTES}")]
     TooLong {
-        /// Which one.
         name: CertificateName,
-        /// Its length.
         len: usize,
     },
-    /// Too many certificates.
     #[error("the limit of {MAX_CERTIFICATES} certificates has been reached: remove an unused certificate")]
     TooMany,
-    /// Too many access keys.
     #[error("the limit of {MAX_ACCESS_KEYS} access keys has been reached: remove an unused key")]
     TooManyKeys,
-    /// A certificate has the name of an access key, of the issuer or of the ACME account, or the other way round.
+    /// A certificate's name collides with that of an access key, the intermediate CA or the ACME account.
     #[error("the certificate name {0} is already in use: choose another name")]
     Taken(CertificateName),
 }
 
-/// The certificates of a fleet, by name, the access keys of programs, the key of the fleet's issuer, and that for ACME.
+/// The fleet's certificates, access keys, intermediate CA key and ACME account.
+///
+/// The other entries are serialized as if they were certificates, so that older agents preserve them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets {
     certificates: BTreeMap<CertificateName, Confidential>,
-    /// Written among the certificates: agents that do not know them keep them so.
     access_keys: BTreeMap<CertificateName, AccessKey>,
-    /// Likewise.
     issuer: Option<IssuerKey>,
-    /// Likewise.
     acme: Option<AcmeAccount>,
 }
 
-/// The body as written.
+/// The serialized form of [`Secrets`].
 #[derive(Serialize, Deserialize)]
 struct Body<T> {
     version: u32,
     certificates: BTreeMap<String, Entry<T>>,
 }
 
-/// One certificate as written.
 #[derive(Serialize, Deserialize)]
 struct Entry<T> {
     pem: T,
 }
 
 impl Secrets {
-    /// The version of the form that is written.
+    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Reads a document's body.
+    /// Parses a decrypted document body.
     ///
     /// # Errors
-    /// When it is not JSON of the known version, or a name is none. The error never has a part of the body in it.
+    /// Fails if the body is malformed, has an unsupported version, or contains an invalid name. The error never quotes
+    /// secret content.
     pub fn parse(body: &str) -> Result<Self, SecretsError> {
         let version = version_of(body).map_err(|error| at(&error))?;
         if version != Self::VERSION {
@@ -125,9 +112,9 @@ impl Secrets {
                 continue;
             }
             if name == IssuerKey::NAME
-                && let Some(issuer) = IssuerKey::parse(&entry.pem)
+                && let Some(intermediate) = IssuerKey::parse(&entry.pem)
             {
-                secrets.issuer = Some(issuer);
+                secrets.issuer = Some(intermediate);
                 continue;
             }
             if name == AcmeAccount::NAME
@@ -141,44 +128,43 @@ impl Secrets {
         Ok(secrets)
     }
 
-    /// The document's body before it is sealed: the same certificates give the same bytes. It is cleared from memory when
-    /// it is dropped.
+    /// Serializes the unencrypted document body deterministically. The result is zeroized on drop.
     pub fn body(&self) -> Zeroizing<String> {
         let certificates = self.certificates.iter();
         let certificates = certificates.map(|(name, pem)| (name, pem.clone()));
         let keys = self.access_keys.iter().map(|(id, key)| (id, key.text()));
-        let texts = certificates.chain(keys);
-        let texts = texts.map(|(name, text)| (name.as_str(), text));
-        let issuer = self.issuer.as_ref();
-        let issuer = issuer.map(|issuer| (IssuerKey::NAME, issuer.text()));
+        let entries = certificates.chain(keys);
+        let entries = entries.map(|(name, text)| (name.as_str(), text));
+        let intermediate = self.issuer.as_ref();
+        let intermediate = intermediate.map(|intermediate| (IssuerKey::NAME, intermediate.text()));
         let acme = self.acme.as_ref();
         let acme = acme.map(|acme| (AcmeAccount::NAME, acme.text()));
-        let texts: Vec<_> = texts.chain(issuer).chain(acme).collect();
+        let entries: Vec<_> = entries.chain(intermediate).chain(acme).collect();
         let body = Body {
             version: Self::VERSION,
-            certificates: texts
+            certificates: entries
                 .iter()
                 .map(|(name, text)| ((*name).to_owned(), Entry { pem: text.expose() }))
                 .collect(),
         };
-        // Texts and numbers under text keys: there is nothing in it that JSON could not hold.
+        // Serialization cannot fail: the body has only strings and numbers, under string keys.
         Zeroizing::new(serde_json::to_string(&body).unwrap_or_default())
     }
 
-    /// All certificates, by name.
     pub fn iter(&self) -> impl Iterator<Item = (&CertificateName, &Confidential)> {
         self.certificates.iter()
     }
 
-    /// The PEM of the certificate `name`.
+    /// Returns the PEM of the certificate `name`.
     pub fn get(&self, name: &CertificateName) -> Option<&Confidential> {
         self.certificates.get(name)
     }
 
-    /// Adds a certificate or replaces the one of that name; whether anything is different now.
+    /// Adds or replaces a certificate. Returns whether anything changed.
     ///
     /// # Errors
-    /// When it is too long, there are too many already, or it would take the name of the issuer or of the ACME account.
+    /// Fails if the PEM is too large, there are too many certificates, or the intermediate CA or the ACME account uses
+    /// the name.
     pub fn put(&mut self, name: CertificateName, pem: Confidential) -> Result<bool, SecretsError> {
         let len = pem.expose().len();
         if len > MAX_PEM_BYTES {
@@ -195,19 +181,19 @@ impl Secrets {
         if is_taken {
             return Err(SecretsError::Taken(name));
         }
-        let before = self.certificates.insert(name.clone(), pem);
-        Ok(before.as_ref() != self.get(&name))
+        let previous = self.certificates.insert(name.clone(), pem);
+        Ok(previous.as_ref() != self.get(&name))
     }
 
-    /// The access keys, by their ids.
+    /// Returns the access keys by ID.
     pub fn access_keys(&self) -> &BTreeMap<CertificateName, AccessKey> {
         &self.access_keys
     }
 
-    /// Adds an access key or replaces the one of that id; whether anything is different now.
+    /// Adds or replaces an access key. Returns whether anything changed.
     ///
     /// # Errors
-    /// When there are too many already, or a certificate has that name.
+    /// Fails if there are too many keys, or a certificate is named `id`.
     pub fn put_access_key(
         &mut self,
         id: CertificateName,
@@ -219,58 +205,57 @@ impl Secrets {
         if self.certificates.contains_key(&id) {
             return Err(SecretsError::Taken(id));
         }
-        let before = self.access_keys.insert(id.clone(), key);
-        Ok(before.as_ref() != self.access_keys.get(&id))
+        let previous = self.access_keys.insert(id.clone(), key);
+        Ok(previous.as_ref() != self.access_keys.get(&id))
     }
 
-    /// The key of the fleet's issuer, if it has one.
     pub fn issuer(&self) -> Option<&IssuerKey> {
         self.issuer.as_ref()
     }
 
-    /// Takes `issuer` for the fleet's, in place of any that it has; whether anything is different now.
+    /// Sets or replaces the fleet's intermediate CA. Returns whether anything changed.
     ///
     /// # Errors
-    /// When a certificate has the issuer's name.
-    pub fn put_issuer(&mut self, issuer: IssuerKey) -> Result<bool, SecretsError> {
+    /// Fails if a certificate is named [`IntermediateCaKey::NAME`].
+    pub fn put_issuer(&mut self, intermediate: IssuerKey) -> Result<bool, SecretsError> {
         let name = CertificateName::new(IssuerKey::NAME)?;
         if self.certificates.contains_key(&name) {
             return Err(SecretsError::Taken(name));
         }
-        let before = self.issuer.replace(issuer);
-        Ok(before != self.issuer)
+        let previous = self.issuer.replace(intermediate);
+        Ok(previous != self.issuer)
     }
 
-    /// What the fleet is to ACME issuers, once it has asked one.
+    /// Returns the fleet's ACME account, which exists once the fleet has contacted an ACME CA.
     pub fn acme(&self) -> Option<&AcmeAccount> {
         self.acme.as_ref()
     }
 
-    /// Takes `account` for the fleet's, in place of any that it has; whether anything is different now.
+    /// Sets or replaces the fleet's ACME account. Returns whether anything changed.
     ///
     /// # Errors
-    /// When a certificate has the account's name.
+    /// Fails if a certificate is named [`AcmeAccount::NAME`].
     pub fn put_acme(&mut self, account: AcmeAccount) -> Result<bool, SecretsError> {
         let name = CertificateName::new(AcmeAccount::NAME)?;
         if self.certificates.contains_key(&name) {
             return Err(SecretsError::Taken(name));
         }
-        let before = self.acme.replace(account);
-        Ok(before != self.acme)
+        let previous = self.acme.replace(account);
+        Ok(previous != self.acme)
     }
 
-    /// Removes an access key; whether there was one.
+    /// Removes an access key. Returns whether it existed.
     pub fn remove_access_key(&mut self, id: &CertificateName) -> bool {
         self.access_keys.remove(id).is_some()
     }
 
-    /// Removes a certificate; whether there was one.
+    /// Removes a certificate. Returns whether it existed.
     pub fn remove(&mut self, name: &CertificateName) -> bool {
         self.certificates.remove(name).is_some()
     }
 }
 
-/// Where the fault is. serde's own words may quote what they found, and that may be a key.
+/// Reduces a JSON error to its category and position, because serde's message may quote a private key.
 fn at(error: &serde_json::Error) -> SecretsError {
     let what = match error.classify() {
         serde_json::error::Category::Data => "unexpected value",
@@ -284,13 +269,14 @@ fn at(error: &serde_json::Error) -> SecretsError {
     }
 }
 
-/// The certificate of the fleet's issuer and its key, both DER in base64. It is no PEM in any form: agents that do not know it
-/// take it for a certificate of the traffic, and would write PEM to where HAProxy reads.
+/// The certificate and key of the fleet's intermediate CA, both as base64-encoded DER.
+///
+/// PEM is avoided on purpose: older agents treat this entry as a TLS certificate, and would write any PEM to a file
+/// that HAProxy can read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuerKey {
-    /// The certificate.
     pub certificate: String,
-    /// Its private key (PKCS #8).
+    /// The private key, in PKCS #8 format.
     pub key: Confidential,
 }
 
@@ -306,10 +292,10 @@ struct Parts<T> {
 }
 
 impl IssuerKey {
-    /// The name under which it stands among the certificates.
+    /// The name under which the entry is stored among the certificates.
     pub const NAME: &str = "@issuer";
 
-    /// Reads what [`IssuerKey::text`] wrote; none if `text` is something else.
+    /// Parses the output of [`Self::encode`]. Returns `None` for any other text.
     fn parse(text: &str) -> Option<Self> {
         let Text { issuer } = serde_json::from_str::<Text<String>>(text).ok()?;
         Some(Self {
@@ -318,15 +304,15 @@ impl IssuerKey {
         })
     }
 
-    /// As it is stored.
+    /// Returns the stored form.
     fn text(&self) -> Confidential {
-        let text = Text {
+        let entry = Text {
             issuer: Parts {
                 certificate: self.certificate.as_str(),
                 key: self.key.expose(),
             },
         };
-        Confidential::new(serde_json::to_string(&text).unwrap_or_default())
+        Confidential::new(serde_json::to_string(&entry).unwrap_or_default())
     }
 }
 

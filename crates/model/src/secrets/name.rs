@@ -1,16 +1,17 @@
-//! Names of certificates: what a bind calls them, and what their files are called.
+//! Certificate names, which binds refer to and which also serve as file names.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest name, in bytes.
+/// The maximum length of a name, in bytes.
 const MAX_LEN: usize = 128;
 
-/// Endings of files that HAProxy loads beside a certificate by itself (Configuration Manual, section 5.1, `crt`, and
-/// section 3.1, `ssl-load-extra-files`). A certificate of such a name would be taken for a part of another one.
+/// The extensions of files that HAProxy automatically loads next to a certificate (Configuration Manual, section 5.1,
+/// `crt`, and section 3.1, `ssl-load-extra-files`). A certificate with such a name would be mistaken for part of
+/// another one.
 const COMPANIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
-/// A text that cannot be a certificate's name, and why.
+/// The error returned for an invalid [`CertificateName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{found:?} is not a valid certificate name: use 1 to {MAX_LEN} characters from A-Z, a-z, 0-9, \
@@ -20,26 +21,26 @@ pub struct CertificateNameError {
     found: String,
 }
 
-/// The name of a certificate of the fleet. The rule is that of the files which a bind's `certificates` may name, so
-/// that a bind says either in the same way.
+/// The name of a fleet certificate. It follows the rules for certificate files, so that a bind refers to both in the
+/// same way.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CertificateName(String);
 
 impl CertificateName {
-    /// Accepts `text` as a name.
+    /// Validates `text` as a name.
     ///
     /// # Errors
-    /// When it is empty, too long, or has a character or an ending that is not allowed.
+    /// Fails if `text` is empty, is too long, or has an invalid character or a reserved extension.
     pub fn new(text: impl Into<String>) -> Result<Self, CertificateNameError> {
         let text = text.into();
-        let is_companion = COMPANIONS.iter().any(|ending| text.ends_with(ending));
-        let is_name = (1..=MAX_LEN).contains(&text.len())
+        let is_reserved = COMPANIONS.iter().any(|extension| text.ends_with(extension));
+        let is_valid = (1..=MAX_LEN).contains(&text.len())
             && !text.starts_with('.')
-            && !is_companion
+            && !is_reserved
             && text
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_.@+".contains(c));
-        if is_name {
+        if is_valid {
             return Ok(Self(text));
         }
         Err(CertificateNameError {
@@ -47,7 +48,6 @@ impl CertificateName {
         })
     }
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

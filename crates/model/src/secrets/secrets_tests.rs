@@ -15,7 +15,7 @@ fn one() -> Secrets {
 }
 
 #[test]
-fn what_is_written_reads_back() {
+fn body_round_trips() {
     let secrets = one();
     let body = secrets.body();
     assert!(
@@ -27,7 +27,7 @@ fn what_is_written_reads_back() {
 }
 
 #[test]
-fn access_keys_stand_among_the_certificates_and_are_none() {
+fn access_key_round_trips_and_is_not_a_certificate() {
     let mut secrets = one();
     let key = AccessKey {
         secret: Confidential::new("c2VjcmV0IG9mIGEgcHJvZ3JhbQ"),
@@ -36,43 +36,43 @@ fn access_keys_stand_among_the_certificates_and_are_none() {
     let id = name("AKIAEXAMPLEEXAMPLE00");
     assert_eq!(secrets.put_access_key(id.clone(), key.clone()), Ok(true));
     assert_eq!(secrets.put_access_key(id.clone(), key.clone()), Ok(false));
-    let read = Secrets::parse(&secrets.body()).unwrap();
-    assert_eq!(read, secrets);
-    assert_eq!(read.access_keys().get(&id), Some(&key));
-    assert_eq!(read.iter().count(), 1);
-    assert!(!format!("{read:?}").contains("c2V"));
-    let taken = secrets.put_access_key(name("www.pem"), key);
-    assert_eq!(taken, Err(SecretsError::Taken(name("www.pem"))));
+    let parsed = Secrets::parse(&secrets.body()).unwrap();
+    assert_eq!(parsed, secrets);
+    assert_eq!(parsed.access_keys().get(&id), Some(&key));
+    assert_eq!(parsed.iter().count(), 1);
+    assert!(!format!("{parsed:?}").contains("c2V"));
+    let result = secrets.put_access_key(name("www.pem"), key);
+    assert_eq!(result, Err(SecretsError::Taken(name("www.pem"))));
     assert!(secrets.remove_access_key(&id));
 }
 
 #[test]
-fn the_issuers_key_is_no_certificate_and_no_pem() {
+fn intermediate_ca_key_is_not_a_certificate_or_pem() {
     let mut secrets = one();
-    let issuer = IssuerKey {
+    let intermediate = IssuerKey {
         certificate: "Y2VydGlmaWNhdGU=".to_owned(),
         key: Confidential::new("a2V5IG9mIHRoZSBpc3N1ZXI="),
     };
-    assert_eq!(secrets.put_issuer(issuer.clone()), Ok(true));
-    assert_eq!(secrets.put_issuer(issuer.clone()), Ok(false));
-    let read = Secrets::parse(&secrets.body()).unwrap();
-    assert_eq!((&read, read.issuer()), (&secrets, Some(&issuer)));
-    assert_eq!(read.iter().count(), 1);
-    assert!(!format!("{read:?}").contains("a2V5"));
-    assert!(!issuer.text().expose().contains("-----"));
-    let taken = name("@issuer");
-    let put = secrets.put(taken.clone(), Confidential::new(KEY));
-    assert_eq!(put, Err(SecretsError::Taken(taken.clone())));
+    assert_eq!(secrets.put_issuer(intermediate.clone()), Ok(true));
+    assert_eq!(secrets.put_issuer(intermediate.clone()), Ok(false));
+    let parsed = Secrets::parse(&secrets.body()).unwrap();
+    assert_eq!((&parsed, parsed.issuer()), (&secrets, Some(&intermediate)));
+    assert_eq!(parsed.iter().count(), 1);
+    assert!(!format!("{parsed:?}").contains("a2V5"));
+    assert!(!intermediate.text().expose().contains("-----"));
+    let reserved = name("@issuer");
+    let result = secrets.put(reserved.clone(), Confidential::new(KEY));
+    assert_eq!(result, Err(SecretsError::Taken(reserved.clone())));
     let mut other = one();
-    other.put(taken.clone(), Confidential::new(KEY)).unwrap();
-    assert_eq!(other.put_issuer(issuer), Err(SecretsError::Taken(taken)));
+    other.put(reserved.clone(), Confidential::new(KEY)).unwrap();
+    assert_eq!(other.put_issuer(intermediate), Err(SecretsError::Taken(reserved)));
     assert_eq!(Secrets::parse(&other.body()).unwrap(), other);
 }
 
 #[test]
-fn the_acme_account_reads_back_and_shows_no_key() {
+fn acme_account_round_trips_and_hides_keys() {
     let mut secrets = one();
-    let issuer = AcmeIssuer {
+    let registration = AcmeIssuer {
         account: Some("https://issuer.example/account/1".to_owned()),
         binding: Some(AccountBinding {
             key_id: "customer".to_owned(),
@@ -95,42 +95,42 @@ fn the_acme_account_reads_back_and_shows_no_key() {
     let account = AcmeAccount {
         key: Confidential::new("a2V5IG9mIHRoZSBhY2NvdW50"),
         thumbprint: "thumb".to_owned(),
-        issuers: [(issued.directory.clone(), issuer)].into(),
+        issuers: [(issued.directory.clone(), registration)].into(),
         issued: [(name("www.pem"), issued)].into(),
         to_revoke: [("01".repeat(32), replaced)].into(),
     };
     assert_eq!(secrets.put_acme(account.clone()), Ok(true));
     assert_eq!(secrets.put_acme(account.clone()), Ok(false));
-    let read = Secrets::parse(&secrets.body()).unwrap();
-    assert_eq!((&read, read.acme()), (&secrets, Some(&account)));
-    assert_eq!(read.iter().count(), 1);
-    let shown = format!("{read:?}");
+    let parsed = Secrets::parse(&secrets.body()).unwrap();
+    assert_eq!((&parsed, parsed.acme()), (&secrets, Some(&account)));
+    assert_eq!(parsed.iter().count(), 1);
+    let debug = format!("{parsed:?}");
     assert!(
         !["a2V5", "aG1h", "Zm9y"]
             .iter()
-            .any(|key| shown.contains(key)),
-        "{shown}"
+            .any(|key| debug.contains(key)),
+        "{debug}"
     );
-    let put = secrets.put(name("@acme"), Confidential::new(KEY));
-    assert_eq!(put, Err(SecretsError::Taken(name("@acme"))));
+    let result = secrets.put(name("@acme"), Confidential::new(KEY));
+    assert_eq!(result, Err(SecretsError::Taken(name("@acme"))));
 }
 
 #[test]
-fn only_a_difference_is_a_change() {
+fn put_and_remove_report_changes() {
     let mut secrets = one();
-    let mut put = |text: &str| {
+    let mut put_pem = |text: &str| {
         secrets
             .put(name("www.pem"), Confidential::new(text))
             .unwrap()
     };
-    assert!(!put(KEY));
-    assert!(put("another"));
+    assert!(!put_pem(KEY));
+    assert!(put_pem("another"));
     assert!(secrets.remove(&name("www.pem")));
     assert!(!secrets.remove(&name("www.pem")));
 }
 
 #[test]
-fn bodies_that_are_none_are_refused_without_quoting_them() {
+fn parse_error_never_quotes_body() {
     let bodies = [
         "",
         "c2VjcmV0",
@@ -148,20 +148,20 @@ fn bodies_that_are_none_are_refused_without_quoting_them() {
 }
 
 #[test]
-fn a_key_is_in_no_debug_output() {
-    let shown = format!("{:?} {:#?}", one(), one());
+fn debug_output_hides_keys() {
+    let debug = format!("{:?} {:#?}", one(), one());
     assert!(
-        shown.contains("www.pem") && shown.contains("bytes"),
-        "{shown}"
+        debug.contains("www.pem") && debug.contains("bytes"),
+        "{debug}"
     );
     assert!(
-        !shown.contains("c2V") && !shown.contains("BEGIN"),
-        "{shown}"
+        !debug.contains("c2V") && !debug.contains("BEGIN"),
+        "{debug}"
     );
 }
 
 #[test]
-fn names_are_those_of_files_that_stand_alone() {
+fn certificate_name_must_be_a_plain_file_name() {
     for text in ["www.pem", "www.example.com", "a", "wild+card@2"] {
         assert_eq!(name(text).as_str(), text);
     }
@@ -174,7 +174,7 @@ fn names_are_those_of_files_that_stand_alone() {
 }
 
 #[test]
-fn too_much_is_refused() {
+fn size_and_count_limits_are_enforced() {
     let mut secrets = one();
     let long = "x".repeat(MAX_PEM_BYTES + 1);
     let error = secrets.put(name("a"), Confidential::new(long)).unwrap_err();
