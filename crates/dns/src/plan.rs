@@ -34,7 +34,6 @@ pub struct Staying {
 
 /// The reason why a name cannot be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum Refusal {
     /// The name has records but no ownership record.
     #[error(

@@ -124,7 +124,7 @@ fn release_deletes_all_records() {
     assert_eq!(released.changes, sets.map(Change::Delete));
     assert_eq!(
         owned(
-            |found| found.fleet == fleet(),
+            |owner| owner.fleet == fleet(),
             &[ownership(1).record("*.test"), ownership(1).record("b.test")]
         )
         .into_iter()
@@ -152,8 +152,8 @@ proptest! {
     fn batches_respect_the_limits(sizes in prop::collection::vec(1usize..40, 0..40)) {
         let names: Vec<_> = sizes.iter().enumerate().map(|(index, size)| of_size(index, *size)).collect();
         let count = names.len();
-        let (batches, refused) = batches(names, 50, 700);
-        prop_assert_eq!(batches.iter().map(Vec::len).sum::<usize>() + refused.len(), count);
+        let (batches, too_large) = batches(names, 50, 700);
+        prop_assert_eq!(batches.iter().map(Vec::len).sum::<usize>() + too_large.len(), count);
         for batch in batches {
             let all: Vec<_> = batch.into_iter().flat_map(|name| name.changes).collect();
             let (changes, characters) = cost(&all);

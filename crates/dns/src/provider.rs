@@ -55,7 +55,6 @@ pub struct Excerpt {
 ///
 /// In each variant, `what` names the zone or call, and `reason` describes the failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ProviderError {
     /// The batch conflicts with the current records or contains an invalid record. Nothing was changed.
     #[error("{what} rejected the changes: {why}")]

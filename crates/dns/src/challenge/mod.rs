@@ -62,7 +62,6 @@ type Places<'p> = BTreeMap<String, (Option<RecordSet>, BTreeSet<&'p String>)>;
 
 /// A failure to write or remove challenge records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ChallengeError {
     #[error(transparent)]
     Provider(#[from] ProviderError),

@@ -201,7 +201,7 @@ impl NameMemory {
 
     /// Returns whether `ownership` is from this leader's last write.
     pub(super) fn is_ours(&self, ownership: Option<&Ownership>) -> bool {
-        matches!((&self.ours, ownership), (Some((ours, _)), Some(found)) if ours == found)
+        matches!((&self.ours, ownership), (Some((written, _)), Some(observed)) if written == observed)
     }
 
     /// Returns whether this leader has written the name and not released it since.
