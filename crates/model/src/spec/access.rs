@@ -56,7 +56,8 @@ pub struct PasswordHash(String);
 /// A text that is no hash of a password. It does not say the text, which may be a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "it is no hash of a password that HAProxy can check: write what `openssl passwd -6` prints, which begins with $6$, and never the password itself"
+    "not a password hash that HAProxy supports: use the output of `openssl passwd -6`, which starts \
+     with $6$, and never the password itself"
 )]
 pub struct PasswordHashError;
 

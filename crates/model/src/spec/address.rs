@@ -61,7 +61,7 @@ impl Spec {
 
 fn read_ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let fault = "is no address: write one alone, such as 192.0.2.10 or 2001:db8::10";
+    let fault = "is not an IP address: use one without a prefix length or port, such as 192.0.2.10 or 2001:db8::10";
     let read = text.parse().map_err(|_| TextError::new(&text, fault));
     read.map(Some).map_err(de::Error::custom)
 }

@@ -41,7 +41,7 @@ fn both(text: &str) -> bool {
     match (&soon, &whole) {
         (Ok(soon), Ok(whole)) => assert_eq!(soon.spec, whole.spec, "{text}"),
         (Err(soon), Err(whole)) => assert_eq!(soon, whole, "{text}"),
-        _ => panic!("{soon:?} and {whole:?} of\n{text}"),
+        _ => panic!("incremental {soon:?} differs from full {whole:?} for\n{text}"),
     }
     changed(text, &earlier).is_some()
 }

@@ -47,8 +47,9 @@ fn sessions(before: &Spec, after: &Spec) -> Vec<Finding> {
     let kept: HashSet<_> = lines(after).map(|(_, line)| line).collect();
     let lost = lines(before).find(|(_, line)| is_sticky(line) && !kept.contains(line));
     paths.extend(lost.map(|(path, _)| path));
-    let message = "this changes how clients are kept on their server. While only some load balancers have it, clients that move \
-                   between them lose their session, and no figure shows that: apply it to all at once, at a quiet hour";
+    let message = "this changes session persistence. During a rollout, clients that switch between load \
+         balancers lose their session, which no metric shows: apply the change to all nodes \
+         together, when traffic is low";
     let found = paths.into_iter().map(|path| Finding::new(path, message));
     found.collect()
 }
@@ -107,7 +108,7 @@ fn refusals(before: &Frontend, after: &Frontend) -> Vec<(&'static str, String)> 
     }
     let is_new = |limit| !before.rate_limits.contains(limit);
     if after.rate_limits.iter().any(is_new) {
-        found.push(("rate_limits", "gets new limits".to_owned()));
+        found.push(("rate_limits", "gets new rate limits".to_owned()));
     }
     found
 }

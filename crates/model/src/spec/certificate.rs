@@ -122,7 +122,7 @@ impl CertificateKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(
     untagged,
-    expecting = "`letsencrypt`, or a mapping with `name` and `directory` and no more than `staging`, `ca` and `contact` beside them"
+    expecting = "expected `letsencrypt`, or a mapping with `name`, `directory` and optionally `staging`, `ca` and `contact`"
 )]
 pub enum AcmeDirectory {
     /// A built-in CA, specified by name.

@@ -222,13 +222,13 @@ fn finding(path: &[Segment], message: &str, positions: &Positions) -> Finding {
             let known: Vec<_> = names.collect();
             let near = nearest(found, known.iter().copied());
             let remedy = near.map_or_else(
-                || format!("Write one of {}", known.join(", ")),
+                || format!("Use one of {}", known.join(", ")),
                 |near| format!("Did you mean {near:?}?"),
             );
-            format!("{found:?} is not possible here. {remedy}")
+            format!("{found:?} is not a valid value. {remedy}")
         }
         _ => match message.strip_prefix("missing field `") {
-            Some(field) => format!("{:?} is missing", field.trim_end_matches('`')),
+            Some(field) => format!("required field {:?} is missing", field.trim_end_matches('`')),
             None => of_type(&path, message),
         },
     };
@@ -249,7 +249,7 @@ fn of_type(path: &str, message: &str) -> String {
     let shown = match (found, value) {
         ("map", _) => "a mapping".to_owned(),
         ("sequence", _) => "a list".to_owned(),
-        ("null" | "unit value", _) => "nothing".to_owned(),
+        ("null" | "unit value", _) => "an empty value".to_owned(),
         (_, Some(value)) if found.starts_with("string") => format!("{value:?}"),
         (_, Some(value)) => value.to_owned(),
         _ => found.to_owned(),
@@ -257,7 +257,7 @@ fn of_type(path: &str, message: &str) -> String {
     let field = path.rsplit('.').next().unwrap_or(path);
     let name = field.split('[').next().unwrap_or_default();
     let is_item = field.ends_with(']');
-    let number = |most: u64| format!("a whole number from 0 to {most}");
+    let number = |most: u64| format!("an integer from 0 to {most}");
     let (wanted, example) = match expected {
         "u8" => (number(u8::MAX.into()), None),
         "u16" => (number(u16::MAX.into()), None),
@@ -268,7 +268,7 @@ fn of_type(path: &str, message: &str) -> String {
             let example = value
                 .filter(|_| !is_item)
                 .map(|value| format!("{name}: {}", in_quotes(value)));
-            ("a text in quotes".to_owned(), example)
+            ("a quoted string".to_owned(), example)
         }
         "a sequence" => {
             let item = value.filter(|value| !value.is_empty());
@@ -286,9 +286,9 @@ fn of_type(path: &str, message: &str) -> String {
         other if other.starts_with("struct ") => ("a mapping".to_owned(), mapping(path)),
         other => (other.to_owned(), None),
     };
-    let message = format!("{wanted} is needed, not {shown}");
+    let message = format!("expected {wanted}, found {shown}");
     match example {
-        Some(example) => format!("{message}. Write it like this: {example}"),
+        Some(example) => format!("{message}. For example: {example}"),
         None => message,
     }
 }
@@ -367,27 +367,27 @@ mod tests {
         for (frontend, expected) in [
             (
                 ", cors: true",
-                "a mapping is needed, not true. Write it like this: cors: {",
+                "expected a mapping, found true. For example: cors: {",
             ),
             (
                 ", access: [{allow: 10.0.0.0/8}]",
-                "a list is needed, not \"10.0.0.0/8\". Write it like this: allow: [10.0.0.0/8]",
+                "expected a list, found \"10.0.0.0/8\". For example: allow: [10.0.0.0/8]",
             ),
             (
                 ", raw: 'http-request deny if { path / }'",
-                "Write it like this: raw: [\"http-request deny if { path / }\"]",
+                "For example: raw: [\"http-request deny if { path / }\"]",
             ),
             (
                 ", routes: [{headers: {X-A: 2}, backend: app}]",
-                "a text in quotes is needed, not 2. Write it like this: X-A: \"2\"",
+                "expected a quoted string, found 2. For example: X-A: \"2\"",
             ),
             (
                 ", maxconn: many",
-                "a whole number from 0 to 4294967295 is needed, not \"many\"",
+                "expected an integer from 0 to 4294967295, found \"many\"",
             ),
             (
                 ", mode: htp",
-                "\"htp\" is not possible here. Did you mean \"http\"?",
+                "\"htp\" is not a valid value. Did you mean \"http\"?",
             ),
         ] {
             let told = told(frontend, "");
@@ -405,9 +405,9 @@ mod tests {
         assert_eq!(told.len(), 5, "{told:#?}");
         for (told, expected) in told.iter().zip([
             "unknown field \"maxcon\". Did you mean \"maxconn\"?",
-            "cors: a mapping",
+            "cors: expected a mapping",
             "mode: ",
-            "port: a whole number",
+            "port: expected an integer",
             "unknown field \"wieght\". Did you mean \"weight\"?",
         ]) {
             assert!(told.contains(expected), "{told}");

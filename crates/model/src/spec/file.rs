@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::revision::Digest;
 
-const PRIVATE_KEY_FAULT: &str = "it has a private key, which everybody who may read the spec could read: upload it with `hafleet certificate put`";
+const PRIVATE_KEY_FAULT: &str = "the file contains a private key, which anyone who can read the spec would see: upload it with \
+     `hafleet certificate put` instead";
 
 /// A file's inline content, or a reference to its content.
 #[derive(Clone, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a text, or `from:` with the path of a file")]
+#[serde(untagged, expecting = "a string, or `from:` with a file path")]
 pub enum SpecFile {
     /// Inline content.
     Text(Arc<str>),
@@ -66,7 +67,8 @@ impl SpecFile {
             && name.chars().all(is_allowed);
         (!is_good).then(|| {
             format!(
-                "{name:?} is no name of a file: use up to {} letters, digits, dots, `-` and `_`, with an ending, such as `countries.map`",
+                "{name:?} is not a valid file name: use up to {} letters, digits, dots, `-` and \
+                 `_`, with an extension, such as `countries.map`",
                 Self::MAX_NAME_BYTES
             )
         })
@@ -76,13 +78,13 @@ impl SpecFile {
     pub fn fault_of_content(content: &str) -> Option<String> {
         if content.len() > Self::MAX_BYTES {
             return Some(format!(
-                "it has {} bytes, and {} are allowed",
+                "the file is too large: {} bytes exceeds the limit of {}",
                 content.len(),
                 Self::MAX_BYTES
             ));
         }
         if content.contains('\0') {
-            return Some("it has a NUL byte: only text is allowed".to_owned());
+            return Some("the file contains a NUL byte: only text files are allowed".to_owned());
         }
         let is_key = |line: &str| line.starts_with("-----BEGIN ") && line.contains("PRIVATE KEY");
         let has_key = content.contains("PRIVATE KEY") && content.lines().any(is_key);

@@ -182,7 +182,7 @@ impl FromStr for BindAddress {
             _ => text.parse().map(Self::Ip).map_err(|_| {
                 TextError::new(
                     text,
-                    "is not an address to listen on: write *, node, or an IPv4 or IPv6 address",
+                    "is not a bind address: use *, node, or an IPv4 or IPv6 address",
                 )
             }),
         }

@@ -65,7 +65,7 @@ fn positions(text: &str) -> Positions {
 pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
     if text.len() > MAX_SPEC_BYTES {
         let message = format!(
-            "the text has {} bytes; at most {MAX_SPEC_BYTES} are allowed",
+            "the spec is too large: {} bytes exceeds the limit of {MAX_SPEC_BYTES}; move long texts to `files`",
             text.len()
         );
         return Err(Finding::new("", message).into());
@@ -73,7 +73,7 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
     let value = read(text, MAX_SPEC_VALUES).map_err(|found| pasted(text).unwrap_or(found))?;
     let values = count(&value);
     if !value.is_object() {
-        let message = "a mapping is expected that begins with `version: 1` and has `frontends` and `backends`";
+        let message = "expected a mapping with `version: 1` and sections such as `frontends` and `backends`";
         return Err(Finding {
             line: Some(1),
             ..Finding::new("", message)
@@ -116,12 +116,13 @@ fn pasted(text: &str) -> Option<Findings> {
             .and_then(|(_, value)| value.chars().next());
         let message = match () {
             () if line.trim_start().starts_with("```") => {
-                "this line is from the page that the spec was copied from: leave it out"
+                "this line is a Markdown code fence, probably copied with the spec: remove it"
             }
             () if indent.is_some_and(has_no_break)
                 || behind_key.is_some_and(|c| NO_BREAK.contains(&c)) =>
             {
-                "it has no-break spaces, as pages and chats have them: write ordinary ones"
+                "this line contains no-break spaces, probably copied from a web page or chat: \
+                 replace them with regular spaces"
             }
             () => return None,
         };
@@ -217,7 +218,7 @@ fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<Stri
     use serde_saphyr::Error;
     let too_deep = || {
         format!(
-            "lists and mappings are nested more than {MAX_DEPTH} levels deep, which is the limit"
+            "lists and mappings are nested deeper than the limit of {MAX_DEPTH} levels"
         )
     };
     let too_many = || {
@@ -239,7 +240,7 @@ fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<Stri
                 MAX_EXPANDED_BYTES >> 20
             ),
             BudgetBreach::Documents { .. } => {
-                "a spec is one document. Remove the lines '---'".to_owned()
+                "a spec must be a single YAML document. Remove the '---' lines".to_owned()
             }
             _ => too_many(),
         }),

@@ -20,7 +20,7 @@ backends:
 ";
 
 fn findings(text: &str) -> Vec<Finding> {
-    load(text).expect_err("the spec should be refused").0
+    load(text).expect_err("the spec should be rejected").0
 }
 
 fn only(text: &str) -> Finding {
@@ -99,7 +99,7 @@ fn what_a_page_adds_to_a_copied_spec_is_named() {
     let fenced = format!("```yaml\n{SMALL}```\n");
     let finding = only(&fenced);
     assert_eq!(finding.line, Some(1));
-    assert!(finding.message.contains("leave it out"), "{finding}");
+    assert!(finding.message.contains("code fence"), "{finding}");
     let finding = only(&SMALL.replace("  binds", "\u{a0}\u{a0}binds"));
     assert!(finding.message.contains("no-break spaces"), "{finding}");
 }

@@ -148,7 +148,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Node, E> {
         let number =
-            Number::from_f64(value).ok_or_else(|| E::custom("a finite number is expected"))?;
+            Number::from_f64(value).ok_or_else(|| E::custom("expected a finite number"))?;
         Ok(Node::Scalar(Value::Number(number)))
     }
 

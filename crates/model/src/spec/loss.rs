@@ -18,7 +18,7 @@ pub fn losses(before: &Spec, after: &Spec) -> Vec<String> {
     lost.extend(backends(before, after));
     let (before, after) = (names(before), names(after));
     let names = before.difference(&after);
-    lost.extend(names.map(|name| format!("{name} in DNS")));
+    lost.extend(names.map(|name| format!("the DNS name {name}")));
     lost
 }
 
@@ -150,8 +150,8 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
                 "port 443",
                 "the servers of app",
                 "the servers of api",
-                "shop.example.com in DNS",
-                "www.example.com in DNS"
+                "the DNS name shop.example.com",
+                "the DNS name www.example.com"
             ]
         );
         let weightless = SERVING.replace("192.0.2.1, port: 80", "192.0.2.1, port: 80, weight: 0");

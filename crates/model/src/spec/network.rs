@@ -104,7 +104,8 @@ impl FromStr for Network {
         let refused = |_| {
             TextError::new(
                 text,
-                "is not a network: write an address such as 192.0.2.7, or an address and a length such as 10.0.0.0/8 or 2001:db8::/32",
+                "is not an IP address or CIDR: use an address such as 192.0.2.7, or a CIDR such as \
+                 10.0.0.0/8 or 2001:db8::/32",
             )
         };
         network.map(Self::from).map_err(refused)

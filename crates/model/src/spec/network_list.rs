@@ -96,7 +96,7 @@ impl NetworkList {
                 list.text.truncate(length);
                 // The most important problem goes first, so that it is never left out.
                 let problem = format!(
-                    "the lines from {number} on are skipped, because {}",
+                    "line {number} and all following lines are skipped, because {}",
                     too_long()
                 );
                 list.problems.insert(0, problem);
@@ -167,9 +167,9 @@ impl NetworkList {
     /// Returns why this list should not replace one with `before` networks, unless the user insists.
     pub fn objection(&self, before: usize) -> Option<String> {
         match Self::first_words(&self.text).count() {
-            0 if before > 0 => Some(format!("it has no networks, and had {before}")),
+            0 if before > 0 => Some(format!("the list shrank from {before} networks to none")),
             now if before >= MANY && now < before.div_ceil(2) => {
-                Some(format!("it has {now} networks, and had {before}"))
+                Some(format!("the list shrank from {before} networks to {now}"))
             }
             _ => None,
         }
@@ -215,7 +215,8 @@ pub fn parse_networks(text: &str) -> Result<Vec<Network>, TextError> {
         Line::Networks(networks) => Ok(networks),
         Line::Empty | Line::Partial(_) | Line::Invalid => Err(TextError::new(
             text,
-            "is not a network: write an address such as 192.0.2.7, a CIDR such as 10.0.0.0/8, or a range such as 192.0.2.10-192.0.2.20",
+            "is not an IP address, CIDR or range: use an address such as 192.0.2.7, a CIDR such as \
+             10.0.0.0/8, or a range such as 192.0.2.10-192.0.2.20",
         )),
     }
 }

@@ -12,38 +12,38 @@ const FAULTS: [(&str, &str); 19] = [
     ("did not find expected key", LINE),
     (
         "simple key",
-        "a ':' is missing here, or the line is indented too little",
+        "a ':' is missing here, or the line is not indented enough",
     ),
     ("'-' indicator", ITEM),
     ("block sequence entries not allowed", ITEM),
-    ("tab", "a tab cannot indent a line. Use spaces"),
+    ("tab", "tabs are not allowed for indentation. Use spaces"),
     ("unclosed quote", QUOTE),
     ("found unexpected end of stream", QUOTE),
     (
         "unknown escape character",
-        "this backslash means nothing between double quotes. Use single quotes",
+        "invalid escape sequence in a double-quoted string. Use single quotes",
     ),
     (
         "unknown anchor",
-        "'*' refers to a part that is named by '&' earlier, and there is none. A text that begins with '*' needs quotes",
+        "'*' starts an alias, but no earlier anchor ('&') has that name. A string that starts with '*' needs quotes",
     ),
-    ("multiple", "a spec is one document. Remove the line '---'"),
+    ("multiple", "a spec must be a single YAML document. Remove the '---' line"),
     (
         "unexpected character",
-        "a text that begins with this character needs quotes",
+        "a string that starts with this character needs quotes",
     ),
     (
         "cannot start any token",
-        "a text that begins with this character needs quotes",
+        "a string that starts with this character needs quotes",
     ),
 ];
 
-const COLON: &str = "':' cannot stand here. Is a bracket or quote before it still open, or a line indented wrongly?";
-const LIST: &str = "a list that begins with '[' does not end. Is a ']' or a comma missing?";
-const MAPPING: &str = "a mapping that begins with '{' does not end. Is a '}' or a comma missing?";
-const LINE: &str = "this line does not belong to what is before it. Is it indented wrongly?";
-const ITEM: &str = "an item of a list begins with '- ', indented like the items before it";
-const QUOTE: &str = "a quote is opened and not closed";
+const COLON: &str = "unexpected ':'. Check for an unclosed bracket or quote before it, or for incorrect indentation";
+const LIST: &str = "unclosed '['. Check for a missing ']' or comma";
+const MAPPING: &str = "unclosed '{'. Check for a missing '}' or comma";
+const LINE: &str = "this line does not continue the preceding block. Check its indentation";
+const ITEM: &str = "a list item must start with '- ' and be indented like the preceding items";
+const QUOTE: &str = "unclosed quote. Add the closing quote";
 
 /// The reader's words, or better ones.
 pub(super) fn plain(message: String) -> String {
@@ -60,25 +60,25 @@ mod tests {
         for (text, expected) in [
             (
                 "binds: [{port: 80}\nname: app\n",
-                "3:5: ':' cannot stand here",
+                "3:5: unexpected ':'",
             ),
-            ("frontends: [\n", "a ']' or a comma missing"),
-            ("global: {maxconn: 5\n", "a '}' or a comma missing"),
+            ("frontends: [\n", "missing ']' or comma"),
+            ("global: {maxconn: 5\n", "missing '}' or comma"),
             (
                 "frontends:\n  - name: a\n binds: 1\n",
-                "4:2: this line does not belong",
+                "4:2: this line does not continue",
             ),
             ("global:\n\tmaxconn: 5\n", "Use spaces"),
             (
                 "global:\n  maxconn: 5\n  threads 4\n",
                 "4:3: a ':' is missing",
             ),
-            ("global: maxconn: 5\n", "2:16: ':' cannot stand here"),
-            ("vars: {a: \"x}\n", "not closed"),
+            ("global: maxconn: 5\n", "2:16: unexpected ':'"),
+            ("vars: {a: \"x}\n", "unclosed quote"),
             ("vars: {a: \"\\d\"}\n", "Use single quotes"),
-            ("vars: {a: *.example.com}\n", "begins with '*' needs quotes"),
+            ("vars: {a: *.example.com}\n", "starts with '*' needs quotes"),
             ("vars: {a: @x}\n", "needs quotes"),
-            ("---\nversion: 1\n", "one document"),
+            ("---\nversion: 1\n", "single YAML document"),
         ] {
             let told = load(&format!("version: 1\n{text}")).unwrap_err();
             assert!(told.to_string().contains(expected), "{text:?}: {told}");

@@ -63,8 +63,9 @@ pub fn advice(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
         let is_new = !known.contains(&(&backend.name, &backend.balance));
         is_new && backend.hashes() && backend.hash_type.is_none() && !has_raw(backend)
     });
-    let message = "most clients change their server when one comes or goes. With `hash_type: consistent` they keep it, on all load \
-                   balancers. `hash_type: map-based` says that it is meant";
+    let message = "adding or removing a server remaps most clients. Set `hash_type: consistent` to keep \
+         clients on their servers across all load balancers, or `hash_type: map-based` to accept \
+         this";
     silent
         .map(|(at, _)| Finding::new(format!("backends[{at}].balance"), message))
         .collect()
@@ -100,7 +101,8 @@ fn foreign_hosts(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
         .filter(|(_, host)| !is_host(host) && !known.contains(host))
         .map(|(path, host)| {
             let message = format!(
-                "{host:?} is no host that a request can have: write a name in DNS such as www.example.com or *.example.com, or an IP address such as 192.0.2.1 or [2001:db8::1], without a port"
+                "{host:?} is not a valid request host: use a DNS name such as www.example.com or \
+                 *.example.com, or an IP address such as 192.0.2.1 or [2001:db8::1], without a port"
             );
             Finding::new(path, message)
         })
@@ -194,7 +196,8 @@ fn files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verba
 }
 
 /// What to do about a part that its author may not have read.
-const REMEDY: &str = "leave it as the newest spec has it (`hafleet spec get`), ask somebody with the role admin, or check the file without a fleet (`hafleet spec check` without --endpoint)";
+const REMEDY: &str = "keep it as in the current spec (`hafleet spec get`), ask a user with the admin role, or \
+     validate the file locally (`hafleet spec validate` without --endpoint)";
 
 fn foreign_words<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Finding> {
     let evaluated = |spec| verbatim(spec).chain(hash_expressions(spec));
@@ -208,7 +211,8 @@ fn foreign_words<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Finding> {
         .map(|(path, (_, text))| {
             let begin: String = text.trim().chars().take(MAX_SHOWN).collect();
             let message = format!(
-                "{begin:?} is not in the newest spec, and only who may apply a spec has HAProxy or templates read words of their own: {REMEDY}"
+                "{begin:?} is not in the current spec, and adding raw HAProxy configuration or \
+                 templates requires permission to apply specs: {REMEDY}"
             );
             Finding::new(path, message)
         })
@@ -228,7 +232,8 @@ fn foreign_programs(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
         return Vec::new();
     }
     let message = format!(
-        "it is not as in the newest spec, whose programs in Lua HAProxy runs while it checks, and only who may apply a spec may have others run: {REMEDY}"
+        "this file differs from the current spec, and HAProxy runs the spec's Lua scripts during \
+         validation, so changing it requires permission to apply specs: {REMEDY}"
     );
     changed_files(spec, newest)
         .map(|(name, _)| Finding::new(format!("files.{name}"), message.clone()))
@@ -247,7 +252,8 @@ pub fn check_evaluated_files(
     is_evaluated: impl Fn(&str) -> bool,
 ) -> Result<(), Findings> {
     let message = format!(
-        "HAProxy evaluates this file, and it differs from the newest spec. Without the role admin, you can change only maps, lists, static pages and CA files: {REMEDY}"
+        "HAProxy evaluates this file, and it differs from the current spec. Without the admin role, \
+         you can change only maps, lists, static pages and CA files: {REMEDY}"
     );
     let findings: Vec<_> = changed_files(&loaded.spec, newest)
         .filter(|(name, _)| is_evaluated(name))
@@ -296,7 +302,8 @@ fn changed_variable(spec: &Spec, newest: Option<&Spec>) -> Option<Finding> {
     ];
     let (path, _) = variables.into_iter().find(|(_, is_same)| !is_same)?;
     let message = format!(
-        "it is not as in the newest spec, and `template` makes HAProxy's own words of it, which only who may apply a spec may have read: {REMEDY}"
+        "this section differs from the current spec, and `template` turns it into raw HAProxy \
+         configuration, so changing it requires permission to apply specs: {REMEDY}"
     );
     Some(Finding::new(path, message))
 }
@@ -322,12 +329,12 @@ fn finding(index: usize, record: &PublishedName) -> Option<Finding> {
     }
     let then = match record.routing {
         Routing::Failover { .. } => {
-            "failover depends on that. Publish public or ipv6 addresses too, or take another `routing`"
+            "failover depends on the checks, so also publish public or ipv6 addresses, or choose another `routing`"
         }
-        _ => "leave health_check out: the fleet itself takes dead nodes out of DNS",
+        _ => "remove `health_check`, since the fleet itself withdraws failed nodes from DNS",
     };
     let path = format!("dns.records[{index}].health_check");
-    let message = format!("these checks come from outside, and reach no private address; {then}");
+    let message = format!("Route 53 health checks cannot reach private addresses; {then}");
     Some(Finding::new(path, message))
 }
 

@@ -89,7 +89,7 @@ fn who_may_only_look_has_no_words_of_haproxys_but_the_fleets() {
     assert!(
         first.line == Some(2)
             && first.message.contains("lua-load /etc/haproxy/own.lua")
-            && first.message.contains("role admin"),
+            && first.message.contains("admin role"),
         "{first:?}"
     );
     assert_eq!(refused(RAW, Standing::MayApply, None), []);
@@ -152,7 +152,7 @@ fn private_addresses_alone_have_no_health_checks() {
     let check = "health_check: {port: 80}";
     let inside = format!(", routing: multivalue, addresses: [private], {check}");
     let found = findings(&inside, None);
-    assert!(found[0].contains("reach no private address"), "{found:?}");
+    assert!(found[0].contains("cannot reach private addresses"), "{found:?}");
     assert!(
         found[0].contains("dns.records[0].health_check"),
         "{found:?}"
@@ -162,7 +162,7 @@ fn private_addresses_alone_have_no_health_checks() {
         &format!(", {failover}, addresses: [private], {check}"),
         None,
     );
-    assert!(found[0].contains("failover depends on that"), "{found:?}");
+    assert!(found[0].contains("failover depends on the checks"), "{found:?}");
     let both = format!(", routing: multivalue, addresses: [private, public], {check}");
     assert_eq!(findings(&both, None), [""; 0]);
     assert_eq!(findings(", addresses: [private]", None), [""; 0]);

@@ -132,7 +132,7 @@ impl FromStr for Times {
     fn from_str(text: &str) -> Result<Self, TextError> {
         let number = text.strip_suffix('x').and_then(|text| text.parse().ok());
         let number = number.filter(|number| (1..=1_000).contains(number));
-        let refused = "is no factor: write a whole number from 1 to 1000 and x, such as 2x";
+        let refused = "is not a multiplier: use an integer from 1 to 1000 followed by x, such as 2x";
         number
             .map(Self)
             .ok_or_else(|| TextError::new(text, refused))
@@ -196,13 +196,13 @@ impl<'de> Visitor<'de> for Written {
     type Value = Wave;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a number of load balancers, a share such as 25%, or names of load balancers")
+        f.write_str("a number of load balancers, a percentage such as 25%, or node names")
     }
 
     fn visit_u64<E: de::Error>(self, count: u64) -> Result<Wave, E> {
         match usize::try_from(count) {
             Ok(count) if count > 0 => Ok(Wave::Count(count)),
-            _ => Err(E::custom("a wave has one load balancer at least")),
+            _ => Err(E::custom("a wave must include at least one load balancer")),
         }
     }
 
@@ -218,7 +218,7 @@ impl<'de> Visitor<'de> for Written {
         match share.parse() {
             Ok(share @ 1..=100) => Ok(Wave::Share(share)),
             _ => Err(E::custom(format_args!(
-                "{text:?} is no share: write a whole number from 1 to 100 and %, such as 25%"
+                "{text:?} is not a percentage: use an integer from 1 to 100 followed by %, such as 25%"
             ))),
         }
     }

@@ -95,23 +95,23 @@ impl RouteTest {
     /// # Errors
     /// What is wrong with the URL.
     pub fn target(&self) -> Result<Target, String> {
-        const REMEDY: &str = "write one such as https://shop.example.com/cart";
+        const REMEDY: &str = "use a URL such as https://shop.example.com/cart";
         let url = &self.url;
         let wrong = |why: &str| format!("{url:?} {why}: {REMEDY}");
-        let uri = Uri::from_str(url).map_err(|error| wrong(&format!("is no URL ({error})")))?;
+        let uri = Uri::from_str(url).map_err(|error| wrong(&format!("is not a valid URL ({error})")))?;
         let (speech, usual) = match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTP => (Speech::Http, Some(80)),
             Some(scheme) if *scheme == Scheme::HTTPS => (Speech::Https, Some(443)),
             Some(scheme) if scheme.as_str() == "tcp" => (Speech::Tcp, None),
-            _ => return Err(wrong("does not begin with http://, https:// or tcp://")),
+            _ => return Err(wrong("does not start with http://, https:// or tcp://")),
         };
         let authority = uri.authority().map(Authority::as_str).unwrap_or_default();
         if authority.contains('@') {
-            let why = "has a user, which browsers send as a header: use `headers: {Authority: …}`";
+            let why = "contains credentials, which browsers send as a header: use `headers: {Authorization: …}`";
             return Err(format!("{url:?} {why}"));
         }
         let port = uri.port_u16().or(usual).filter(|port| *port > 0);
-        let port = port.ok_or_else(|| wrong("names no port"))?;
+        let port = port.ok_or_else(|| wrong("has no port"))?;
         let host = uri.host().unwrap_or_default();
         let is_usual = usual == Some(port);
         Ok(Target {
@@ -139,7 +139,7 @@ impl RouteTest {
         if http::Method::from_str(method).is_err() {
             fault(
                 "method",
-                format!("{method:?} is no method: write one such as POST"),
+                format!("{method:?} is not an HTTP method: use one such as POST"),
             );
         }
         for (field, headers) in [
@@ -148,9 +148,9 @@ impl RouteTest {
         ] {
             for (name, value) in headers {
                 if http::HeaderName::from_str(name).is_err() {
-                    fault(field, format!("{name:?} is not the name of a header"));
+                    fault(field, format!("{name:?} is not a valid header name: use letters, digits and '-'"));
                 } else if http::HeaderValue::from_str(value).is_err() {
-                    fault(field, format!("{value:?} cannot be the value of a header"));
+                    fault(field, format!("{value:?} is not a valid header value: remove the control characters"));
                 }
             }
         }
@@ -188,19 +188,19 @@ mod tests {
         for (test, expected) in [
             ("{url: 'http://a/', backend: b}", ""),
             ("{url: 'http://a/', status: 403, from: 2001:db8::1}", ""),
-            ("{url: 'http://a/'}", "it wants nothing"),
-            ("{url: /cart, backend: b}", "does not begin with http://"),
+            ("{url: 'http://a/'}", "no expected result"),
+            ("{url: /cart, backend: b}", "does not start with http://"),
             (
                 "{url: 'ftp://a/', backend: b}",
-                "does not begin with http://",
+                "does not start with http://",
             ),
-            ("{url: 'tcp://a', backend: b}", "names no port"),
-            ("{url: 'http://u@a/', backend: b}", "has a user"),
-            ("{url: 'http://a/ b', backend: b}", "is no URL"),
-            ("{url: 'http://a/', backend: b, method: 'G T'}", "no method"),
+            ("{url: 'tcp://a', backend: b}", "has no port"),
+            ("{url: 'http://u@a/', backend: b}", "contains credentials"),
+            ("{url: 'http://a/ b', backend: b}", "is not a valid URL"),
+            ("{url: 'http://a/', backend: b, method: 'G T'}", "not an HTTP method"),
             (
                 "{url: 'http://a/', backend: b, headers: {'a b': c}}",
-                "not the name",
+                "not a valid header name",
             ),
             ("{url: 'http://a/', backend: b, from: x}", "from"),
         ] {

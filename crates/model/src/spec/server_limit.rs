@@ -71,7 +71,7 @@ impl<'de> Visitor<'de> for LimitVisitor {
     type Value = ServerLimit;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a whole number for each load balancer, or {fleet: 200} for all together")
+        f.write_str("an integer for a limit per load balancer, or {fleet: 200} for a fleet-wide limit")
     }
 
     fn visit_u64<E: Error>(self, most: u64) -> Result<ServerLimit, E> {
@@ -80,7 +80,7 @@ impl<'de> Visitor<'de> for LimitVisitor {
     }
 
     fn visit_i64<E: Error>(self, most: i64) -> Result<ServerLimit, E> {
-        let limit = u64::try_from(most).map_err(|_| E::custom(format!("{most} is less than 0")));
+        let limit = u64::try_from(most).map_err(|_| E::custom(format!("{most} is negative: use 0 or more")));
         self.visit_u64(limit?)
     }
 
@@ -133,7 +133,7 @@ mod tests {
             ("many", "{fleet: 200}"),
             ("{fleet: 0}", "no limit"),
             ("{flet: 2}", "Did you mean \"fleet\""),
-            ("-1", "less than 0"),
+            ("-1", "is negative"),
         ] {
             let error = spec(wrong).unwrap_err().to_string();
             assert!(error.contains(told), "{wrong}: {error}");

@@ -173,7 +173,8 @@ impl TryFrom<String> for Resolver {
         with_port
             .or_else(|_| alone())
             .map(Self)
-            .map_err(|_| TextError::new(&text, "is not a name server: write an IP address, or an address and a port, such as 192.0.2.53:5353 or [2001:db8::53]:53"))
+            .map_err(|_| TextError::new(&text, "is not a name server address: use an IP address with an optional port, such as \
+                 192.0.2.53:5353 or [2001:db8::53]:53"))
     }
 }
 

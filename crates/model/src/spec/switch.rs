@@ -28,7 +28,7 @@ impl<'de, T: Deserialize<'de> + Default> Visitor<'de> for SwitchVisitor<T> {
     type Value = Option<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a mapping, or `true` for the usual one")
+        f.write_str("a mapping, or `true` for the defaults")
     }
 
     fn visit_bool<E: Error>(self, is_on: bool) -> Result<Option<T>, E> {

@@ -67,7 +67,7 @@ impl FromStr for TimeSpan {
         let refused = || {
             TextError::new(
                 text,
-                "is not a length of time: write a whole number and a unit (ms, s, m, h or d), such as 30s, up to 24d",
+                "is not a duration: use an integer and a unit (ms, s, m, h or d), such as 30s",
             )
         };
         let unit_at = text
@@ -114,7 +114,7 @@ impl Visitor<'_> for Written {
     type Value = TimeSpan;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a length of time such as 30s")
+        f.write_str("a duration such as 30s")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<TimeSpan, E> {
@@ -129,7 +129,7 @@ impl Visitor<'_> for Written {
         match self.are_seconds || number == 0 {
             true => format!("{number}s").parse().map_err(E::custom),
             false => Err(E::custom(format_args!(
-                "{number} has no unit: write {number}s for seconds, or {number}ms"
+                "{number} has no unit: use {number}s for seconds or {number}ms for milliseconds"
             ))),
         }
     }
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(read("0").unwrap(), TimeSpan::from_secs(0));
         for text in ["30", "\"30\""] {
             let error = read(text).unwrap_err().to_string();
-            assert!(error.contains("write 30s for seconds"), "{error}");
+            assert!(error.contains("use 30s for seconds"), "{error}");
         }
         let mut json = serde_json::Deserializer::from_str("30");
         assert_eq!(in_seconds(&mut json).unwrap(), TimeSpan::from_secs(30));

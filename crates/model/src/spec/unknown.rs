@@ -241,21 +241,21 @@ pub(super) fn remedy(path: &str, found: &str, fields: &[&str]) -> String {
     let word = word(found);
     let other = place.find(&OTHER_NAMES, &word);
     if let Some(field) = other.filter(|field| fields.contains(field)) {
-        return format!("It is called {field:?} here");
+        return format!("Use {field:?} instead");
     }
     let part = place.with_raw();
     if let (Some(line), Some(part)) = (place.raw(&word), part) {
         return format!(
-            "The spec has no field for it. Write HAProxy's own line into `raw` of {part}, such as: raw: ['{line}']"
+            "The spec has no equivalent field. Add the HAProxy directive to `raw` of {part}, such as: raw: ['{line}']"
         );
     }
     if let Some(field) = near(&word, fields) {
         return format!("Did you mean {field:?}?");
     }
-    let known = format!("The fields here are {}", fields.join(", "));
+    let known = format!("Valid fields are {}", fields.join(", "));
     match part {
         Some(part) => {
-            format!("{known}. For anything else, write HAProxy's own line into `raw` of {part}")
+            format!("{known}. For anything else, add an HAProxy directive to `raw` of {part}")
         }
         None => known,
     }
@@ -323,15 +323,15 @@ mod tests {
     fn an_unknown_field_leads_to_what_does_it() {
         for (frontend, backend, expected) in [
             (", maxcon: 5", "", "Did you mean \"maxconn\"?"),
-            (", forwardfor: true", "", "It is called \"forwarded\" here"),
+            (", forwardfor: true", "", "Use \"forwarded\" instead"),
             (", monitor-uri: /x", "", "raw: ['monitor-uri /alive']"),
-            (", zzz: 1", "", "The fields here are name, "),
-            ("", ", http2: true", "It is called \"proto\" here"),
+            (", zzz: 1", "", "Valid fields are name, "),
+            ("", ", http2: true", "Use \"proto\" instead"),
             ("", ", retries: 5", "raw: ['retries 2']"),
             (
                 "",
                 ", servers: [{name: a, ssl: true}]",
-                "It is called \"tls\" here",
+                "Use \"tls\" instead",
             ),
             (
                 "",

@@ -46,7 +46,7 @@ pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
         let frontend = at.and_then(|at| spec.frontends.get(at));
         let name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));
         Some(format!(
-            "port {} is in use: {} binds it in `raw` text, by `{}`. Take another port, or take that line out",
+            "port {} is already in use: {} binds it with the `raw` line `{}`. Choose another port, or remove that line",
             wanted.port,
             name.unwrap_or("another section"),
             bind.line

@@ -53,8 +53,9 @@ fn all(spec: &Spec) -> Vec<(String, String)> {
         let is_taken = |name: &&str| SESSIONS.contains(&name.to_ascii_lowercase().as_str());
         if let Some(name) = name.filter(is_taken) {
             let message = format!(
-                "{name} is what applications call the cookie of their own sessions, and HAProxy would put its server's name in its \
-                 place: nobody would stay logged in. Take a name that is HAProxy's alone, such as SERVERID"
+                "{name} is a common name for an application's session cookie. HAProxy would \
+                 overwrite it with the server name, which logs users out. Use a dedicated name, such \
+                 as SERVERID"
             );
             found.push((format!("backends[{at}].cookie.name"), message));
         }
@@ -63,8 +64,8 @@ fn all(spec: &Spec) -> Vec<(String, String)> {
     found.extend(misnamed(spec));
     let raw = verbatim(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
     found.extend(raw.map(|(path, _)| {
-        let message = "it has a line end in it, which YAML makes of \\r\\n between double quotes: write it without quotes or in single \
-                       ones, so that HAProxy gets the backslashes";
+        let message = "the line contains a line break, because YAML expands \\r\\n inside double quotes: use \
+             single quotes or no quotes, so that HAProxy receives the backslashes";
         (path, message.to_owned())
     }));
     found
@@ -80,8 +81,8 @@ fn fetch(redirect: &Redirect) -> Option<String> {
     let text = texts.into_iter().flatten().next()?;
     text.contains("%[").then(|| {
         format!(
-            "{text:?} would be sent to clients as it is: %[…] has no meaning here. Write the host itself, one redirect each, or a line of \
-             HAProxy's own under `raw`: http-request redirect prefix …"
+            "{text:?} would be sent to clients literally, because %[…] is not expanded here. Add \
+             one redirect per host, or use a `raw` line: http-request redirect prefix …"
         )
     })
 }
@@ -136,8 +137,8 @@ fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
     };
     (is_same_host && is_same_path).then(|| {
         format!(
-            "it leads to {text}, where it applies again, and browsers give up: say which requests it is for, by `host`, by `path_prefix`, or by \
-             `path`, which is one path alone"
+            "redirect loop: the target {text} matches this redirect again. Restrict the redirect \
+             with `host`, `path_prefix`, or `path` for one exact path"
         )
     })
 }
@@ -181,7 +182,7 @@ fn misnamed(spec: &Spec) -> Vec<(String, String)> {
         by_name.entry(name).or_insert(balancer);
         found.extend(alike.map(|other: &LoadBalancer| {
             let message = format!(
-                "{} and {} are one name in DNS, which knows no capitals: take another",
+                "{} and {} have the same DNS name, because DNS is case-insensitive: choose another name",
                 balancer.name, other.name
             );
             (format!("load_balancers[{at}].name"), message)
@@ -191,7 +192,7 @@ fn misnamed(spec: &Spec) -> Vec<(String, String)> {
             let unknown = reference.filter(|name| !SECURITY_POLICIES.contains(name));
             found.extend(unknown.map(|name| {
                 let message = format!(
-                    "{name:?} is no security policy of Classic Load Balancers, which have {}",
+                    "{name:?} is not a Classic Load Balancer security policy: use one of {}",
                     SECURITY_POLICIES.join(", ")
                 );
                 (format!("load_balancers[{at}].policies[{index}]"), message)
