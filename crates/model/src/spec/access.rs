@@ -1,4 +1,4 @@
-//! Who may ask a frontend for what, and how often.
+//! Access control rules and rate limits of a frontend.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,7 +53,7 @@ pub struct Access {
 )]
 pub struct PasswordHash(String);
 
-/// A text that is no hash of a password. It does not say the text, which may be a password.
+/// The error returned for an invalid [`PasswordHash`]. It omits the input, which may be a plaintext password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not a password hash that HAProxy supports: use the output of `openssl passwd -6`, which starts \
@@ -62,10 +62,9 @@ pub struct PasswordHash(String);
 pub struct PasswordHashError;
 
 impl PasswordHash {
-    /// Beginnings of hashes that crypt(3) of Linux distributions knows: SHA-512, SHA-256, bcrypt and yescrypt.
+    /// The prefixes of the schemes that crypt(3) supports on Linux: SHA-512, SHA-256, bcrypt and yescrypt.
     const KINDS: [&'static str; 6] = ["$6$", "$5$", "$2b$", "$2a$", "$2y$", "$y$"];
 
-    /// The hash.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -81,12 +80,12 @@ impl TryFrom<String> for PasswordHash {
     type Error = PasswordHashError;
 
     fn try_from(text: String) -> Result<Self, PasswordHashError> {
-        let is_of_hash = |c: char| c.is_ascii_alphanumeric() || "$./=,".contains(c);
+        let is_hash_char = |c: char| c.is_ascii_alphanumeric() || "$./=,".contains(c);
         let parts = text.split('$').filter(|part| !part.is_empty());
-        let is_hash = Self::KINDS.iter().any(|kind| text.starts_with(kind))
+        let is_hash = Self::KINDS.iter().any(|prefix| text.starts_with(prefix))
             && parts.count() >= 3
             && text.len() <= 256
-            && text.chars().all(is_of_hash);
+            && text.chars().all(is_hash_char);
         if is_hash {
             return Ok(Self(text));
         }
@@ -126,9 +125,9 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// As many limits may a frontend have: HAProxy follows three keys of a request.
+    /// The maximum number of rate limits per frontend, because HAProxy tracks three stick counters per request.
     pub const MOST: usize = 3;
-    /// The shortest `per` that the fleet can count in.
+    /// The minimum `per` for `scope: fleet`.
     pub const SHORTEST_OF_FLEET: Duration = Duration::from_secs(10);
 }
 
@@ -167,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_refused_and_not_repeated() {
+    fn invalid_hash_is_rejected_without_echo() {
         let hash = "$6$saltsalt$abc/def.";
         let hash = PasswordHash::try_from(hash.to_owned()).unwrap();
         assert_eq!(format!("{hash:?}"), "PasswordHash");

@@ -1,4 +1,4 @@
-//! Addresses that move: each is at one node in service, whichever that is.
+//! The `addresses` section of a spec: VIPs and Elastic IPs.
 
 use std::net::IpAddr;
 
@@ -31,10 +31,10 @@ pub struct MovingAddress {
 }
 
 impl MovingAddress {
-    /// The most addresses in own networks: a node says in one message which of them it has.
+    /// The maximum number of VIPs. A node reports those that it holds in a single gossip message.
     pub const MOST: usize = 12;
 
-    /// VRRP's id of `ip`, if that is what it is; 0 is none.
+    /// Returns the VIP and its VRRP virtual router ID, or `None` for an Elastic IP. Validation rejects the ID 0.
     pub fn virtual_router(&self) -> Option<(IpAddr, u8)> {
         let ip = self.ip?;
         let last = match ip {
@@ -46,13 +46,13 @@ impl MovingAddress {
 }
 
 impl Spec {
-    /// The addresses that move within the nodes' own networks, each with its VRRP id.
+    /// Returns each VIP with its VRRP virtual router ID.
     pub fn virtual_routers(&self) -> impl Iterator<Item = (IpAddr, u8)> {
         let addresses = self.addresses.iter();
         addresses.filter_map(MovingAddress::virtual_router)
     }
 
-    /// The allocation ids of the Elastic IPs that move.
+    /// Returns the allocation IDs of the Elastic IPs.
     pub fn elastic_ips(&self) -> impl Iterator<Item = &str> {
         let addresses = self.addresses.iter();
         addresses.filter_map(|address| address.elastic_ip.as_deref())
@@ -61,7 +61,7 @@ impl Spec {
 
 fn read_ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let fault = "is not an IP address: use one without a prefix length or port, such as 192.0.2.10 or 2001:db8::10";
-    let read = text.parse().map_err(|_| TextError::new(&text, fault));
-    read.map(Some).map_err(de::Error::custom)
+    let reason = "is not an IP address: use one without a prefix length or port, such as 192.0.2.10 or 2001:db8::10";
+    let ip = text.parse().map_err(|_| TextError::new(&text, reason));
+    ip.map(Some).map_err(de::Error::custom)
 }

@@ -1,8 +1,10 @@
-//! Reading a spec that is much like one that was read: of some other servers in one backend those alone are read, and else all but
-//! the backends that are written as before.
+//! Incremental parsing of a spec that differs little from one that is already loaded.
 //!
-//! Only lists that are written with a dash for each server count, and the lines that changed must be whole servers in the old
-//! text as in the new. What the old lines say has to be what the earlier spec has in that place. In any doubt all is read.
+//! There are two fast paths. If only some servers of one backend changed, only their lines are parsed. Otherwise,
+//! backends whose text is unchanged are reused, and the rest is parsed.
+//!
+//! Both require block-style lists. For the first, the changed lines must be whole servers in both texts, and the old
+//! lines must parse to the servers of the previous spec. In any other case, the whole text is parsed.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -11,12 +13,12 @@ use std::sync::{Arc, OnceLock};
 use super::load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, count, load, read};
 use super::{Backend, Findings, Server, Spec, validate};
 
-/// As [`load`], and soon where `text` differs from that of `earlier` in a few servers or backends.
+/// Like [`load`], but faster if `text` differs from `previous` in only a few servers or backends.
 ///
 /// # Errors
-/// As there.
-pub fn load_after(text: &str, earlier: &LoadedSpec) -> Result<LoadedSpec, Findings> {
-    match changed(text, earlier).or_else(|| with_known_backends(text, earlier)) {
+/// Returns the same diagnostics as [`load`].
+pub fn load_after(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec, Findings> {
+    match changed(text, previous).or_else(|| with_known_backends(text, previous)) {
         Some((spec, values)) => Ok(LoadedSpec {
             spec,
             text: text.into(),
@@ -27,19 +29,19 @@ pub fn load_after(text: &str, earlier: &LoadedSpec) -> Result<LoadedSpec, Findin
     }
 }
 
-/// The lines of `text` that say the servers `servers` of the backend at `backend`, if each server has a dash of its own.
-/// Comments above them are not among them.
+/// Returns the lines that define `servers` of the backend at index `backend`, excluding comments above them. Requires
+/// block-style lists.
 pub fn lines_of_servers(text: &str, backend: usize, servers: Range<usize>) -> Option<Range<usize>> {
     let lines: Vec<_> = text.lines().collect();
     let backend = items_of(&lines, "backends", backend..backend + 1)?;
     let first = lines.get(backend.start)?;
     let indent = first.len() - first.trim_start_matches([' ', '-']).len();
-    let mut inside = backend.clone();
-    let head = inside.find(|at| {
-        let line = lines.get(*at).copied().unwrap_or_default();
+    let mut backend_lines = backend.clone();
+    let key_line = backend_lines.find(|line_index| {
+        let line = lines.get(*line_index).copied().unwrap_or_default();
         line.trim() == "servers:" && indent_of(line) == indent
     })?;
-    let first = item(&lines, head + 1..backend.end, servers.start)?;
+    let first = item(&lines, key_line + 1..backend.end, servers.start)?;
     let last = item(
         &lines,
         first.start..backend.end,
@@ -48,107 +50,108 @@ pub fn lines_of_servers(text: &str, backend: usize, servers: Range<usize>) -> Op
     Some(first.start..last.end)
 }
 
-/// The lines of `text` that say `items` of the spec's list `list`, if each has a dash of its own. Comments above them are not among
-/// them.
+/// Returns the lines that define `items` of the top-level `list`, excluding comments above them. Requires a block-style
+/// list.
 pub fn lines_of_items(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
     items_of(&text.lines().collect::<Vec<_>>(), list, items)
 }
 
 fn items_of(lines: &[&str], list: &str, items: Range<usize>) -> Option<Range<usize>> {
-    let is_head = |line: &&str| line.trim_end().strip_suffix(':') == Some(list);
-    let head = lines.iter().position(is_head)?;
-    let first = item(lines, head + 1..lines.len(), items.start)?;
+    let is_key = |line: &&str| line.trim_end().strip_suffix(':') == Some(list);
+    let key_line = lines.iter().position(is_key)?;
+    let first = item(lines, key_line + 1..lines.len(), items.start)?;
     let last = item(lines, first.start..lines.len(), items.len().checked_sub(1)?)?;
     Some(first.start..last.end)
 }
 
-/// The lines of the item at `index` of the list that `range` begins with.
+/// Returns the lines of item `index` of the list that starts at the beginning of `range`.
 fn item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<usize>> {
-    let said = range.filter_map(|at| Some((at, *lines.get(at)?)));
-    let mut said = said.filter(|(_, line)| !is_blank(line)).peekable();
-    let indent = indent_of(said.peek()?.1);
-    let (mut begun, mut found) = (0, None::<Range<usize>>);
-    for (at, line) in said {
-        let own = indent_of(line);
-        begun += usize::from(own == indent);
-        if own < indent || (own == indent && !is_item(line)) || begun > index + 1 {
+    let content = range.filter_map(|line_index| Some((line_index, *lines.get(line_index)?)));
+    let mut content = content.filter(|(_, line)| !is_blank(line)).peekable();
+    let indent = indent_of(content.peek()?.1);
+    let (mut items_started, mut item_lines) = (0, None::<Range<usize>>);
+    for (line_index, line) in content {
+        let line_indent = indent_of(line);
+        items_started += usize::from(line_indent == indent);
+        if line_indent < indent || (line_indent == indent && !is_item(line)) || items_started > index + 1 {
             break;
         }
-        if begun == index + 1 {
-            found = Some(found.map_or(at, |found| found.start)..at + 1);
+        if items_started == index + 1 {
+            item_lines = Some(item_lines.map_or(line_index, |item_lines| item_lines.start)..line_index + 1);
         }
     }
-    found
+    item_lines
 }
 
-/// What `text` says and how many values it has at most, if that can be told from `earlier`.
-fn changed(text: &str, earlier: &LoadedSpec) -> Option<(Spec, usize)> {
+/// Parses only the changed servers. Returns the spec and an upper bound on its value count, or `None` if this fast path
+/// does not apply.
+fn changed(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     if text.len() > MAX_SPEC_BYTES || text.contains('\r') {
         return None;
     }
-    let old: Vec<_> = earlier.text.lines().collect();
+    let old: Vec<_> = previous.text.lines().collect();
     let new: Vec<_> = text.lines().collect();
-    let same = |(a, b): &(&&str, &&str)| a == b;
-    let before = old.iter().zip(&new).take_while(same).count();
-    let rest = old.len().min(new.len()) - before;
-    let backwards = old.iter().rev().zip(new.iter().rev()).take(rest);
-    let after = backwards.take_while(same).count();
+    let is_equal = |(a, b): &(&&str, &&str)| a == b;
+    let prefix_len = old.iter().zip(&new).take_while(is_equal).count();
+    let max_suffix_len = old.len().min(new.len()) - prefix_len;
+    let backwards = old.iter().rev().zip(new.iter().rev()).take(max_suffix_len);
+    let suffix_len = backwards.take_while(is_equal).count();
 
-    let first = old.get(before..old.len() - after)?.first();
-    let first = first.or_else(|| new.get(before))?;
-    let (mut begin, mut indent) = (before, indent_of(first));
+    let first = old.get(prefix_len..old.len() - suffix_len)?.first();
+    let first = first.or_else(|| new.get(prefix_len))?;
+    let (mut start, mut indent) = (prefix_len, indent_of(first));
     if !is_item(first) {
-        begin = (0..before).rev().find(|at| {
-            let line = old.get(*at).copied().unwrap_or_default();
+        start = (0..prefix_len).rev().find(|line_index| {
+            let line = old.get(*line_index).copied().unwrap_or_default();
             is_item(line) && indent_of(line) < indent
         })?;
-        indent = indent_of(old.get(begin)?);
+        indent = indent_of(old.get(start)?);
     }
-    if begin == old.len() - after {
-        // A server more: the one before it tells where that is.
-        let is_before = |at: &usize| {
-            old.get(*at)
+    if start == old.len() - suffix_len {
+        // For a pure insertion, include the preceding server to determine the position.
+        let is_item_start = |line_index: &usize| {
+            old.get(*line_index)
                 .is_some_and(|line| is_item(line) && indent_of(line) == indent)
         };
-        begin = (0..begin).rev().find(is_before)?;
+        start = (0..start).rev().find(is_item_start)?;
     }
-    // Lines that belong to the last changed server, or would, are read with it.
-    let common = old.get(old.len() - after..)?;
-    let belongs = |line: &&str| !is_blank(line) && indent_of(line) > indent;
-    let next = common
+    // Unchanged lines that continue the last changed server must be parsed with it.
+    let suffix = old.get(old.len() - suffix_len..)?;
+    let is_continuation = |line: &&str| !is_blank(line) && indent_of(line) > indent;
+    let next = suffix
         .iter()
-        .position(|line| !is_blank(line) && !belongs(line));
-    let tail = common.get(..next.unwrap_or(common.len()))?;
-    let more = tail.iter().rposition(belongs).map_or(0, |last| last + 1);
+        .position(|line| !is_blank(line) && !is_continuation(line));
+    let tail = suffix.get(..next.unwrap_or(suffix.len()))?;
+    let extra_lines = tail.iter().rposition(is_continuation).map_or(0, |last| last + 1);
 
-    let list = List::around(&old, begin, indent)?;
-    let (was, _) = servers(old.get(begin..old.len() - after + more)?, indent)?;
-    let (is, values) = servers(new.get(begin..new.len() - after + more)?, indent)?;
-    let place = list.before..list.before + was.len();
-    let becomes = list.before..list.before + is.len();
-    let mut spec = earlier.spec.clone();
-    let known = &mut spec.backends.get_mut(list.backend)?.servers;
-    if known.len() != list.length || known.get(place.clone())? != was {
+    let list = List::around(&old, start, indent)?;
+    let (old_servers, _) = servers(old.get(start..old.len() - suffix_len + extra_lines)?, indent)?;
+    let (new_servers, values) = servers(new.get(start..new.len() - suffix_len + extra_lines)?, indent)?;
+    let old_range = list.before..list.before + old_servers.len();
+    let new_range = list.before..list.before + new_servers.len();
+    let mut spec = previous.spec.clone();
+    let backend_servers = &mut spec.backends.get_mut(list.backend)?.servers;
+    if backend_servers.len() != list.length || backend_servers.get(old_range.clone())? != old_servers {
         return None;
     }
-    known.splice(place, is);
-    // Without any, the key has no value any more, which is refused. What is wrong is told with its line, for which all has to be
-    // read.
-    if known.is_empty() || !validate::are_valid(known, becomes) {
+    backend_servers.splice(old_range, new_servers);
+    // An empty block list parses as null, which is an error. Errors need line numbers, which only a full parse
+    // provides.
+    if backend_servers.is_empty() || !validate::are_valid(backend_servers, new_range) {
         return None;
     }
-    let values = earlier.values + values;
+    let values = previous.values + values;
     (values <= MAX_SPEC_VALUES).then_some((spec, values))
 }
 
-/// The servers that `lines` say, each with a dash behind `indent` blanks, and how many values these have.
+/// Parses `lines` as a block list of servers at `indent`, and returns the servers with their value count.
 fn servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usize)> {
     match lines.iter().find(|line| !is_blank(line)) {
         None => return Some((Vec::new(), 0)),
         Some(first) if indent_of(first) != indent => return None,
         Some(_) => {}
     }
-    // An anchor may be meant elsewhere, and an alias comes from there.
+    // Anchors and aliases connect these lines to the rest of the text.
     if lines.iter().any(|line| line.contains(['&', '*'])) {
         return None;
     }
@@ -157,49 +160,50 @@ fn servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usize)> {
     Some((serde_json::from_value(value).ok()?, values))
 }
 
-/// What `text` says and how many values it has at most, where it has backends in the same words as `earlier`.
+/// Reuses the backends whose text is unchanged. Returns the spec and an upper bound on its value count, or `None` if
+/// this fast path does not apply.
 ///
-/// The text is read with one empty backend in the place of each run of these. That all are found there shows that they are backends
-/// in the new text too, and no lines inside of something else.
-fn with_known_backends(text: &str, earlier: &LoadedSpec) -> Option<(Spec, usize)> {
+/// Each run of unchanged backends is replaced by one placeholder before parsing. Finding every placeholder in the
+/// result proves that the replaced lines are still backends, and not part of another value.
+fn with_known_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     const LEFT_OUT: &str = "(left out)";
-    // Without anchors, what a backend says does not depend on other lines.
+    // Without anchors, a backend's meaning does not depend on other lines.
     let is_plain = |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(LEFT_OUT);
-    if text.len() > MAX_SPEC_BYTES || !is_plain(text) || !is_plain(&earlier.text) {
+    if text.len() > MAX_SPEC_BYTES || !is_plain(text) || !is_plain(&previous.text) {
         return None;
     }
-    let (old, new) = (Backends::of(&earlier.text)?, Backends::of(text)?);
-    if old.items.len() != earlier.spec.backends.len() {
+    let (old, new) = (Backends::of(&previous.text)?, Backends::of(text)?);
+    if old.items.len() != previous.spec.backends.len() {
         return None;
     }
-    let known: HashMap<_, _> = old.items.into_iter().zip(&earlier.spec.backends).collect();
-    let mut short = new.before.to_owned();
-    // For each backend of the short text, those that it stands for; none where it is itself.
-    let mut meant: Vec<Vec<&Backend>> = Vec::new();
+    let previous_backends: HashMap<_, _> = old.items.into_iter().zip(&previous.spec.backends).collect();
+    let mut reduced = new.before.to_owned();
+    // For each backend in the reduced text, the backends that it replaces; empty if it is not a placeholder.
+    let mut runs: Vec<Vec<&Backend>> = Vec::new();
     for item in new.items {
-        match (known.get(item), meant.last_mut()) {
+        match (previous_backends.get(item), runs.last_mut()) {
             (Some(backend), Some(run)) if !run.is_empty() => run.push(backend),
             (Some(backend), _) => {
                 let indent = item.get(..indent_of(item))?;
-                short.extend([indent, "- {name: ", LEFT_OUT, "}\n"]);
-                meant.push(vec![backend]);
+                reduced.extend([indent, "- {name: ", LEFT_OUT, "}\n"]);
+                runs.push(vec![backend]);
             }
             (None, _) => {
-                short.push_str(item);
-                meant.push(Vec::new());
+                reduced.push_str(item);
+                runs.push(Vec::new());
             }
         }
     }
-    short.push_str(new.after);
-    let value = read(&short, MAX_SPEC_VALUES).ok()?;
-    // No value is written in less than half a byte.
-    let values = (earlier.values + count(&value)).min(2 * text.len());
+    reduced.push_str(new.after);
+    let value = read(&reduced, MAX_SPEC_VALUES).ok()?;
+    // A text cannot contain more than two values per byte.
+    let values = (previous.values + count(&value)).min(2 * text.len());
     let mut spec: Spec = serde_json::from_value(value).ok()?;
-    let found = std::mem::take(&mut spec.backends);
-    if found.len() != meant.len() || values > MAX_SPEC_VALUES {
+    let parsed = std::mem::take(&mut spec.backends);
+    if parsed.len() != runs.len() || values > MAX_SPEC_VALUES {
         return None;
     }
-    for (backend, run) in found.into_iter().zip(meant) {
+    for (backend, run) in parsed.into_iter().zip(runs) {
         match (backend.name == LEFT_OUT, run.is_empty()) {
             (true, false) => spec.backends.extend(run.into_iter().cloned()),
             (false, true) => spec.backends.push(backend),
@@ -211,10 +215,10 @@ fn with_known_backends(text: &str, earlier: &LoadedSpec) -> Option<(Spec, usize)
         .then_some((spec, values))
 }
 
-/// The text of a spec whose backends have a dash each.
+/// A spec text, split around the items of its block-style `backends` list.
 struct Backends<'t> {
     before: &'t str,
-    /// Each with the empty lines and comments behind it.
+    /// The text of each backend, including trailing blank lines and comments.
     items: Vec<&'t str>,
     after: &'t str,
 }
@@ -222,23 +226,23 @@ struct Backends<'t> {
 impl<'t> Backends<'t> {
     fn of(text: &'t str) -> Option<Self> {
         let lines = text.split_inclusive('\n').scan(0, |end, line| {
-            let begin = std::mem::replace(end, *end + line.len());
-            Some((begin, line))
+            let start = std::mem::replace(end, *end + line.len());
+            Some((start, line))
         });
         let mut lines = lines.filter(|(_, line)| !is_blank(line));
         lines.find(|(_, line)| line.trim_end() == "backends:")?;
         let (first, line) = lines.next().filter(|(_, line)| is_item(line))?;
         let indent = indent_of(line);
-        let (mut items, mut begin, mut end) = (Vec::new(), first, text.len());
-        for (at, line) in lines.filter(|(_, line)| indent_of(line) <= indent) {
+        let (mut items, mut start, mut end) = (Vec::new(), first, text.len());
+        for (offset, line) in lines.filter(|(_, line)| indent_of(line) <= indent) {
             if indent_of(line) < indent || !is_item(line) {
-                end = at;
+                end = offset;
                 break;
             }
-            items.push(text.get(begin..at)?);
-            begin = at;
+            items.push(text.get(start..offset)?);
+            start = offset;
         }
-        items.push(text.get(begin..end)?);
+        items.push(text.get(start..end)?);
         Some(Self {
             before: text.get(..first)?,
             items,
@@ -247,33 +251,32 @@ impl<'t> Backends<'t> {
     }
 }
 
-/// Where a list of servers is.
+/// The location of a server list within a spec.
 struct List {
-    /// Its backend's place.
+    /// The index of the backend.
     backend: usize,
-    /// How many servers stand before the line that was asked about.
+    /// The index of the server that was looked up.
     before: usize,
-    /// How many there are.
     length: usize,
 }
 
 impl List {
-    /// The list with the server that begins at line `at`, with a dash behind `indent` blanks.
-    fn around(lines: &[&str], at: usize, indent: usize) -> Option<Self> {
-        let (before, head) = items_before(lines, 0..at, indent)?;
-        let key = lines.get(head)?;
+    /// Locates the list that contains the server which starts at `line_index` with `indent`.
+    fn around(lines: &[&str], line_index: usize, indent: usize) -> Option<Self> {
+        let (before, key_line) = items_before(lines, 0..line_index, indent)?;
+        let key = lines.get(key_line)?;
         if key.trim() != "servers:" {
             return None;
         }
-        let outer = (0..head).rev().find(|at| {
-            let line = lines.get(*at).copied().unwrap_or_default();
+        let backend_line = (0..key_line).rev().find(|line_index| {
+            let line = lines.get(*line_index).copied().unwrap_or_default();
             is_item(line) && indent_of(line) < indent_of(key)
         })?;
-        let (backend, head) = items_before(lines, 0..outer, indent_of(lines.get(outer)?))?;
-        if lines.get(head)?.trim_end() != "backends:" {
+        let (backend, key_line) = items_before(lines, 0..backend_line, indent_of(lines.get(backend_line)?))?;
+        if lines.get(key_line)?.trim_end() != "backends:" {
             return None;
         }
-        let after = lines.get(at..)?.iter().filter(|line| !is_blank(line));
+        let after = lines.get(line_index..)?.iter().filter(|line| !is_blank(line));
         let after = after.take_while(|line| {
             indent_of(line) > indent || (indent_of(line) == indent && is_item(line))
         });
@@ -286,22 +289,22 @@ impl List {
     }
 }
 
-/// How many items with `indent` there are at the end of `range`, and the line above them.
+/// Counts the items with `indent` at the end of `range`. Also returns the index of the line above them.
 fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
     let mut items = 0;
-    for at in range.rev() {
-        let line = lines.get(at)?;
+    for line_index in range.rev() {
+        let line = lines.get(line_index)?;
         match indent_of(line) {
             _ if is_blank(line) => {}
             deeper if deeper > indent => {}
             same if same == indent && is_item(line) => items += 1,
-            _ => return Some((items, at)),
+            _ => return Some((items, line_index)),
         }
     }
     None
 }
 
-// These are asked of each line of a long text, so they look at bytes.
+// These helpers run for every line of a long text, so they work on bytes.
 
 fn is_item(line: &str) -> bool {
     matches!(
@@ -310,15 +313,15 @@ fn is_item(line: &str) -> bool {
     )
 }
 
-/// Whether it says nothing: it is empty, or a comment.
+/// Returns whether `line` is empty or a comment.
 fn is_blank(line: &str) -> bool {
     matches!(line.as_bytes().trim_ascii_start(), [] | [b'#', ..])
 }
 
 fn indent_of(line: &str) -> usize {
     let mut rest = line.as_bytes();
-    while let [b' ', behind @ ..] = rest {
-        rest = behind;
+    while let [b' ', tail @ ..] = rest {
+        rest = tail;
     }
     line.len() - rest.len()
 }

@@ -34,25 +34,25 @@ backends:
   - {name: a, address: 10.0.0.1, port: 80}
 ";
 
-/// What reading all of `text` gives, after reading it in part has been seen to give the same; whether that was possible.
+/// Asserts that incremental and full parsing agree on `text`. Returns whether the fast path for servers applied.
 fn both(text: &str) -> bool {
-    let earlier = load(TEXT).unwrap();
-    let (soon, whole) = (load_after(text, &earlier), load(text));
-    match (&soon, &whole) {
-        (Ok(soon), Ok(whole)) => assert_eq!(soon.spec, whole.spec, "{text}"),
-        (Err(soon), Err(whole)) => assert_eq!(soon, whole, "{text}"),
-        _ => panic!("incremental {soon:?} differs from full {whole:?} for\n{text}"),
+    let previous = load(TEXT).unwrap();
+    let (incremental, full) = (load_after(text, &previous), load(text));
+    match (&incremental, &full) {
+        (Ok(incremental), Ok(full)) => assert_eq!(incremental.spec, full.spec, "{text}"),
+        (Err(incremental), Err(full)) => assert_eq!(incremental, full, "{text}"),
+        _ => panic!("incremental {incremental:?} differs from full {full:?} for\n{text}"),
     }
-    changed(text, &earlier).is_some()
+    changed(text, &previous).is_some()
 }
 
 #[test]
-fn servers_that_change_are_read_alone() {
-    let one = "  - {name: c, address: 10.0.0.3, port: 80}\n";
+fn changed_servers_use_fast_path() {
+    let flow = "  - {name: c, address: 10.0.0.3, port: 80}\n";
     let block = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
     for (from, to) in [
-        ("backup: true}\n", format!("backup: true}}\n{one}")),
-        ("  # the spare one\n", format!("{one}  # the spare one\n")),
+        ("backup: true}\n", format!("backup: true}}\n{flow}")),
+        ("  # the spare one\n", format!("{flow}  # the spare one\n")),
         ("backup: true", "backup: false, weight: 3".to_owned()),
         (
             "  - {name: b, address: 10.0.0.2, port: 80, backup: true}\n",
@@ -70,11 +70,11 @@ fn servers_that_change_are_read_alone() {
         assert_ne!(text, TEXT);
         assert!(both(&text), "{text}");
     }
-    assert!(both(&format!("{TEXT}{one}")));
+    assert!(both(&format!("{TEXT}{flow}")));
 }
 
 #[test]
-fn all_is_read_where_more_changes() {
+fn other_changes_match_full_load() {
     for (from, to) in [
         ("leastconn", "roundrobin"),
         ("- name: blocks", "- name: b2"),
@@ -98,8 +98,8 @@ fn all_is_read_where_more_changes() {
 }
 
 #[test]
-fn backends_that_are_written_as_before_are_not_read_again() {
-    let earlier = load(TEXT).unwrap();
+fn unchanged_backends_are_reused() {
+    let previous = load(TEXT).unwrap();
     let last = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
     for (from, to, is_valid) in [
         ("- name: blocks", "- {name: more}\n- name: blocks", true),
@@ -107,20 +107,20 @@ fn backends_that_are_written_as_before_are_not_read_again() {
         ("port: 80}]", "port: 81}]", true),
         ("- name: blocks", "- name: last", false),
         ("default_backend: app", "default_backend: gone", false),
-        // What looks like a backend is a part of a text now.
+        // The unclosed quote turns the following backend into part of a string.
         ("  balance: leastconn", "  balance: 'leastconn", false),
     ] {
         let text = TEXT.replacen(from, to, 1);
         both(&text);
-        let found = with_known_backends(&text, &earlier);
-        let is_kept =
-            found.is_some_and(|(spec, _)| Arc::ptr_eq(&last(&spec), &last(&earlier.spec)));
-        assert_eq!(is_kept, is_valid, "{text}");
+        let result = with_known_backends(&text, &previous);
+        let is_reused =
+            result.is_some_and(|(spec, _)| Arc::ptr_eq(&last(&spec), &last(&previous.spec)));
+        assert_eq!(is_reused, is_valid, "{text}");
     }
 }
 
 #[test]
-fn servers_know_their_lines() {
+fn server_line_ranges_are_found() {
     let lines = |backend, servers| {
         let lines = lines_of_servers(TEXT, backend, servers)?;
         let lines: Vec<_> = TEXT.lines().take(lines.end).skip(lines.start).collect();
@@ -139,30 +139,30 @@ fn servers_know_their_lines() {
 }
 
 #[test]
-fn findings_after_it_know_their_lines() {
+fn diagnostics_are_located_after_incremental_load() {
     let text = TEXT.replacen(
         "  # the spare one\n",
         "  - {name: c, address: 10.0.0.3, port: 80}\n",
         1,
     );
-    let soon = load_after(&text, &load(TEXT).unwrap()).unwrap();
-    let finding = soon.locate(crate::spec::Finding::new(
+    let incremental = load_after(&text, &load(TEXT).unwrap()).unwrap();
+    let diagnostic = incremental.locate(crate::spec::Finding::new(
         "backends[1].servers[1].weight",
         "x",
     ));
     assert_eq!(
-        finding.line,
-        load(&text).unwrap().locate(finding.clone()).line
+        diagnostic.line,
+        load(&text).unwrap().locate(diagnostic.clone()).line
     );
-    assert!(finding.line.is_some());
+    assert!(diagnostic.line.is_some());
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Whatever lines somebody takes out, doubles, moves or indents, it says what it says.
+    /// Deletes, copies, indents or edits a random range of lines.
     #[test]
-    fn in_part_is_as_whole(at in 0..32_usize, length in 0..5_usize, to in 0..32_usize, kind in 0..4_u8, by in 0..5_usize) {
+    fn incremental_load_matches_full_load(at in 0..32_usize, length in 0..5_usize, to in 0..32_usize, kind in 0..4_u8, by in 0..5_usize) {
         let mut lines: Vec<_> = TEXT.lines().map(str::to_owned).collect();
         let end = (at + length).min(lines.len());
         let part: Vec<_> = lines.get(at.min(end)..end).unwrap_or_default().to_vec();

@@ -1,4 +1,4 @@
-//! Backends: the servers of an application, and how to choose among them.
+//! Backends: server pools with their load balancing, health checks and session persistence.
 
 use std::sync::Arc;
 
@@ -40,8 +40,9 @@ pub struct Backend {
     /// How long connections to a removed server may stay open. Defaults to `global.hard_stop_after`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_timeout: Option<TimeSpan>,
-    /// Static servers. Identical entries are shared in memory between specs, which speeds up comparisons.
+    /// Static servers.
     #[serde(default)]
+    // Specs share unchanged servers through `Arc`, which saves memory and speeds up comparisons.
     pub servers: Vec<Arc<Server>>,
     /// Service discovery sources that provide additional servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -55,7 +56,7 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Algorithms of HAProxy's `balance`, without arguments.
+    /// The algorithms that HAProxy's `balance` directive accepts, without their arguments.
     pub const ALGORITHMS: [&'static str; 11] = [
         "roundrobin",
         "static-rr",
@@ -70,11 +71,11 @@ impl Backend {
         "hash",
     ];
 
-    /// Those of them that send a client to the same server again.
+    /// The algorithms that choose a server by hashing.
     pub const HASHES: [&'static str; 6] =
         ["source", "uri", "url_param", "hdr", "rdp-cookie", "hash"];
 
-    /// A backend without servers, all else as a spec that does not say it.
+    /// Creates a backend with default settings and no servers.
     pub fn new(name: impl Into<String>, mode: Mode) -> Self {
         Self {
             name: name.into(),
@@ -98,13 +99,14 @@ impl Backend {
         "roundrobin".into()
     }
 
-    /// Whether it sends a client to the same server again by what the client asks for or where it comes from.
+    /// Returns whether the backend chooses servers by hashing the client address or part of the request.
     pub fn hashes(&self) -> bool {
         let algorithm = self.balance.split([' ', '(']).next().unwrap_or_default();
         Self::HASHES.contains(&algorithm)
     }
 
-    /// Whether a client keeps its server for as long as that is there, whichever load balancer it comes through.
+    /// Returns whether the backend uses consistent hashing, which keeps a client on its server on all load balancers
+    /// for as long as that server exists.
     pub fn is_consistent(&self) -> bool {
         self.hash_type == Some(HashType::Consistent)
     }
@@ -271,10 +273,9 @@ pub struct Server {
 }
 
 impl Server {
-    /// The largest weight (HAProxy's Configuration Manual, section 5.2, `weight`).
+    /// The maximum weight (HAProxy's Configuration Manual, section 5.2, `weight`).
     pub const MAX_WEIGHT: u16 = 256;
 
-    /// The weight of servers for which nobody says one.
     pub const DEFAULT_WEIGHT: u16 = 100;
 
     fn default_weight() -> u16 {
@@ -293,7 +294,7 @@ impl Server {
         *port == 0
     }
 
-    /// The path of the UNIX socket that it listens on, if it does.
+    /// Returns the path if the server's address is a UNIX socket.
     pub fn socket(&self) -> Option<&str> {
         let path = self.address.strip_prefix("unix@").unwrap_or(&self.address);
         (path.starts_with('/') && !path.ends_with('/')).then_some(path)

@@ -1,57 +1,57 @@
-//! What to know before some load balancers run another spec than the others.
+//! Warnings about changes that a canary rollout cannot evaluate reliably.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::proposal::verbatim;
 use super::{Backend, Finding, Frontend, Route, Spec};
 
-/// Lines of HAProxy's that have to do with it.
+/// The HAProxy directives that affect session persistence.
 const STICKY: [&str; 4] = ["cookie", "hash-type", "stick", "stick-table"];
 
-/// What a comparison of load balancers with `before` and with `after` does not show, or shows though it is meant. The figures of
-/// frontends in `accepted` take nothing back.
+/// Warns about regressions that the traffic analysis cannot detect, and about intended effects that it may mistake for
+/// regressions. The latter are omitted for the `accepted` frontends.
 pub fn caveats(before: &Spec, after: &Spec, accepted: &BTreeSet<String>) -> Vec<Finding> {
-    let mut found = sessions(before, after);
-    let known = before.frontends.iter().map(|one| (&one.name, one));
-    let known: HashMap<_, _> = known.collect();
-    for (at, frontend) in after.frontends.iter().enumerate() {
+    let mut warnings = sessions(before, after);
+    let previous = before.frontends.iter().map(|frontend| (&frontend.name, frontend));
+    let previous: HashMap<_, _> = previous.collect();
+    for (index, frontend) in after.frontends.iter().enumerate() {
         if accepted.contains(&frontend.name) {
             continue;
         }
-        if let Some(before) = known.get(&frontend.name) {
-            let path = format!("frontends[{at}]");
-            let meant = refusals(before, frontend).into_iter();
-            found.extend(meant.map(|(field, what)| {
+        if let Some(before) = previous.get(&frontend.name) {
+            let path = format!("frontends[{index}]");
+            let restrictions = refusals(before, frontend).into_iter();
+            warnings.extend(restrictions.map(|(field, description)| {
                 let name = &frontend.name;
                 let message = format!(
-                    "{name} {what}. More rejected requests can fail a rollout; if they are intended, use `hafleet apply --accept {name}`"
+                    "{name} {description}. More rejected requests can fail a rollout; if they are intended, use `hafleet apply --accept {name}`"
                 );
                 Finding::new(format!("{path}.{field}"), message)
             }));
         }
     }
-    found
+    warnings
 }
 
-/// Where clients that are kept on their server are kept otherwise, or no more.
+/// Finds changes that alter or remove session persistence.
 fn sessions(before: &Spec, after: &Spec) -> Vec<Finding> {
     let mut paths = Vec::new();
-    let known = before.backends.iter().map(|one| (&one.name, one));
-    let known: HashMap<_, _> = known.collect();
-    for (at, backend) in after.backends.iter().enumerate() {
-        if let Some(before) = known.get(&backend.name) {
+    let previous = before.backends.iter().map(|backend| (&backend.name, backend));
+    let previous: HashMap<_, _> = previous.collect();
+    for (index, backend) in after.backends.iter().enumerate() {
+        if let Some(before) = previous.get(&backend.name) {
             let field = kept_otherwise(before, backend);
-            paths.extend(field.map(|field| format!("backends[{at}].{field}")));
+            paths.extend(field.map(|field| format!("backends[{index}].{field}")));
         }
     }
-    let kept: HashSet<_> = lines(after).map(|(_, line)| line).collect();
-    let lost = lines(before).find(|(_, line)| is_sticky(line) && !kept.contains(line));
-    paths.extend(lost.map(|(path, _)| path));
+    let new_lines: HashSet<_> = lines(after).map(|(_, line)| line).collect();
+    let removed = lines(before).find(|(_, line)| is_sticky(line) && !new_lines.contains(line));
+    paths.extend(removed.map(|(path, _)| path));
     let message = "this changes session persistence. During a rollout, clients that switch between load \
          balancers lose their session, which no metric shows: apply the change to all nodes \
          together, when traffic is low";
-    let found = paths.into_iter().map(|path| Finding::new(path, message));
-    found.collect()
+    let warnings = paths.into_iter().map(|path| Finding::new(path, message));
+    warnings.collect()
 }
 
 fn kept_otherwise(before: &Backend, after: &Backend) -> Option<&'static str> {
@@ -65,7 +65,7 @@ fn kept_otherwise(before: &Backend, after: &Backend) -> Option<&'static str> {
     }
 }
 
-/// All lines of HAProxy's own, with their paths.
+/// Returns all raw HAProxy lines, with their paths.
 fn lines(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     verbatim(spec).flat_map(|(path, (_, text))| {
         let lines = text.lines().map(str::trim);
@@ -79,54 +79,54 @@ fn is_sticky(line: &str) -> bool {
 }
 
 fn is_hash(balance: &str) -> bool {
-    let way = balance.split([' ', '(']).next();
-    way.is_some_and(|way| Backend::HASHES.contains(&way))
+    let algorithm = balance.split([' ', '(']).next();
+    algorithm.is_some_and(|algorithm| Backend::HASHES.contains(&algorithm))
 }
 
-/// What may have `after` refuse more requests, by its fields.
+/// Describes the changes that may cause `after` to reject more requests, by field.
 fn refusals(before: &Frontend, after: &Frontend) -> Vec<(&'static str, String)> {
-    let mut found = Vec::new();
-    let mut kept: HashMap<_, Vec<&Route>> = HashMap::new();
+    let mut restrictions = Vec::new();
+    let mut new_routes: HashMap<_, Vec<&Route>> = HashMap::new();
     for route in &after.routes {
-        kept.entry(place(route)).or_default().push(route);
+        new_routes.entry(place(route)).or_default().push(route);
     }
-    let is_kept = |route: &&Route| {
-        let others = kept.get(&place(route));
+    let still_exists = |route: &&Route| {
+        let others = new_routes.get(&place(route));
         others.is_some_and(|others| others.iter().any(|other| asks_alike(route, other)))
     };
-    let lost = before.routes.iter().filter(|route| !is_kept(route)).count();
-    if lost > 0 {
-        let routes = if lost == 1 { "route" } else { "routes" };
-        found.push(("routes", format!("loses {lost} {routes}")));
+    let removed = before.routes.iter().filter(|route| !still_exists(route)).count();
+    if removed > 0 {
+        let routes = if removed == 1 { "route" } else { "routes" };
+        restrictions.push(("routes", format!("loses {removed} {routes}")));
     }
     if after
         .access
         .iter()
         .any(|rule| !before.access.contains(rule))
     {
-        found.push(("access", "gets new access rules".to_owned()));
+        restrictions.push(("access", "gets new access rules".to_owned()));
     }
     let is_new = |limit| !before.rate_limits.contains(limit);
     if after.rate_limits.iter().any(is_new) {
-        found.push(("rate_limits", "gets new rate limits".to_owned()));
+        restrictions.push(("rate_limits", "gets new rate limits".to_owned()));
     }
-    found
+    restrictions
 }
 
-/// What most routes ask for. There may be thousands.
+/// Returns the host and path prefix, by which routes are indexed because there may be thousands.
 fn place(route: &Route) -> (Option<&str>, Option<&str>) {
     (route.host.as_deref(), route.path_prefix.as_deref())
 }
 
-/// Whether both match the same requests of one place.
-fn asks_alike(one: &Route, other: &Route) -> bool {
-    one.methods == other.methods
-        && one.headers == other.headers
-        && one.query == other.query
-        && one.networks == other.networks
-        && one.sni == other.sni
-        && one.share == other.share
-        && one.share_by == other.share_by
+/// Returns whether two routes have the same conditions, apart from the host and path prefix.
+fn asks_alike(route: &Route, other: &Route) -> bool {
+    route.methods == other.methods
+        && route.headers == other.headers
+        && route.query == other.query
+        && route.networks == other.networks
+        && route.sni == other.sni
+        && route.share == other.share
+        && route.share_by == other.share_by
 }
 
 #[cfg(test)]
@@ -146,12 +146,12 @@ backends:
         let spec = |text: &str| load(text).unwrap().spec;
         let after = SERVING.replace(from, to);
         assert_ne!(after, SERVING);
-        let found = caveats(&spec(SERVING), &spec(&after), &BTreeSet::new());
-        found.into_iter().map(|finding| finding.path).collect()
+        let warnings = caveats(&spec(SERVING), &spec(&after), &BTreeSet::new());
+        warnings.into_iter().map(|warning| warning.path).collect()
     }
 
     #[test]
-    fn what_loses_sessions_or_refuses_requests_is_named() {
+    fn persistence_and_restriction_changes_cause_warnings() {
         for (from, to, paths) in [
             ("name: SERVER", "name: OTHER", &["backends[0].cookie"][..]),
             (
@@ -175,7 +175,7 @@ backends:
                 "access: [{deny: [192.0.2.1]}], rate_limits: [{requests: 9, per: 1s}], default_backend",
                 &["frontends[0].access", "frontends[0].rate_limits"],
             ),
-            // These do neither.
+            // These changes neither break sessions nor reject requests.
             ("/api, backend: api", "/api, backend: app", &[]),
             ("{port: 80}", "{port: 81}", &[]),
             ("name: api,", "name: api, cookie: {name: NEW},", &[]),

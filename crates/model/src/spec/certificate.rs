@@ -1,4 +1,4 @@
-//! Certificates that the fleet gets from an ACME issuer, and renews, by itself.
+//! The `certificates` section of a spec: certificates that the fleet obtains and renews through ACME.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,20 +38,20 @@ pub struct CertificateOrder {
 }
 
 impl CertificateOrder {
-    /// What binds call it.
+    /// Returns the name by which binds refer to the certificate, applying the default.
     pub fn name(&self) -> &str {
         let first = self.names.first().map(String::as_str);
         self.name.as_deref().or(first).unwrap_or_default()
     }
 
-    /// How the fleet proves that the names are its own.
+    /// Returns the challenge type, applying the default.
     pub fn challenge(&self) -> Challenge {
         let has_wildcard = self.names.iter().any(|name| name.starts_with('*'));
-        let usual = match has_wildcard {
+        let default = match has_wildcard {
             true => Challenge::Dns,
             false => Challenge::Http,
         };
-        self.challenge.unwrap_or(usual)
+        self.challenge.unwrap_or(default)
     }
 
     fn default_issuers() -> Vec<AcmeDirectory> {
@@ -63,12 +63,13 @@ impl CertificateOrder {
     }
 }
 
-/// Who has the zones that say nothing else.
+/// The default DNS provider.
 static ROUTE53: DnsProvider = DnsProvider::Route53;
 
 impl Spec {
-    /// The zone in which the names of `order` are proved by DNS, and who has it: its own, or that of `dns.records` which has the first
-    /// of them. None where there is none, or they are proved otherwise.
+    /// Returns the provider and zone for the DNS-01 challenges of `order`: its own `zone`, or else the most specific
+    /// zone in `dns.records` that contains its first name. Returns `None` if there is no such zone, or the order uses
+    /// HTTP-01.
     pub fn zone_of<'a>(
         &'a self,
         order: &'a CertificateOrder,
@@ -81,12 +82,12 @@ impl Spec {
         }
         let first = order.names.first()?;
         let records = self.dns.records.iter();
-        let has_it = records.filter(|record| {
+        let matching = records.filter(|record| {
             let zone = record.zone.trim_end_matches('.').to_ascii_lowercase();
             let rest = first.strip_suffix(&zone);
             rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
         });
-        let closest = has_it.max_by_key(|record| record.zone.len())?;
+        let closest = matching.max_by_key(|record| record.zone.len())?;
         Some((&closest.provider, &closest.zone))
     }
 }
@@ -159,7 +160,7 @@ pub struct OtherIssuer {
 }
 
 impl AcmeDirectory {
-    /// What answers call it.
+    /// Returns the name that identifies the CA in output.
     pub fn name(&self) -> &str {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => "letsencrypt",
@@ -167,7 +168,7 @@ impl AcmeDirectory {
         }
     }
 
-    /// The address of its directory.
+    /// Returns the ACME directory URL.
     pub fn directory(&self) -> &str {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => {
@@ -177,7 +178,7 @@ impl AcmeDirectory {
         }
     }
 
-    /// The directory for tries, if it has one.
+    /// Returns the staging directory URL, if the CA has one.
     pub fn staging(&self) -> Option<&str> {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => {
@@ -187,7 +188,7 @@ impl AcmeDirectory {
         }
     }
 
-    /// The file of the spec with the authority that its TLS is checked with, if that is none of the machine's.
+    /// Returns the spec file that verifies the ACME server's certificate, or `None` for the system trust store.
     pub fn ca(&self) -> Option<&str> {
         match self {
             Self::Known(_) => None,
@@ -195,7 +196,7 @@ impl AcmeDirectory {
         }
     }
 
-    /// Whom it may write to.
+    /// Returns the contact URL for the account.
     pub fn contact(&self) -> Option<&str> {
         match self {
             Self::Known(_) => None,

@@ -1,25 +1,23 @@
-//! Whole specs of common sites, to begin with.
+//! The example specs that `hafleet spec examples` prints.
 
 use serde::Serialize;
 
-/// A spec to begin with.
+/// A complete spec for a common use case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Example {
-    /// What it is called, such as `shop`.
     pub name: &'static str,
-    /// Its text, with comments. The first line says what it is for.
+    /// The YAML text. Its first line is a comment that describes the use case.
     pub spec: &'static str,
 }
 
 impl Example {
-    /// What it is for.
+    /// Returns the description from the first line.
     pub fn title(&self) -> &'static str {
         let first = self.spec.lines().next().unwrap_or_default();
         first.trim_start_matches("# ")
     }
 }
 
-/// All of them.
 pub const EXAMPLES: [Example; 12] = [
     Example {
         name: "website",

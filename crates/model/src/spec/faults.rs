@@ -1,6 +1,7 @@
-//! What keeps a text from having the form of a spec: all of it, not the first fault alone.
+//! Reports all schema errors in a spec, although serde stops at the first.
 //!
-//! A fault is put right in the value that was read, as well as that can be guessed, and the reading goes on with that.
+//! After each error, the untyped value is repaired with a best guess and deserialized again. Errors that may be caused
+//! by a repair are suppressed.
 
 use std::collections::BTreeSet;
 
@@ -13,73 +14,73 @@ use super::located::{Node, Positions};
 use super::validate::nearest;
 use super::{Spec, unknown, validate};
 
-/// The most faults that are told at once.
+/// The maximum number of errors that are reported.
 const MOST: usize = 20;
 
-/// In a larger spec only the first fault is told, since each takes another reading.
+/// The value count from which only the first error is reported, because each further error costs another pass.
 const MANY_VALUES: usize = 50_000;
 
-/// Why the reading ended.
+/// A deserialization error with the path at which it occurred.
 pub(super) type Fault = serde_path_to_error::Error<serde_json::Error>;
 
-/// The faults of `root`, of which the first is known.
+/// Returns the errors in `root` in source order, given the `first` error from deserializing it.
 pub(super) fn all(root: &Node, first: Fault) -> Vec<Finding> {
     let positions = root.positions();
-    let mut found = Vec::new();
+    let mut diagnostics = Vec::new();
     let mut value = root.to_value();
     let is_small = count(&value) < MANY_VALUES;
-    let mut repaired = Repaired::default();
-    let mut fault = first;
+    let mut repairs = Repaired::default();
+    let mut error = first;
     loop {
-        let message = fault.inner().to_string();
-        let path: Vec<Segment> = fault.path().iter().cloned().collect();
-        if !repaired.explains(&path, &message) {
-            found.push(finding(&path, &message, &positions));
+        let message = error.inner().to_string();
+        let path: Vec<Segment> = error.path().iter().cloned().collect();
+        if !repairs.explains(&path, &message) {
+            diagnostics.push(finding(&path, &message, &positions));
         }
-        let goes_on = found.len() < MOST && is_small;
-        if !goes_on || !repaired.repair(&mut value, &path, &message) {
+        let can_continue = diagnostics.len() < MOST && is_small;
+        if !can_continue || !repairs.repair(&mut value, &path, &message) {
             break;
         }
         match serde_path_to_error::deserialize::<_, Spec>(&value) {
             Ok(spec) => {
-                let later = validate::validate(&spec).into_iter();
-                let later = later.filter(|finding| !repaired.touches(&finding.path));
-                found.extend(later.map(|finding| positions.locate(finding)));
+                let semantic = validate::validate(&spec).into_iter();
+                let semantic = semantic.filter(|diagnostic| !repairs.touches(&diagnostic.path));
+                diagnostics.extend(semantic.map(|diagnostic| positions.locate(diagnostic)));
                 break;
             }
-            Err(next) => fault = next,
+            Err(next) => error = next,
         }
     }
-    found.truncate(MOST);
-    found.sort_by_key(|finding| (finding.line, finding.column));
-    found
+    diagnostics.truncate(MOST);
+    diagnostics.sort_by_key(|diagnostic| (diagnostic.line, diagnostic.column));
+    diagnostics
 }
 
-/// What was put right to read on.
+/// The repairs that were made so that deserialization could continue.
 #[derive(Default)]
 struct Repaired {
-    /// Fields that were taken out.
+    /// The paths of removed fields.
     gone: BTreeSet<String>,
-    /// The frontends, backends and so on in which something was changed: `frontends[0]`.
+    /// The top-level items that contain a repair, such as `frontends[0]`.
     parts: BTreeSet<String>,
-    /// Whether other parts may refer to what was changed.
+    /// Whether a repair may have broken references from other items.
     is_named: bool,
 }
 
 impl Repaired {
-    /// Whether a field is missing that was taken out.
+    /// Returns whether the error is about a missing field that a repair removed.
     fn explains(&self, path: &[Segment], message: &str) -> bool {
         let field = message.strip_prefix("missing field `");
         let field = field.and_then(|rest| rest.split('`').next());
         field.is_some_and(|field| self.gone.contains(&joined(&text(path), field)))
     }
 
-    /// Whether a finding at `path` may be due to what was changed.
+    /// Returns whether a repair may have caused a validation error at `path`.
     fn touches(&self, path: &str) -> bool {
-        self.is_named || path.is_empty() || self.parts.iter().any(|part| path.starts_with(part))
+        self.is_named || path.is_empty() || self.parts.iter().any(|item| path.starts_with(item))
     }
 
-    /// Puts right what is at `path`; whether there is a way.
+    /// Repairs the error at `path`. Returns `false` if that is not possible.
     fn repair(&mut self, value: &mut Value, path: &[Segment], message: &str) -> bool {
         let mut names = message.split('`').skip(1).step_by(2);
         let mut path = path.to_vec();
@@ -92,12 +93,12 @@ impl Repaired {
                     key: field.to_owned(),
                 });
             }
-            let meant = unknown::meant(&text(&path), field, names);
+            let intended = unknown::meant(&text(&path), field, names);
             self.note(&path);
             return with_parent(value, &path, |fields| {
                 let value = fields.remove(field);
-                if let (Some(value), Some(meant)) = (value, meant) {
-                    fields.entry(meant).or_insert(value);
+                if let (Some(value), Some(intended)) = (value, intended) {
+                    fields.entry(intended).or_insert(value);
                 }
             });
         }
@@ -108,20 +109,20 @@ impl Repaired {
         let expected = message
             .rsplit_once("expected ")
             .map_or("", |(_, expected)| expected);
-        let example = match expected {
+        let substitute = match expected {
             "u8" | "u16" | "u32" | "u64" => Some(json!(1)),
             "a string" => Some(json!("x")),
             "a sequence" => Some(json!([])),
             "a boolean" => Some(json!(true)),
-            _ if message.starts_with("unknown variant") => names.nth(1).map(|known| json!(known)),
+            _ if message.starts_with("unknown variant") => names.nth(1).map(|variant| json!(variant)),
             _ => None,
         };
-        match (example, at(value, &path)) {
-            (Some(example), Some(there)) if *there != example => {
-                *there = example;
+        match (substitute, at(value, &path)) {
+            (Some(substitute), Some(current)) if *current != substitute => {
+                *current = substitute;
                 true
             }
-            // What a list has is left at its place: the list goes.
+            // Removing one item would shift the indexes of the others, so remove the whole list.
             _ => {
                 while matches!(path.last(), Some(segment) if key(Some(segment)).is_none()) {
                     path.pop();
@@ -138,8 +139,8 @@ impl Repaired {
     }
 
     fn note(&mut self, path: &[Segment]) {
-        let part = path.get(..2).unwrap_or(path);
-        self.parts.insert(text(part));
+        let item = path.get(..2).unwrap_or(path);
+        self.parts.insert(text(item));
         self.is_named |= path.len() < 3 || key(path.last()) == Some("name");
     }
 }
@@ -155,13 +156,13 @@ fn at<'v>(value: &'v mut Value, path: &[Segment]) -> Option<&'v mut Value> {
     path.iter().try_fold(value, |value, segment| match segment {
         Segment::Seq { index } => value.get_mut(*index),
         Segment::Map { key } => value.get_mut(key),
-        // The same value by another name.
+        // An enum segment does not descend into the value.
         Segment::Enum { .. } => Some(value),
         Segment::Unknown => None,
     })
 }
 
-/// Changes the fields beside the last one of `path`; whether there are any.
+/// Calls `change` with the mapping that contains `path`. Returns `false` if the parent is not a mapping.
 fn with_parent(
     value: &mut Value,
     path: &[Segment],
@@ -196,36 +197,36 @@ fn joined(path: &str, field: &str) -> String {
     }
 }
 
-/// A fault in a spec's words.
+/// Converts a serde error message into a diagnostic in the spec's terms.
 fn finding(path: &[Segment], message: &str, positions: &Positions) -> Finding {
     let path = text(path);
     let mut names = message.split('`').skip(1).step_by(2);
     if message.starts_with("unknown field")
-        && let Some(found) = names.next()
+        && let Some(name) = names.next()
     {
-        let inside = path.strip_suffix(found).unwrap_or(&path);
-        let inside = inside.trim_end_matches('.');
-        let field = joined(inside, found);
-        let known: Vec<_> = names.collect();
-        let remedy = unknown::remedy(inside, found, &known);
+        let parent = path.strip_suffix(name).unwrap_or(&path);
+        let parent = parent.trim_end_matches('.');
+        let field = joined(parent, name);
+        let valid: Vec<_> = names.collect();
+        let remedy = unknown::remedy(parent, name, &valid);
         let (line, column) = positions.of_key(&field).unzip();
         return Finding {
-            path: inside.to_owned(),
+            path: parent.to_owned(),
             line,
             column,
-            message: format!("unknown field {found:?}. {remedy}"),
+            message: format!("unknown field {name:?}. {remedy}"),
         };
     }
     let message = match message {
         _ if message.starts_with("unknown variant") => {
-            let found = names.next().unwrap_or_default();
-            let known: Vec<_> = names.collect();
-            let near = nearest(found, known.iter().copied());
-            let remedy = near.map_or_else(
-                || format!("Use one of {}", known.join(", ")),
-                |near| format!("Did you mean {near:?}?"),
+            let name = names.next().unwrap_or_default();
+            let valid: Vec<_> = names.collect();
+            let suggestion = nearest(name, valid.iter().copied());
+            let remedy = suggestion.map_or_else(
+                || format!("Use one of {}", valid.join(", ")),
+                |suggestion| format!("Did you mean {suggestion:?}?"),
             );
-            format!("{found:?} is not a valid value. {remedy}")
+            format!("{name:?} is not a valid value. {remedy}")
         }
         _ => match message.strip_prefix("missing field `") {
             Some(field) => format!("required field {:?} is missing", field.trim_end_matches('`')),
@@ -235,18 +236,18 @@ fn finding(path: &[Segment], message: &str, positions: &Positions) -> Finding {
     positions.locate(Finding::new(path, message))
 }
 
-/// Says what is wanted in the place of a value of another kind: `invalid type: string "http", expected u16`.
+/// Rewrites a type error, such as `invalid type: string "http", expected u16`, in YAML terms and with an example.
 fn of_type(path: &str, message: &str) -> String {
-    let parted = message
+    let parts = message
         .strip_prefix("invalid type: ")
         .or_else(|| message.strip_prefix("invalid value: "))
         .and_then(|rest| rest.rsplit_once(", expected "));
-    let Some((found, expected)) = parted else {
+    let Some((found, expected)) = parts else {
         return message.to_owned();
     };
     let quoted = found.split_once(['`', '"']).map(|(_, rest)| rest);
     let value = quoted.map(|rest| rest.trim_end_matches(['`', '"']));
-    let shown = match (found, value) {
+    let actual = match (found, value) {
         ("map", _) => "a mapping".to_owned(),
         ("sequence", _) => "a list".to_owned(),
         ("null" | "unit value", _) => "an empty value".to_owned(),
@@ -257,8 +258,8 @@ fn of_type(path: &str, message: &str) -> String {
     let field = path.rsplit('.').next().unwrap_or(path);
     let name = field.split('[').next().unwrap_or_default();
     let is_item = field.ends_with(']');
-    let number = |most: u64| format!("an integer from 0 to {most}");
-    let (wanted, example) = match expected {
+    let number = |max: u64| format!("an integer from 0 to {max}");
+    let (description, example) = match expected {
         "u8" => (number(u8::MAX.into()), None),
         "u16" => (number(u16::MAX.into()), None),
         "u32" => (number(u32::MAX.into()), None),
@@ -286,19 +287,19 @@ fn of_type(path: &str, message: &str) -> String {
         other if other.starts_with("struct ") => ("a mapping".to_owned(), mapping(path)),
         other => (other.to_owned(), None),
     };
-    let message = format!("expected {wanted}, found {shown}");
+    let message = format!("expected {description}, found {actual}");
     match example {
         Some(example) => format!("{message}. For example: {example}"),
         None => message,
     }
 }
 
-/// `text` as YAML reads it back, whatever is in it.
+/// Quotes `text` as a JSON string, which YAML parses back unchanged.
 fn in_quotes(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// What fields that are mappings look like, by what they stand in.
+/// Examples of structured fields, each with the name of its parent section.
 const MAPPINGS: [(&str, &str); 26] = [
     ("", "global: {maxconn: 20000}"),
     ("", "defaults: {timeouts: {client: 30s}}"),
@@ -342,11 +343,11 @@ fn mapping(path: &str) -> Option<String> {
         .rsplit('.')
         .map(|part| part.split('[').next().unwrap_or_default());
     let field = keys.next()?;
-    let place = keys.next().unwrap_or_default();
-    let found = MAPPINGS
+    let parent = keys.next().unwrap_or_default();
+    let entry = MAPPINGS
         .iter()
-        .find(|(within, example)| *within == place && example.split(':').next() == Some(field));
-    found.map(|(_, example)| (*example).to_owned())
+        .find(|(section, example)| *section == parent && example.split(':').next() == Some(field));
+    entry.map(|(_, example)| (*example).to_owned())
 }
 
 #[cfg(test)]
@@ -358,12 +359,12 @@ mod tests {
         let text = format!(
             "version: 1\nfrontends:\n- {{name: web, default_backend: app, binds: [{{port: 80}}]{frontend}}}\nbackends:\n- {{name: app{backend}}}\n"
         );
-        let findings = load(&text).unwrap_err().0;
-        findings.iter().map(ToString::to_string).collect()
+        let diagnostics = load(&text).unwrap_err().0;
+        diagnostics.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_wrong_type_says_what_is_wanted_with_an_example() {
+    fn type_error_includes_example() {
         for (frontend, expected) in [
             (
                 ", cors: true",
@@ -390,62 +391,62 @@ mod tests {
                 "\"htp\" is not a valid value. Did you mean \"http\"?",
             ),
         ] {
-            let told = told(frontend, "");
-            assert_eq!(told.len(), 1, "{told:?}");
-            assert!(told[0].contains(expected), "{told:?}");
+            let messages = told(frontend, "");
+            assert_eq!(messages.len(), 1, "{messages:?}");
+            assert!(messages[0].contains(expected), "{messages:?}");
         }
     }
 
     #[test]
-    fn a_fault_hides_none_behind_it() {
-        let told = told(
+    fn all_errors_are_reported() {
+        let messages = told(
             ", maxcon: 5, cors: true",
             ", mode: 7, servers: [{name: a, address: 10.0.0.1, port: http}, {name: b, address: 10.0.0.1, port: 80, wieght: 1}]",
         );
-        assert_eq!(told.len(), 5, "{told:#?}");
-        for (told, expected) in told.iter().zip([
+        assert_eq!(messages.len(), 5, "{messages:#?}");
+        for (message, expected) in messages.iter().zip([
             "unknown field \"maxcon\". Did you mean \"maxconn\"?",
             "cors: expected a mapping",
             "mode: ",
             "port: expected an integer",
             "unknown field \"wieght\". Did you mean \"weight\"?",
         ]) {
-            assert!(told.contains(expected), "{told}");
+            assert!(message.contains(expected), "{message}");
         }
         let text = "version: 1\nfrontends:\n- {name: web, binds: [{port: 80, tls: true}], default_backend: app}\n\
                     - {name: other, binds: [{port: 81}], default_backend: ap}\nbackends:\n- {name: app}\n";
-        let found = load(text).unwrap_err().0;
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert_eq!((found[0].line, found[1].line), (Some(3), Some(4)));
+        let diagnostics = load(text).unwrap_err().0;
+        assert_eq!(diagnostics.len(), 2, "{diagnostics:?}");
+        assert_eq!((diagnostics[0].line, diagnostics[1].line), (Some(3), Some(4)));
         assert!(
-            found[0].message.contains("tls: {certificates: ["),
-            "{found:?}"
+            diagnostics[0].message.contains("tls: {certificates: ["),
+            "{diagnostics:?}"
         );
-        assert!(found[1].message.contains("\"ap\""), "{found:?}");
+        assert!(diagnostics[1].message.contains("\"ap\""), "{diagnostics:?}");
     }
 
     #[test]
-    fn what_follows_from_a_fault_is_not_told() {
-        let told = told("", ", servers: [{name: a, address: [1], port: 80}]");
-        assert_eq!(told.len(), 1, "{told:?}");
-        // Its servers may have been meant for this backend.
+    fn follow_on_errors_are_suppressed() {
+        let messages = told("", ", servers: [{name: a, address: [1], port: 80}]");
+        assert_eq!(messages.len(), 1, "{messages:?}");
+        // The malformed `backends` may have been meant to define `app`, so the reference is not reported.
         let text = "version: 1\nbackends: 5\nfrontends: [{name: web, binds: [{port: 80}], default_backend: app}]\n";
         assert_eq!(load(text).unwrap_err().0.len(), 1);
     }
 
     #[test]
-    fn an_unknown_field_is_told_at_its_key() {
+    fn unknown_field_is_located_at_its_key() {
         let text = "version: 1\nfrontends:\n  - name: web\n    default-backend: app\n    binds: [{port: 80}]\nbackends: [{name: app}]\n";
-        let found = load(text).unwrap_err();
-        let first = found.to_string();
+        let diagnostics = load(text).unwrap_err();
+        let first = diagnostics.to_string();
         let expected = "4:5: frontends[0]: unknown field \"default-backend\". Did you mean \"default_backend\"?";
         assert!(first.starts_with(expected), "{first}");
     }
 
     #[test]
-    fn the_examples_are_right() {
-        for (place, example) in MAPPINGS {
-            let spec = match place {
+    fn field_examples_are_valid() {
+        for (section, example) in MAPPINGS {
+            let spec = match section {
                 "" if example.starts_with("frontends") => {
                     format!("{example}, backends: [{{name: app}}]")
                 }
@@ -456,7 +457,7 @@ mod tests {
                     let mut backend = vec!["name: app".to_owned()];
                     let server = "name: a, address: 10.0.0.1, port: 80";
                     let mut bind = "binds: [{port: 80}]".to_owned();
-                    match place {
+                    match section {
                         "frontends" if example.starts_with("binds") => {}
                         "frontends" => {
                             frontend.push(example.replace("backend: api", "backend: app"));

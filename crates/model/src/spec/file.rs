@@ -1,4 +1,4 @@
-//! Files that come with a spec, so that one revision has both: maps, lists, Lua, pages, CAs.
+//! Files that are versioned together with a spec, such as maps, lists, Lua scripts, pages and CA certificates.
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,12 +35,11 @@ pub struct KeptFile {
 }
 
 impl SpecFile {
-    /// The longest content, in bytes: 32 MiB.
+    /// The maximum size of a file's content.
     pub const MAX_BYTES: usize = 32 * 1024 * 1024;
-    /// The longest name, in bytes.
     pub const MAX_NAME_BYTES: usize = 100;
 
-    /// The content, where it is here.
+    /// Returns the content if it is inline.
     pub fn text(&self) -> Option<&Arc<str>> {
         match self {
             Self::Text(text) => Some(text),
@@ -48,24 +47,24 @@ impl SpecFile {
         }
     }
 
-    /// Under which digest the fleet keeps its content, if it does so beside the spec.
+    /// Returns the digest of the content if it is stored as an attachment.
     pub fn kept(&self) -> Option<Digest> {
         match self {
             Self::Text(_) => None,
-            Self::Kept(kept) => kept.sha256,
+            Self::Kept(file) => file.sha256,
         }
     }
 
-    /// What is wrong with `name`, if anything: it is a name in a directory, and never leads elsewhere.
+    /// Returns a message if `name` is not a plain file name with an extension. This prevents path traversal.
     pub fn fault_of_name(name: &str) -> Option<String> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        let begins_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-        let is_good = begins_well
+        let starts_alphanumeric = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+        let is_valid = starts_alphanumeric
             && name.len() <= Self::MAX_NAME_BYTES
             && name.contains('.')
             && !name.ends_with('.')
             && name.chars().all(is_allowed);
-        (!is_good).then(|| {
+        (!is_valid).then(|| {
             format!(
                 "{name:?} is not a valid file name: use up to {} letters, digits, dots, `-` and \
                  `_`, with an extension, such as `countries.map`",
@@ -74,7 +73,7 @@ impl SpecFile {
         })
     }
 
-    /// What is wrong with `content`, if anything.
+    /// Returns a message if `content` is too large, is binary, or contains a private key.
     pub fn fault_of_content(content: &str) -> Option<String> {
         if content.len() > Self::MAX_BYTES {
             return Some(format!(
@@ -105,11 +104,11 @@ impl SpecFile {
 }
 
 impl PartialEq for SpecFile {
-    /// One that is shared is equal without a look at its megabytes.
+    /// Compares pointers first, because shared content can be many megabytes.
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Text(one), Self::Text(other)) => Arc::ptr_eq(one, other) || one == other,
-            (Self::Kept(one), Self::Kept(other)) => one == other,
+            (Self::Text(left), Self::Text(other)) => Arc::ptr_eq(left, other) || left == other,
+            (Self::Kept(left), Self::Kept(other)) => left == other,
             _ => false,
         }
     }
@@ -119,7 +118,7 @@ impl fmt::Debug for SpecFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Text(text) => write!(f, "{} bytes", text.len()),
-            Self::Kept(kept) => kept.fmt(f),
+            Self::Kept(file) => file.fmt(f),
         }
     }
 }
@@ -129,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_never_leads_elsewhere() {
+    fn file_name_rejects_path_traversal() {
         for name in ["countries.map", "limits.lua", "503.http", "a_b-c.0.lst"] {
             assert_eq!(SpecFile::fault_of_name(name), None);
         }
@@ -141,10 +140,10 @@ mod tests {
     }
 
     #[test]
-    fn a_private_key_is_refused_with_the_command_for_it() {
+    fn private_key_is_rejected_with_hint() {
         let key = "-----BEGIN EC PRIVATE KEY-----\nx\n-----END EC PRIVATE KEY-----\n";
-        let fault = SpecFile::fault_of_content(key).unwrap_or_default();
-        assert!(fault.contains("hafleet certificate put"), "{fault}");
+        let message = SpecFile::fault_of_content(key).unwrap_or_default();
+        assert!(message.contains("hafleet certificate put"), "{message}");
         assert_eq!(
             SpecFile::fault_of_content("-----BEGIN CERTIFICATE-----\n"),
             None

@@ -1,24 +1,24 @@
-//! What is wrong with a spec, and where.
+//! Errors and warnings about a spec, with their locations.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// One thing that is wrong with a spec.
+/// An error or warning about one part of a spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// Where in the structure, such as `frontends[0].binds[1].port`; empty for the whole.
+    /// The field path, such as `frontends[0].binds[1].port`; empty for the spec as a whole.
     pub path: String,
-    /// Line in the text, from 1; none when no text stands behind it.
+    /// The 1-based line in the spec text, if known.
     pub line: Option<u64>,
-    /// Column in that line, from 1.
+    /// The 1-based column.
     pub column: Option<u64>,
-    /// What was found and what is allowed.
+    /// The problem and its remedy.
     pub message: String,
 }
 
 impl Finding {
-    /// A finding at `path`, not yet tied to a line.
+    /// Creates a diagnostic without a line and column.
     pub fn new(path: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             path: path.into(),
@@ -45,7 +45,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// All that is wrong with a spec; never empty.
+/// The errors that make a spec invalid. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
 pub struct Findings(pub Vec<Finding>);
 
@@ -53,10 +53,10 @@ impl Findings {
     /// The most validation errors that are reported for one spec.
     pub const MAX: usize = 100;
 
-    /// Collects the first [`Self::MAX`] of `findings`, and adds the number of the rest.
-    pub fn truncated(mut findings: impl ExactSizeIterator<Item = Finding>) -> Self {
-        let mut first: Vec<_> = findings.by_ref().take(Self::MAX).collect();
-        if let more @ 1.. = findings.len() {
+    /// Collects the first [`Self::MAX`] diagnostics, followed by a count of the rest.
+    pub fn truncated(mut diagnostics: impl ExactSizeIterator<Item = Finding>) -> Self {
+        let mut first: Vec<_> = diagnostics.by_ref().take(Self::MAX).collect();
+        if let more @ 1.. = diagnostics.len() {
             first.push(Finding::new(
                 "",
                 format!("{more} more errors are not shown"),
@@ -65,11 +65,11 @@ impl Findings {
         Self(first)
     }
 
-    /// The findings one a line, each with `file` before its position, as compilers print them.
+    /// Formats one diagnostic per line in compiler style, as `FILE:LINE:COLUMN: …`.
     pub fn with_file(&self, file: &str) -> String {
-        let line = |finding: &Finding| match finding.line {
-            Some(_) => format!("{file}:{finding}"),
-            None => format!("{file}: {finding}"),
+        let line = |diagnostic: &Finding| match diagnostic.line {
+            Some(_) => format!("{file}:{diagnostic}"),
+            None => format!("{file}: {diagnostic}"),
         };
         self.0.iter().map(line).collect::<Vec<_>>().join("\n")
     }
@@ -77,18 +77,18 @@ impl Findings {
 
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, finding) in self.0.iter().enumerate() {
+        for (index, diagnostic) in self.0.iter().enumerate() {
             if index > 0 {
                 f.write_str("\n")?;
             }
-            finding.fmt(f)?;
+            diagnostic.fmt(f)?;
         }
         Ok(())
     }
 }
 
 impl From<Finding> for Findings {
-    fn from(finding: Finding) -> Self {
-        Self(vec![finding])
+    fn from(diagnostic: Finding) -> Self {
+        Self(vec![diagnostic])
     }
 }

@@ -1,4 +1,4 @@
-//! Frontends: where clients connect, and to which backend each request goes.
+//! Frontends: listening addresses, TLS termination and the rules that apply to requests.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -92,13 +92,13 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// The backends that it leads to, by name; one may be named more than once.
+    /// Returns the names of the backends that the frontend routes to, possibly with duplicates.
     pub fn backends(&self) -> impl Iterator<Item = &str> {
         let routes = self.routes.iter().map(|route| route.backend.as_str());
         routes.chain(self.default_backend.as_deref())
     }
 
-    /// A frontend without binds, all else as a spec that does not say it.
+    /// Creates a frontend with default settings and no binds.
     pub fn new(name: impl Into<String>, mode: Mode) -> Self {
         Self {
             name: name.into(),
@@ -232,7 +232,7 @@ pub enum ClientVerify {
 }
 
 impl ClientVerify {
-    /// HAProxy's word for it.
+    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Required => "required",
@@ -267,7 +267,7 @@ pub enum TlsVersion {
 }
 
 impl TlsVersion {
-    /// HAProxy's word for it.
+    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::V1_0 => "TLSv1.0",

@@ -1,4 +1,4 @@
-//! Settings of the whole process, and the defaults of all proxies.
+//! The `global` and `defaults` sections of a spec.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// HAProxy's word for it.
+    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http => "http",
@@ -101,7 +101,7 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// HAProxy's keyword of each timeout that is given, in the manual's spelling.
+    /// Returns the timeouts that are set, each with its HAProxy keyword.
     pub fn given(&self) -> impl Iterator<Item = (&'static str, TimeSpan)> {
         [
             ("connect", self.connect),

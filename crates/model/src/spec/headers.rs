@@ -1,4 +1,4 @@
-//! What a frontend tells applications of clients, what it tells clients beside the application's answer, and what it logs.
+//! A frontend's HTTP features: header rules, HSTS, CORS, compression, error pages and request logging.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub struct RequestLog {
 }
 
 impl RequestLog {
-    /// Facilities of syslog (Configuration Manual, section 3.1, `log`).
+    /// The valid syslog facilities (Configuration Manual, section 3.1, `log`).
     pub const FACILITIES: [&'static str; 24] = [
         "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "auth2",
         "ftp", "ntp", "audit", "alert", "cron2", "local0", "local1", "local2", "local3", "local4",
@@ -76,7 +76,6 @@ pub struct Headers {
 }
 
 impl Headers {
-    /// Whether it changes nothing.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -172,16 +171,15 @@ impl Default for Compression {
 pub struct ErrorPages(pub BTreeMap<String, String>);
 
 impl ErrorPages {
-    /// Statuses that HAProxy has pages for (Configuration Manual, section 4.2, `http-error`).
+    /// The status codes for which HAProxy supports error pages (Configuration Manual, section 4.2, `http-error`).
     pub const STATUSES: [&'static str; 17] = [
         "200", "400", "401", "403", "404", "405", "407", "408", "410", "413", "425", "429", "500",
         "501", "502", "503", "504",
     ];
 
-    /// The longest page, in bytes: HAProxy sends it out of one buffer.
+    /// The maximum size of a page, which must fit into one HAProxy buffer.
     pub const MAX_BYTES: usize = 15_000;
 
-    /// Whether all are HAProxy's own.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

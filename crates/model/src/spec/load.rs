@@ -1,4 +1,4 @@
-//! From text to a valid spec, or to findings that name the place of each fault.
+//! Parses and validates the text of a spec.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,57 +11,55 @@ use super::finding::{Finding, Findings};
 use super::located::{Node, Positions};
 use super::{Spec, faults, notation, validate};
 
-/// The longest text of a spec, in bytes.
+/// The maximum size of a spec's text.
 pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
 
-/// The most values in a spec: lists, mappings, their keys, and what these are. A server with an address, a port and a check has
-/// nine.
+/// The maximum number of YAML nodes in a spec, counting lists, mappings, keys and scalars. A server with an address, a
+/// port and a check has nine.
 pub(super) const MAX_SPEC_VALUES: usize = 600_000;
 
-/// The deepest nesting of lists and mappings.
+/// The maximum nesting depth of lists and mappings.
 const MAX_DEPTH: usize = 64;
 
-/// The most text in a spec after its aliases are expanded, in bytes.
+/// The maximum total size of a spec's scalars after its aliases are expanded.
 const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
-/// What the reader sees before and behind the first value.
+/// An allowance for the parser's stream and document events.
 const EVENTS_AROUND: usize = 8;
 
-/// A valid spec, with the memory of where each of its parts was written.
+/// A valid spec together with its source text, which is used to locate diagnostics.
 #[derive(Debug, Clone)]
 pub struct LoadedSpec {
-    /// The spec itself.
     pub spec: Spec,
-    /// What it was read from.
     pub(super) text: Arc<str>,
-    /// How many values that has, or more.
+    /// An upper bound on the number of YAML nodes in `text`.
     pub(super) values: usize,
     pub(super) positions: OnceLock<Positions>,
 }
 
 impl LoadedSpec {
-    /// What it was read from.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Ties a finding that was made later (by a template, or by HAProxy) to the line of its path.
-    pub fn locate(&self, finding: Finding) -> Finding {
+    /// Adds the line and column to a diagnostic from a later stage, such as template rendering or HAProxy's check.
+    pub fn locate(&self, diagnostic: Finding) -> Finding {
         let positions = self.positions.get_or_init(|| positions(&self.text));
-        positions.locate(finding)
+        positions.locate(diagnostic)
     }
 }
 
-/// Where each part of `text` was written. This takes as long as all the rest of reading it, and is rarely asked for.
+/// Indexes the source positions in `text`. This costs as much as loading the spec and is rarely needed, so it is done
+/// lazily.
 fn positions(text: &str) -> Positions {
     parse(text, MAX_SPEC_VALUES)
         .map_or_else(|_| Positions::default(), |root| root.value.positions())
 }
 
-/// Reads a spec from YAML, or from JSON, which is YAML too, and validates it.
+/// Parses and validates a spec in YAML or JSON.
 ///
 /// # Errors
-/// Everything found wrong. A fault of the notation ends the reading, so it comes alone.
+/// Returns the errors with their locations. A syntax error stops parsing, so it is reported alone.
 pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
     if text.len() > MAX_SPEC_BYTES {
         let message = format!(
@@ -70,7 +68,7 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
         );
         return Err(Finding::new("", message).into());
     }
-    let value = read(text, MAX_SPEC_VALUES).map_err(|found| pasted(text).unwrap_or(found))?;
+    let value = read(text, MAX_SPEC_VALUES).map_err(|errors| pasted(text).unwrap_or(errors))?;
     let values = count(&value);
     if !value.is_object() {
         let message = "expected a mapping with `version: 1` and sections such as `frontends` and `backends`";
@@ -82,13 +80,13 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
     }
     let spec: Spec = match serde_path_to_error::deserialize(value) {
         Ok(spec) => spec,
-        Err(fault) => {
+        Err(error) => {
             let root = parse(text, MAX_SPEC_VALUES)?.value;
-            return Err(pasted(text).unwrap_or_else(|| Findings(faults::all(&root, fault))));
+            return Err(pasted(text).unwrap_or_else(|| Findings(faults::all(&root, error))));
         }
     };
-    let findings = validate::validate(&spec);
-    if findings.is_empty() {
+    let diagnostics = validate::validate(&spec);
+    if diagnostics.is_empty() {
         return Ok(LoadedSpec {
             spec,
             text: text.into(),
@@ -97,21 +95,21 @@ pub fn load(text: &str) -> Result<LoadedSpec, Findings> {
         });
     }
     let positions = positions(text);
-    let findings = findings.into_iter();
+    let diagnostics = diagnostics.into_iter();
     Err(Findings::truncated(
-        findings.map(|finding| positions.locate(finding)),
+        diagnostics.map(|diagnostic| positions.locate(diagnostic)),
     ))
 }
 
-/// What a text that cannot be read has from the page that it was copied from, if it has something.
+/// Looks for copy-and-paste artifacts in a text that failed to parse: Markdown code fences and no-break spaces.
 fn pasted(text: &str) -> Option<Findings> {
-    // Narrow and of fixed width too (Unicode, category Zs).
+    // The regular, narrow and figure no-break spaces (Unicode category Zs).
     const NO_BREAK: [char; 3] = ['\u{a0}', '\u{202f}', '\u{2007}'];
     let mut lines = text.lines().zip(1..);
-    let found = lines.find_map(|(line, number)| {
+    let artifact = lines.find_map(|(line, number)| {
         let indent = line.split(|c: char| !c.is_whitespace()).next();
         let has_no_break = |text: &str| text.contains(NO_BREAK);
-        let behind_key = line
+        let after_colon = line
             .split_once(':')
             .and_then(|(_, value)| value.chars().next());
         let message = match () {
@@ -119,7 +117,7 @@ fn pasted(text: &str) -> Option<Findings> {
                 "this line is a Markdown code fence, probably copied with the spec: remove it"
             }
             () if indent.is_some_and(has_no_break)
-                || behind_key.is_some_and(|c| NO_BREAK.contains(&c)) =>
+                || after_colon.is_some_and(|c| NO_BREAK.contains(&c)) =>
             {
                 "this line contains no-break spaces, probably copied from a web page or chat: \
                  replace them with regular spaces"
@@ -128,21 +126,22 @@ fn pasted(text: &str) -> Option<Findings> {
         };
         Some((number, message))
     });
-    let (line, message) = found?;
-    let finding = Finding {
+    let (line, message) = artifact?;
+    let diagnostic = Finding {
         line: Some(line),
         ..Finding::new("", message)
     };
-    Some(finding.into())
+    Some(diagnostic.into())
 }
 
-/// Reads a part of a spec, or one that is not whole yet, from YAML or JSON, without asking what it means. What is used again in it
-/// (`*alias`) counts as often as it is used, and all of it has at most `max_values` values.
+/// Parses YAML or JSON into an untyped value, for fragments and incomplete specs.
+///
+/// The result has at most `max_values` nodes, counting each use of an alias.
 ///
 /// # Errors
-/// The first fault of the notation.
+/// Returns the first syntax error or exceeded limit.
 pub fn read(text: &str, max_values: usize) -> Result<Value, Findings> {
-    // To note where each value stands takes as long as to read it, so that is left to texts with a fault.
+    // Tracking positions doubles the parsing time, so it is done only after an error.
     deserialize(text, budget(max_values)).or_else(|error| {
         match exceeded_limit(&error, max_values) {
             Some(_) => Err(finding(&error, max_values).into()),
@@ -161,11 +160,11 @@ pub fn needs_unlimited_aliases(text: &str) -> bool {
     text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, released).is_err()
 }
 
-/// How many values `value` has, with itself and with keys.
+/// Counts the YAML nodes in `value`, including keys and `value` itself.
 pub(super) fn count(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(count).sum::<usize>(),
-        Value::Object(fields) => 1 + fields.values().map(|one| 1 + count(one)).sum::<usize>(),
+        Value::Object(fields) => 1 + fields.values().map(|field| 1 + count(field)).sum::<usize>(),
         _ => 1,
     }
 }
@@ -213,7 +212,7 @@ fn finding(error: &serde_saphyr::Error, max_values: usize) -> Finding {
     }
 }
 
-/// Names the limit that `error` is about, if any.
+/// Returns a message if `error` is about an exceeded limit.
 fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<String> {
     use serde_saphyr::Error;
     let too_deep = || {
@@ -251,7 +250,7 @@ fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<Stri
     }
 }
 
-/// The reader's own words without the position that it puts before or after them.
+/// Strips the position and configuration hints from a parser message.
 fn first_sentence(text: &str) -> String {
     let line = text
         .lines()

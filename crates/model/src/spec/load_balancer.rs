@@ -1,7 +1,7 @@
-//! Load balancers as Elastic Load Balancing knows them (Classic Load Balancers, API version 2012-06-01): their fields, and no more.
+//! The model of AWS Classic Load Balancers (Elastic Load Balancing API version 2012-06-01).
 //!
-//! Programs write them through an agent's ELB endpoint, people write them here, and both see the same. That endpoint's gateway makes
-//! frontends and backends of them.
+//! API clients edit these through an agent's ELB endpoint, and users edit the same data in the spec. The ELB gateway
+//! expands them into frontends and backends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoints::Endpoint;
 
-/// AWS's security policies for Classic Load Balancers, the strictest first. A listener without one does what that says.
+/// The predefined AWS security policies for Classic Load Balancers. The first is the strictest, and applies to
+/// listeners without a policy.
 pub const SECURITY_POLICIES: [&str; 9] = [
     "ELBSecurityPolicy-TLS-1-2-2017-01",
     "ELBSecurityPolicy-TLS-1-1-2017-01",
@@ -105,10 +106,9 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Http, Self::Https, Self::Tcp, Self::Ssl];
 
-    /// The word of AWS for it.
+    /// Returns the name used by the AWS API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http => "HTTP",
@@ -118,18 +118,17 @@ impl Protocol {
         }
     }
 
-    /// The protocol of that name, in any case.
+    /// Parses an AWS protocol name, ignoring case.
     pub fn read(text: &str) -> Option<Self> {
         let mut all = Self::ALL.into_iter();
         all.find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
     }
 
-    /// Whether it is over TLS.
     pub fn is_tls(self) -> bool {
         matches!(self, Self::Https | Self::Ssl)
     }
 
-    /// Whether requests are read.
+    /// Returns whether the protocol is HTTP or HTTPS.
     pub fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Https)
     }
@@ -158,7 +157,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// What instances speak.
+    /// Returns the protocol used to connect to instances, applying the default.
     pub fn instance_protocol(&self) -> Protocol {
         self.instance_protocol
             .unwrap_or(match self.protocol.is_http() {
@@ -185,7 +184,7 @@ pub struct InstanceCheck {
 }
 
 impl InstanceCheck {
-    /// What AWS gives a load balancer for which nobody says one.
+    /// Returns the AWS default health check for instances that listen on `port`.
     pub fn of_port(port: u16) -> Self {
         Self {
             target: format!("TCP:{port}"),
@@ -196,12 +195,12 @@ impl InstanceCheck {
         }
     }
 
-    /// Protocol, port and path of the target; none if it is no target.
+    /// Parses the target into its protocol, port and path. Returns `None` if it is malformed.
     pub fn target(&self) -> Option<(Protocol, u16, Option<&str>)> {
         let (protocol, rest) = self.target.split_once(':')?;
         let protocol = Protocol::read(protocol)?;
-        let at = rest.find('/').unwrap_or(rest.len());
-        let (port, path) = rest.split_at(at);
+        let path_start = rest.find('/').unwrap_or(rest.len());
+        let (port, path) = rest.split_at(path_start);
         let path = Some(path).filter(|path| !path.is_empty());
         let port = port.parse().ok().filter(|port| *port > 0)?;
         (path.is_some() == protocol.is_http()).then_some((protocol, port, path))
@@ -223,18 +222,18 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// A cookie of the load balancer's own.
+    /// The policy type for stickiness based on a cookie that the load balancer generates.
     pub const LB_COOKIE: &'static str = "LBCookieStickinessPolicyType";
-    /// A cookie of the application.
+    /// The policy type for stickiness based on an application cookie.
     pub const APP_COOKIE: &'static str = "AppCookieStickinessPolicyType";
-    /// The PROXY protocol to instances.
+    /// The policy type that sends the PROXY protocol to instances.
     pub const PROXY_PROTOCOL: &'static str = "ProxyProtocolPolicyType";
-    /// Versions and ciphers of TLS.
+    /// The policy type that selects TLS versions and ciphers.
     pub const SSL_NEGOTIATION: &'static str = "SSLNegotiationPolicyType";
-    /// The attribute by which such a policy is one that AWS has ready.
+    /// The attribute that refers to one of the predefined [`SECURITY_POLICIES`].
     pub const REFERENCE: &'static str = "Reference-Security-Policy";
 
-    /// The one of [`SECURITY_POLICIES`] that is called `name`.
+    /// Returns a policy that refers to the predefined security policy `name`.
     pub fn of_aws(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -246,11 +245,11 @@ impl Policy {
         }
     }
 
-    /// The first value of the attribute `name`.
+    /// Returns the first value of the attribute `name`.
     pub fn attribute(&self, name: &str) -> Option<&str> {
         let mut attributes = self.attributes.iter();
-        let found = attributes.find(|attribute| attribute.name == name)?;
-        Some(found.value.as_str())
+        let attribute = attributes.find(|attribute| attribute.name == name)?;
+        Some(attribute.value.as_str())
     }
 }
 
@@ -316,7 +315,7 @@ impl Attributes {
 }
 
 impl LoadBalancer {
-    /// The health check, also where nobody has said one.
+    /// Returns the health check, applying the default.
     pub fn check(&self) -> InstanceCheck {
         let port = self
             .listeners
@@ -326,47 +325,46 @@ impl LoadBalancer {
         check.unwrap_or_else(|| InstanceCheck::of_port(port))
     }
 
-    /// The policy of that name.
     pub fn policy(&self, name: &str) -> Option<&Policy> {
         self.policies.iter().find(|policy| policy.name == name)
     }
 
-    /// The policy that chooses versions and ciphers of TLS for `listener`, if one does.
+    /// Returns the policy that selects the TLS versions and ciphers of `listener`, if any.
     pub fn security(&self, listener: &Listener) -> Option<&Policy> {
-        let named = listener.policies.iter();
-        let mut named = named.filter_map(|name| self.policy(name));
-        named.find(|policy| policy.policy_type == Policy::SSL_NEGOTIATION)
+        let policies = listener.policies.iter();
+        let mut policies = policies.filter_map(|name| self.policy(name));
+        policies.find(|policy| policy.policy_type == Policy::SSL_NEGOTIATION)
     }
 
-    /// Whether `instance`, which discovery found for it, is taken out: alone, or with its zone or subnet.
+    /// Returns whether a discovered instance is excluded, individually or through its zone or subnet.
     pub fn leaves_out(&self, instance: &Endpoint) -> bool {
         let zone = instance.zone.as_ref();
-        // Those of subnets that are taken out are found without weight.
-        let is_in_subnet = !self.except_subnets.is_empty() && instance.weight == 0;
-        is_in_subnet
+        // Discovery reports instances in excluded subnets with weight 0.
+        let is_subnet_excluded = !self.except_subnets.is_empty() && instance.weight == 0;
+        is_subnet_excluded
             || self.except_instances.contains(&instance.name)
             || zone.is_some_and(|zone| self.except_zones.contains(zone))
     }
 
-    /// The name of the backend behind the listener at `port`.
+    /// Returns the name of the backend for the listener on `port`.
     pub fn backend(&self, port: u16) -> String {
         format!("elb-{}-{port}", self.name)
     }
 
-    /// Its name in DNS, where the fleet publishes a wildcard that covers it.
+    /// Returns the load balancer's DNS name, if the spec publishes a wildcard record.
     pub fn dns_name(&self, spec: &super::Spec) -> Option<String> {
         let (_, domain) = wildcard(spec)?;
         Some(format!("{}.{domain}", self.name).to_ascii_lowercase())
     }
 
-    /// The id of Route53's zone in which that name is, where the spec says it.
+    /// Returns the Route 53 zone ID of the wildcard record, if the spec identifies the zone by ID.
     pub fn zone_id<'s>(&self, spec: &'s super::Spec) -> Option<&'s str> {
         let (record, _) = wildcard(spec)?;
         record.provider.zone_id(&record.zone)
     }
 }
 
-/// The wildcard in DNS below which load balancers have their names, and its domain.
+/// Returns the first wildcard record and its domain, under which load balancers get their DNS names.
 fn wildcard(spec: &super::Spec) -> Option<(&super::PublishedName, &str)> {
     let mut records = spec.dns.records.iter();
     records.find_map(|record| {
@@ -390,23 +388,23 @@ pub struct AccessLog {
 }
 
 impl AccessLog {
-    /// The directory that stands for bucket and prefix; none where they would lead elsewhere.
+    /// Returns the relative directory for the bucket and prefix, or `None` if they contain unsafe path components.
     pub fn directory(&self) -> Option<PathBuf> {
-        let is_plain = |part: &str| {
+        let is_safe = |part: &str| {
             let allowed = |c: char| c.is_ascii_alphanumeric() || "!-_.*'()".contains(c);
             part.chars().all(allowed) && ![".", ".."].contains(&part)
         };
         let mut parts = [self.bucket.as_str()]
             .into_iter()
             .chain(self.prefix.split('/'));
-        let is_bucket = !self.bucket.contains('/');
-        (is_bucket && parts.clone().all(is_plain)).then(|| {
-            let named = parts.by_ref().filter(|part| !part.is_empty());
-            named.collect()
+        let is_valid_bucket = !self.bucket.contains('/');
+        (is_valid_bucket && parts.clone().all(is_safe)).then(|| {
+            let components = parts.by_ref().filter(|part| !part.is_empty());
+            components.collect()
         })
     }
 
-    /// Seconds that one file is for.
+    /// Returns the period that one log file covers, in seconds.
     pub fn seconds(&self) -> i64 {
         match self.interval {
             5 => 300,
@@ -415,19 +413,19 @@ impl AccessLog {
     }
 }
 
-/// An instance, by the form of its name.
+/// An entry of `instances`, classified by its syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Instance<'a> {
-    /// An id of EC2, such as `i-0123456789abcdef0`.
+    /// An EC2 instance ID, such as `i-0123456789abcdef0`.
     Ec2(&'a str),
-    /// An IP address or a host name with a dot.
+    /// An IP address, or a hostname that contains a dot.
     Address(&'a str),
-    /// The name of a server that a backend or a source has.
+    /// The name of a static or discovered server.
     Named(&'a str),
 }
 
 impl<'a> Instance<'a> {
-    /// Reads `text`; none if it can be no instance.
+    /// Classifies `text`. Returns `None` if it is not a valid instance.
     pub fn read(text: &'a str) -> Option<Self> {
         if let Some(id) = text.strip_prefix("i-")
             && id.len() >= 8
@@ -450,13 +448,13 @@ impl<'a> Instance<'a> {
     }
 }
 
-/// Whether `text` is a cookie's name that needs no quotes in a line of HAProxy's.
+/// Returns whether `text` is a cookie name that needs no quoting in HAProxy's configuration.
 pub fn is_cookie(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     (1..=128).contains(&text.len()) && text.chars().all(allowed)
 }
 
-/// The fleet's certificate that an ARN or a name means.
+/// Returns the name of the fleet certificate that an ARN or a plain name refers to.
 pub fn certificate_name(text: &str) -> &str {
     match text.starts_with("arn:") {
         true => text.rsplit('/').next().unwrap_or(text),
@@ -469,8 +467,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_leads_nowhere_else() {
-        let of = |bucket: &str, prefix: &str| {
+    fn access_log_directory_rejects_path_traversal() {
+        let directory = |bucket: &str, prefix: &str| {
             let log = AccessLog {
                 bucket: bucket.to_owned(),
                 prefix: prefix.to_owned(),
@@ -478,15 +476,15 @@ mod tests {
             };
             log.directory()
         };
-        assert_eq!(of("logs", "a//b/"), Some(PathBuf::from("logs/a/b")));
-        assert_eq!(of("", ""), Some(PathBuf::new()));
+        assert_eq!(directory("logs", "a//b/"), Some(PathBuf::from("logs/a/b")));
+        assert_eq!(directory("", ""), Some(PathBuf::new()));
         for (bucket, prefix) in [
             ("..", ""),
             ("a/b", ""),
             ("logs", "a/../../b"),
             ("logs", "a\0"),
         ] {
-            assert_eq!(of(bucket, prefix), None, "{bucket} {prefix}");
+            assert_eq!(directory(bucket, prefix), None, "{bucket} {prefix}");
         }
     }
 }

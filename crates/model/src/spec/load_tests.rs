@@ -24,13 +24,13 @@ fn findings(text: &str) -> Vec<Finding> {
 }
 
 fn only(text: &str) -> Finding {
-    let mut all = findings(text);
-    assert_eq!(all.len(), 1, "{all:?}");
-    all.remove(0)
+    let mut diagnostics = findings(text);
+    assert_eq!(diagnostics.len(), 1, "{diagnostics:?}");
+    diagnostics.remove(0)
 }
 
 #[test]
-fn a_small_spec_loads_with_its_defaults() {
+fn defaults_are_applied() {
     let spec = load(SMALL).unwrap().spec;
     assert_eq!(spec.backends[0].balance, "roundrobin");
     assert_eq!(spec.backends[0].servers[0].weight, 100);
@@ -41,36 +41,36 @@ fn a_small_spec_loads_with_its_defaults() {
 }
 
 #[test]
-fn json_is_read_as_well() {
+fn json_is_accepted() {
     let spec = load(SMALL).unwrap().spec;
     let json = serde_json::to_string_pretty(&spec).unwrap();
     assert_eq!(load(&json).unwrap().spec, spec);
 }
 
 #[test]
-fn an_unknown_field_names_its_line_its_path_and_the_nearest_known_one() {
-    let finding = only(&SMALL.replace("weight: 10", "wieght: 10"));
-    assert_eq!(finding.line, Some(16));
+fn unknown_field_has_location_and_suggestion() {
+    let error = only(&SMALL.replace("weight: 10", "wieght: 10"));
+    assert_eq!(error.line, Some(16));
     assert!(
-        finding.path.starts_with("backends[1].servers[0]"),
-        "{finding}"
+        error.path.starts_with("backends[1].servers[0]"),
+        "{error}"
     );
     assert!(
-        finding.message.contains("Did you mean \"weight\"?"),
-        "{finding}"
+        error.message.contains("Did you mean \"weight\"?"),
+        "{error}"
     );
 }
 
 #[test]
-fn a_value_of_the_wrong_type_names_what_was_found_and_what_is_expected() {
-    let finding = only(&SMALL.replace("port: 9002", "port: http"));
+fn type_error_names_actual_and_expected() {
+    let error = only(&SMALL.replace("port: 9002", "port: http"));
     assert_eq!(
-        (finding.line, finding.path.as_str()),
+        (error.line, error.path.as_str()),
         (Some(16), "backends[1].servers[0].port")
     );
     assert!(
-        finding.message.contains("\"http\"") && finding.message.contains("0 to 65535"),
-        "{finding}"
+        error.message.contains("\"http\"") && error.message.contains("0 to 65535"),
+        "{error}"
     );
     for (value, expected) in [
         ("access: [{allow: 10.0.0.0/8}]", "allow: [10.0.0.0/8]"),
@@ -78,34 +78,34 @@ fn a_value_of_the_wrong_type_names_what_was_found_and_what_is_expected() {
         ("cors: true", "a mapping"),
     ] {
         let text = format!("version: 1\nfrontends: [{{name: a, binds: [], {value}}}]\n");
-        let finding = only(&text);
-        assert!(finding.message.contains(expected), "{finding}");
+        let error = only(&text);
+        assert!(error.message.contains(expected), "{error}");
     }
-    let finding = only(&SMALL.replace("port: 9002", "port: 70000"));
-    assert!(finding.message.contains("70000"), "{finding}");
+    let error = only(&SMALL.replace("port: 9002", "port: 70000"));
+    assert!(error.message.contains("70000"), "{error}");
 }
 
 #[test]
-fn a_fault_of_the_notation_names_its_line() {
-    let finding = only("version: 1\nfrontends: [\n");
-    assert!(finding.line.is_some_and(|line| line >= 2), "{finding}");
-    let finding = only("version: 1\nversion: 1\n");
-    assert_eq!(finding.line, Some(2));
-    assert!(finding.message.contains("duplicate"), "{finding}");
+fn syntax_error_has_line() {
+    let error = only("version: 1\nfrontends: [\n");
+    assert!(error.line.is_some_and(|line| line >= 2), "{error}");
+    let error = only("version: 1\nversion: 1\n");
+    assert_eq!(error.line, Some(2));
+    assert!(error.message.contains("duplicate"), "{error}");
 }
 
 #[test]
-fn what_a_page_adds_to_a_copied_spec_is_named() {
+fn paste_artifacts_are_reported() {
     let fenced = format!("```yaml\n{SMALL}```\n");
-    let finding = only(&fenced);
-    assert_eq!(finding.line, Some(1));
-    assert!(finding.message.contains("code fence"), "{finding}");
-    let finding = only(&SMALL.replace("  binds", "\u{a0}\u{a0}binds"));
-    assert!(finding.message.contains("no-break spaces"), "{finding}");
+    let error = only(&fenced);
+    assert_eq!(error.line, Some(1));
+    assert!(error.message.contains("code fence"), "{error}");
+    let error = only(&SMALL.replace("  binds", "\u{a0}\u{a0}binds"));
+    assert!(error.message.contains("no-break spaces"), "{error}");
 }
 
 #[test]
-fn what_is_not_a_spec_at_all_is_refused_in_words() {
+fn non_spec_input_is_rejected_with_message() {
     for text in ["", "hello", "- 1", "null", "\u{0}", "{", "version: 2"] {
         assert!(!findings(text)[0].message.is_empty(), "{text:?}");
     }
@@ -113,7 +113,7 @@ fn what_is_not_a_spec_at_all_is_refused_in_words() {
 }
 
 #[test]
-fn a_text_that_expands_without_bound_is_refused() {
+fn alias_bomb_and_deep_nesting_are_rejected() {
     let mut text = String::from("version: 1\nvars:\n  a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
     for level in 1..12 {
         let alias = format!("*a{}, ", level - 1).repeat(9);
@@ -132,7 +132,7 @@ fn a_text_that_expands_without_bound_is_refused() {
 }
 
 #[test]
-fn tens_of_thousands_of_servers_are_taken_and_the_limit_is_named() {
+fn large_spec_loads_up_to_value_limit() {
     let spec = |servers: usize| {
         let servers = (0..servers)
             .map(|n| format!("  - {{name: s{n}, address: 10.0.0.1, port: 80, weight: 1}}\n"));
@@ -141,43 +141,43 @@ fn tens_of_thousands_of_servers_are_taken_and_the_limit_is_named() {
     };
     let loaded = load(&spec(30_000)).unwrap();
     assert_eq!(loaded.spec.backends[0].servers.len(), 30_000);
-    let refused = only(&spec(70_000)).message;
-    assert!(refused.contains("more than 600000 values"), "{refused}");
+    let message = only(&spec(70_000)).message;
+    assert!(message.contains("more than 600000 values"), "{message}");
 }
 
 #[test]
-fn cross_references_are_all_reported_with_their_lines() {
+fn all_broken_references_are_reported() {
     let text = SMALL
         .replace("backend: api}", "backend: apii}")
         .replace("default_backend: app", "default_backend: nope");
-    let all = findings(&text);
-    assert_eq!(all.len(), 2, "{all:?}");
+    let diagnostics = findings(&text);
+    assert_eq!(diagnostics.len(), 2, "{diagnostics:?}");
     assert_eq!(
-        (all[0].line, all[0].path.as_str()),
+        (diagnostics[0].line, diagnostics[0].path.as_str()),
         (Some(7), "frontends[0].routes[0].backend")
     );
     assert!(
-        all[0].message.contains("\"apii\"") && all[0].message.contains("did you mean \"api\""),
+        diagnostics[0].message.contains("\"apii\"") && diagnostics[0].message.contains("did you mean \"api\""),
         "{}",
-        all[0]
+        diagnostics[0]
     );
     assert_eq!(
-        (all[1].line, all[1].path.as_str()),
+        (diagnostics[1].line, diagnostics[1].path.as_str()),
         (Some(8), "frontends[0].default_backend")
     );
 }
 
 #[test]
-fn later_findings_are_tied_to_the_same_text() {
+fn later_diagnostics_are_located() {
     let loaded = load(SMALL).unwrap();
-    let finding = loaded.locate(Finding::new("backends[1].health_check", "no"));
-    assert_eq!(finding.line, Some(14));
-    let finding = loaded.locate(Finding::new("backends[1].raw[3]", "no"));
-    assert_eq!(finding.line, Some(13));
+    let diagnostic = loaded.locate(Finding::new("backends[1].health_check", "no"));
+    assert_eq!(diagnostic.line, Some(14));
+    let diagnostic = loaded.locate(Finding::new("backends[1].raw[3]", "no"));
+    assert_eq!(diagnostic.line, Some(13));
 }
 
 #[test]
-fn a_text_says_the_same_with_and_without_its_positions() {
+fn position_tracking_does_not_change_values() {
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
     let plain: Value = deserialize(text, budget(100)).unwrap();
     assert_eq!(plain, parse(text, 100).unwrap().value.to_value());
@@ -186,10 +186,10 @@ fn a_text_says_the_same_with_and_without_its_positions() {
 #[test]
 fn names_beyond_the_limit_are_not_validated() {
     let names = vec!["a.example.com"; 20_000].join(", ");
-    let finding = only(&format!(
+    let error = only(&format!(
         "version: 1\ncertificates: [{{names: [{names}]}}]\n"
     ));
-    assert!(finding.message.contains("20000 names"), "{finding:?}");
+    assert!(error.message.contains("20000 names"), "{error:?}");
 }
 
 #[test]
@@ -229,19 +229,19 @@ fn each_yaml_limit_is_named() {
 #[test]
 fn thousands_of_errors_are_summarised() {
     let routes = "{host: a.example, backend: ap}, ".repeat(3_000);
-    let all = findings(&format!(
+    let diagnostics = findings(&format!(
         "version: 1\nbackends: [{{name: app}}]\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{routes}]}}]\n"
     ));
-    assert_eq!(all.len(), Findings::MAX + 1);
-    assert!(all[0].message.contains("did you mean") && !all[50].message.contains("did you mean"));
-    assert_eq!(all[Findings::MAX].message, "2900 more errors are not shown");
+    assert_eq!(diagnostics.len(), Findings::MAX + 1);
+    assert!(diagnostics[0].message.contains("did you mean") && !diagnostics[50].message.contains("did you mean"));
+    assert_eq!(diagnostics[Findings::MAX].message, "2900 more errors are not shown");
 }
 
 #[test]
 fn cyclic_alias_is_named() {
-    let findings = load("version: 1\nvars: &a {x: *a}\n").unwrap_err();
+    let diagnostics = load("version: 1\nvars: &a {x: *a}\n").unwrap_err();
     assert!(
-        findings.to_string().contains("inside the value"),
-        "{findings}"
+        diagnostics.to_string().contains("inside the value"),
+        "{diagnostics}"
     );
 }

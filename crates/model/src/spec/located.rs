@@ -1,4 +1,4 @@
-//! YAML or JSON text as a tree that remembers where each of its parts was written.
+//! A YAML or JSON tree that records source positions, for locating diagnostics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,19 +9,19 @@ use serde_saphyr::Spanned;
 
 use super::finding::Finding;
 
-/// A position in a text: line and column, both from 1.
+/// A 1-based line and column.
 pub(super) type Position = (u64, u64);
 
-/// Where each path of a tree was written.
+/// The source position of each field path.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Positions {
-    /// Of values where they are in one line with their key.
+    /// The position of a scalar or a list item, or else of the key that introduces the value.
     values: BTreeMap<String, Position>,
     keys: BTreeMap<String, Position>,
 }
 
 impl Positions {
-    /// The position of `path`, or of the nearest thing around it.
+    /// Returns the position of `path`, or of its nearest ancestor that appears in the text.
     pub(super) fn nearest(&self, path: &str) -> Option<Position> {
         let mut path = path;
         loop {
@@ -32,21 +32,21 @@ impl Positions {
         }
     }
 
-    /// The position of the field `path`, by its name.
+    /// Returns the position of the key of the field at `path`.
     pub(super) fn of_key(&self, path: &str) -> Option<Position> {
         self.keys.get(path).copied()
     }
 
-    /// Ties a finding to the line of its path, if it has none yet.
-    pub(super) fn locate(&self, mut finding: Finding) -> Finding {
-        if finding.line.is_none() {
-            (finding.line, finding.column) = self.nearest(&finding.path).unzip();
+    /// Sets the diagnostic's position from its path, unless it already has one.
+    pub(super) fn locate(&self, mut diagnostic: Finding) -> Finding {
+        if diagnostic.line.is_none() {
+            (diagnostic.line, diagnostic.column) = self.nearest(&diagnostic.path).unzip();
         }
-        finding
+        diagnostic
     }
 }
 
-/// A part of a text before it has a type.
+/// An untyped YAML value whose children have source positions.
 #[derive(Debug)]
 pub(super) enum Node {
     Scalar(Value),
@@ -55,7 +55,7 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// What it says, for a second look at it.
+    /// Converts the tree to a JSON value without positions.
     pub(super) fn to_value(&self) -> Value {
         match self {
             Self::Scalar(value) => value.clone(),
@@ -71,7 +71,7 @@ impl Node {
         }
     }
 
-    /// Where each of its parts was written.
+    /// Indexes the positions of all descendants by path.
     pub(super) fn positions(&self) -> Positions {
         let mut positions = Positions::default();
         self.find("", &mut positions);

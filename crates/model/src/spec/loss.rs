@@ -1,4 +1,4 @@
-//! What clients lose when one spec takes the place of another.
+//! Detects what a spec change takes out of service, so that the user can be asked to confirm it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -7,8 +7,9 @@ use hafleet_haproxy_text::raw_binds;
 use super::{Backend, Server, Spec};
 use crate::overrides::ServerPath;
 
-/// What `before` serves and `after` does not, each in words: ports, backends whose servers get no requests any more, and names in
-/// DNS. What a template or a whole haproxy.cfg does with servers is not known, and no loss.
+/// Describes the ports, backends and DNS names that `before` serves and `after` does not.
+///
+/// Backends are not compared if either spec uses a template or `haproxy_cfg`, because their servers are unknown.
 pub fn losses(before: &Spec, after: &Spec) -> Vec<String> {
     let mut lost = Vec::new();
     if let (Some(before), Some(after)) = (ports(before), ports(after)) {
@@ -22,13 +23,13 @@ pub fn losses(before: &Spec, after: &Spec) -> Vec<String> {
     lost
 }
 
-/// Where clients are served; none where a template decides that.
+/// Returns the listening ports, or `None` if a template determines them.
 fn ports(spec: &Spec) -> Option<BTreeSet<u16>> {
     if spec.template.is_some() {
         return None;
     }
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
-    let listeners = spec.load_balancers.iter().flat_map(|one| &one.listeners);
+    let listeners = spec.load_balancers.iter().flat_map(|balancer| &balancer.listeners);
     let fields = binds
         .map(|bind| bind.port)
         .chain(listeners.map(|listener| listener.port));
@@ -47,40 +48,41 @@ fn names(spec: &Spec) -> BTreeSet<&str> {
     names.collect()
 }
 
-/// One that goes by another name, or that shares a server with another, is no loss.
+/// Describes the backends that stop receiving traffic. A backend survives if its name, one of its servers or one of its
+/// sources is still in use.
 fn backends(before: &Spec, after: &Spec) -> Vec<String> {
     let is_unknown = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
     if is_unknown(before) || is_unknown(after) {
         return Vec::new();
     }
-    let still = asked(after);
-    let names: HashSet<_> = still.iter().map(|backend| &backend.name).collect();
-    let reached: HashSet<_> = still.iter().flat_map(|backend| places(backend)).collect();
-    let is_kept = |backend: &&Backend| {
+    let remaining = asked(after);
+    let names: HashSet<_> = remaining.iter().map(|backend| &backend.name).collect();
+    let addresses: HashSet<_> = remaining.iter().flat_map(|backend| places(backend)).collect();
+    let survives = |backend: &&Backend| {
         names.contains(&backend.name)
-            || !reached.is_disjoint(&places(backend))
-            || still.iter().any(|other| {
+            || !addresses.is_disjoint(&places(backend))
+            || remaining.iter().any(|other| {
                 let mut sources = backend.sources.iter();
                 sources.any(|source| other.sources.contains(source))
             })
     };
     let lost = asked(before)
         .into_iter()
-        .filter(|backend| !is_kept(backend));
+        .filter(|backend| !survives(backend));
     lost.map(|backend| format!("the servers of {}", backend.name))
         .collect()
 }
 
-/// The backends that have servers, and to which a frontend leads or text in HAProxy's own words.
+/// Returns the backends that have servers, and that a frontend or raw configuration refers to.
 fn asked(spec: &Spec) -> Vec<&Backend> {
     let frontends = spec.frontends.iter();
-    let led_to = frontends.flat_map(|frontend| {
+    let referenced = frontends.flat_map(|frontend| {
         let routes = frontend.routes.iter().map(|route| &route.backend);
         let names = routes.chain(&frontend.default_backend).map(String::as_str);
         names.chain(frontend.raw.iter().flat_map(|text| text.split_whitespace()))
     });
     let words = spec.raw.iter().flat_map(|text| text.split_whitespace());
-    let led_to: HashSet<&str> = led_to.chain(words).collect();
+    let referenced: HashSet<&str> = referenced.chain(words).collect();
     let has_servers = |backend: &&Backend| {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
         !places(backend).is_empty()
@@ -89,11 +91,11 @@ fn asked(spec: &Spec) -> Vec<&Backend> {
     };
     let backends = spec.backends.iter().filter(has_servers);
     backends
-        .filter(|backend| led_to.contains(backend.name.as_str()))
+        .filter(|backend| referenced.contains(backend.name.as_str()))
         .collect()
 }
 
-/// Where the servers of `backend` are that get a share of the load.
+/// Returns the addresses of the backend's servers that have a non-zero weight.
 fn places(backend: &Backend) -> HashSet<(&str, u16)> {
     let used = backend.servers.iter().filter(|server| server.weight > 0);
     used.map(|server| place(server)).collect()
@@ -103,22 +105,22 @@ fn place(server: &Server) -> (&str, u16) {
     (&server.address, server.port)
 }
 
-/// The servers that `after` takes out of backends that have others left, without any in their place.
+/// Returns the servers that `after` removes without replacement, from backends that still have other servers.
 pub fn taken(before: &Spec, after: &Spec) -> Vec<ServerPath> {
-    let after: HashMap<_, _> = after.backends.iter().map(|one| (&one.name, one)).collect();
-    let taken = before.backends.iter().flat_map(|backend| {
-        let left = after.get(&backend.name).map(|after| places(after));
-        let left = left.filter(|left| !left.is_empty() && left.is_subset(&places(backend)));
+    let after: HashMap<_, _> = after.backends.iter().map(|backend| (&backend.name, backend)).collect();
+    let removed = before.backends.iter().flat_map(|backend| {
+        let remaining = after.get(&backend.name).map(|after| places(after));
+        let remaining = remaining.filter(|remaining| !remaining.is_empty() && remaining.is_subset(&places(backend)));
         let servers = backend.servers.iter().filter(move |server| {
-            left.as_ref()
-                .is_some_and(|left| !left.contains(&place(server)))
+            remaining.as_ref()
+                .is_some_and(|remaining| !remaining.contains(&place(server)))
         });
         servers.map(|server| ServerPath {
             backend: backend.name.clone(),
             server: server.name.clone(),
         })
     });
-    taken.collect()
+    removed.collect()
 }
 
 #[cfg(test)]
@@ -142,7 +144,7 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
     }
 
     #[test]
-    fn what_clients_are_served_no_more_is_a_loss() {
+    fn removed_ports_backends_and_names_are_losses() {
         assert_eq!(
             lost("version: 1"),
             [
@@ -161,7 +163,7 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
     }
 
     #[test]
-    fn what_is_only_called_or_written_otherwise_is_none() {
+    fn renamed_or_rewritten_parts_are_not_losses() {
         assert_eq!(lost(SERVING), [""; 0]);
         let renamed = SERVING.replace("name: api,", "name: api2,");
         assert_eq!(
@@ -176,22 +178,22 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
         let more = SERVING.replace("port: 443}", "port: 443}, {port: 8080}");
         assert_eq!(lost(&more), [""; 0]);
         let names = "dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.com, name: shop.example.com}]}";
-        let whole = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{names}\n");
+        let haproxy_cfg = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{names}\n");
         let listens = "frontend web\\n bind :80\\n bind :443\\n";
-        assert_eq!(lost(&whole(listens)), [""; 0]);
-        assert_eq!(lost(&whole("frontend web\\n bind :80\\n")), ["port 443"]);
+        assert_eq!(lost(&haproxy_cfg(listens)), [""; 0]);
+        assert_eq!(lost(&haproxy_cfg("frontend web\\n bind :80\\n")), ["port 443"]);
     }
 
     #[test]
-    fn a_server_is_taken_where_others_are_left_and_none_comes() {
-        let taken = |after: &str| {
+    fn server_counts_as_removed_only_without_replacement() {
+        let removed = |after: &str| {
             let spec = |text| load(text).unwrap().spec;
-            let taken = taken(&spec(SERVING), &spec(after)).into_iter();
-            taken.map(|server| server.to_string()).collect::<Vec<_>>()
+            let removed = taken(&spec(SERVING), &spec(after)).into_iter();
+            removed.map(|server| server.to_string()).collect::<Vec<_>>()
         };
         let second = ", {name: s2, address: 192.0.2.3, port: 80}";
-        assert_eq!(taken(&SERVING.replace(second, "")), ["api/s2"]);
-        assert_eq!(taken(&SERVING.replace("192.0.2.3", "192.0.2.5")), [""; 0]);
-        assert_eq!(taken("version: 1"), [""; 0]);
+        assert_eq!(removed(&SERVING.replace(second, "")), ["api/s2"]);
+        assert_eq!(removed(&SERVING.replace("192.0.2.3", "192.0.2.5")), [""; 0]);
+        assert_eq!(removed("version: 1"), [""; 0]);
     }
 }

@@ -1,8 +1,9 @@
-//! The spec: what people write. Frontends, backends, and for full control templates or raw configuration.
+//! The spec: the desired configuration of a fleet.
 //!
-//! A spec enters through [`load`] and nowhere else: text becomes a [`LoadedSpec`] that is valid, or a list of
-//! [`Finding`]s that each name the place, what was found and what is allowed. What somebody proposes enters through
-//! [`examine`], which asks for more.
+//! [`load`] is the only way to parse a spec. It returns either a valid [`LoadedSpec`] or [`Diagnostic`]s that give the
+//! location and remedy of each error. A spec that a user proposes must also pass the stricter [`check_proposal`].
+//!
+//! The doc comments of types that derive `JsonSchema` become the descriptions in the published JSON Schema.
 
 mod access;
 mod address;
@@ -158,10 +159,11 @@ impl Spec {
         files.flatten().map(String::as_str).collect()
     }
 
-    /// The version of the format that this build reads.
+    /// The spec format version that this build supports.
     pub const VERSION: u32 = 1;
 
-    /// Whether it is `other`, but for the servers of its backends and where they come from. Requests take the same ways then.
+    /// Returns whether the specs differ at most in their servers and discovery sources, in which case they route
+    /// requests identically.
     pub fn is_like_but_for_servers(&self, other: &Self) -> bool {
         let without_servers = |spec: &Self| {
             let mut spec = spec.clone();
@@ -174,7 +176,7 @@ impl Spec {
         without_servers(self) == without_servers(other)
     }
 
-    /// Those of `files` by which issuers of certificates are trusted.
+    /// Returns the entries of `files` that contain the trust anchors of ACME CAs.
     pub fn files_of_issuers(&self) -> BTreeMap<String, SpecFile> {
         let issuers = self.certificates.iter().flat_map(|order| &order.issuers);
         let files = issuers.filter_map(|issuer| self.files.get_key_value(issuer.ca()?));
@@ -183,7 +185,7 @@ impl Spec {
             .collect()
     }
 
-    /// The JSON Schema of a spec (draft 2020-12), for editors and other programs.
+    /// Returns the JSON Schema (draft 2020-12) for specs.
     pub fn json_schema() -> serde_json::Value {
         let mut schema = schemars::schema_for!(Self);
         schema.insert("title".into(), "hafleet spec".into());

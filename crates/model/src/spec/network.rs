@@ -1,4 +1,4 @@
-//! Networks: whose requests a rule is about.
+//! IP addresses and CIDRs in canonical form, for matching clients.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -21,22 +21,21 @@ crate::serde_as_text!(Network);
 pub struct Network(IpNet);
 
 impl Network {
-    /// Its first address.
+    /// Returns the first address of the network.
     pub fn address(&self) -> IpAddr {
         self.0.addr()
     }
 
-    /// Whether `address` is in it.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address)
     }
 
-    /// Whether some address is in both.
+    /// Returns whether the networks have an address in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.0.contains(&other.0.addr()) || other.0.contains(&self.0.addr())
     }
 
-    /// Whether it has more addresses than an IPv4 network of so many bits, or an IPv6 network of as many.
+    /// Returns whether the prefix is shorter than `v4` bits for an IPv4 network, or `v6` bits for an IPv6 network.
     pub fn is_wider_than(&self, v4: u8, v6: u8) -> bool {
         match self.0 {
             IpNet::V4(net) => net.prefix_len() < v4,
@@ -63,8 +62,8 @@ impl Network {
     pub fn of_client(self) -> Self {
         match self.0 {
             IpNet::V6(net) if net.prefix_len() > 64 => {
-                let whole = ipnet::Ipv6Net::new(net.addr(), 64);
-                Self(whole.map_or(self.0, |whole| IpNet::V6(whole.trunc())))
+                let subnet = ipnet::Ipv6Net::new(net.addr(), 64);
+                Self(subnet.map_or(self.0, |subnet| IpNet::V6(subnet.trunc())))
             }
             _ => self,
         }
@@ -101,14 +100,14 @@ impl FromStr for Network {
         let text = text.trim();
         let address = text.parse::<IpAddr>().map(IpNet::from);
         let network = address.or_else(|_| text.parse::<IpNet>());
-        let refused = |_| {
+        let invalid = |_| {
             TextError::new(
                 text,
                 "is not an IP address or CIDR: use an address such as 192.0.2.7, or a CIDR such as \
                  10.0.0.0/8 or 2001:db8::/32",
             )
         };
-        network.map(Self::from).map_err(refused)
+        network.map(Self::from).map_err(invalid)
     }
 }
 
@@ -117,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_overlap_where_one_is_in_the_other() {
+    fn overlap_width_and_client_subnet() {
         let network = |text: &str| text.parse::<Network>().unwrap();
         assert!(network("10.0.0.0/8").overlaps(&network("10.1.2.3")));
         assert!(network("10.1.2.3").overlaps(&network("10.0.0.0/8")));
@@ -125,27 +124,27 @@ mod tests {
         assert!(!network("10.0.0.0/8").overlaps(&network("::/0")));
         assert!(network("10.0.0.0/7").is_wider_than(8, 32));
         assert!(!network("2001:db8::/32").is_wider_than(8, 32));
-        for (client, whole) in [
+        for (client, expected) in [
             ("192.0.2.7", "192.0.2.7"),
             ("::ffff:192.0.2.7", "192.0.2.7"),
             ("::ffff:192.0.2.0/120", "192.0.2.0/24"),
             ("2001:db8::7", "2001:db8::/64"),
             ("2001:db8::/32", "2001:db8::/32"),
         ] {
-            assert_eq!(network(client).of_client(), network(whole));
+            assert_eq!(network(client).of_client(), network(expected));
         }
     }
 
     #[test]
-    fn networks_have_one_form() {
-        for (text, form) in [
+    fn network_is_canonicalized() {
+        for (text, canonical) in [
             ("192.0.2.7", "192.0.2.7"),
             ("192.0.2.7/32", "192.0.2.7"),
             ("10.1.2.3/8", "10.0.0.0/8"),
             ("2001:DB8::1/32", "2001:db8::/32"),
             ("::ffff:192.0.2.7", "192.0.2.7"),
         ] {
-            assert_eq!(text.parse::<Network>().unwrap().to_string(), form);
+            assert_eq!(text.parse::<Network>().unwrap().to_string(), canonical);
         }
         for text in [
             "",

@@ -21,7 +21,7 @@ use crate::TextError;
 
 /// A list with at least this many networks is probably broken if it loses most of them.
 const MANY: usize = 10;
-/// The number of problems that a message spells out.
+/// The number of problems that a message describes in full.
 const MAX_REPORTED: usize = 3;
 
 const INVALID: &str = "is not an address, CIDR or range";
@@ -53,8 +53,8 @@ impl NetworkList {
         Self::parse_guarded(text, |_| None)
     }
 
-    /// Like [`Self::parse`], but also skips each line with a network for which `objection` returns a reason.
-    pub fn parse_guarded(text: &str, mut objection: impl FnMut(Network) -> Option<String>) -> Self {
+    /// Like [`Self::parse`], but also skips each line with a network for which `reject` returns a reason.
+    pub fn parse_guarded(text: &str, mut reject: impl FnMut(Network) -> Option<String>) -> Self {
         let mut list = Self::default();
         for (number, line) in numbered_lines(text) {
             let networks = match parse_line(line) {
@@ -81,10 +81,10 @@ impl NetworkList {
                 continue;
             }
             let length = list.text.len();
-            let mut objections = networks
+            let mut rejections = networks
                 .iter()
-                .filter_map(|network| Some((network, objection(*network)?)));
-            match objections.next() {
+                .filter_map(|network| Some((network, reject(*network)?)));
+            match rejections.next() {
                 Some((network, reason)) => {
                     list.report(|| {
                         format!("line {number} ({network}) is skipped, because {reason}")
@@ -94,7 +94,7 @@ impl NetworkList {
             }
             if list.text.len() > SpecFile::MAX_BYTES {
                 list.text.truncate(length);
-                // The most important problem goes first, so that it is never left out.
+                // This problem matters most, so it goes first and is never truncated.
                 let problem = format!(
                     "line {number} and all following lines are skipped, because {}",
                     too_long()
@@ -164,12 +164,13 @@ impl NetworkList {
         })
     }
 
-    /// Returns why this list should not replace one with `before` networks, unless the user insists.
-    pub fn objection(&self, before: usize) -> Option<String> {
+    /// Returns why replacing a list of `previous_count` networks with this one needs the user's confirmation, if it
+    /// does.
+    pub fn objection(&self, previous_count: usize) -> Option<String> {
         match Self::first_words(&self.text).count() {
-            0 if before > 0 => Some(format!("the list shrank from {before} networks to none")),
-            now if before >= MANY && now < before.div_ceil(2) => {
-                Some(format!("the list shrank from {before} networks to {now}"))
+            0 if previous_count > 0 => Some(format!("the list shrank from {previous_count} networks to none")),
+            count if previous_count >= MANY && count < previous_count.div_ceil(2) => {
+                Some(format!("the list shrank from {previous_count} networks to {count}"))
             }
             _ => None,
         }
@@ -190,7 +191,7 @@ impl NetworkList {
         }
     }
 
-    /// Keeps blank lines and `#` comments, the only kind that HAProxy knows.
+    /// Keeps blank lines and `#` comments, the only comment syntax that HAProxy supports.
     fn push_comment(&mut self, line: &str) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -206,7 +207,7 @@ impl NetworkList {
     }
 }
 
-/// Parses one entry of a list, such as an argument of `hafleet block`.
+/// Parses one entry of a list, such as an argument of `hafleet block add`.
 ///
 /// # Errors
 /// Fails unless all of `text` is understood.

@@ -62,7 +62,7 @@ fn line_that_is_not_fully_understood_is_reported() {
 }
 
 #[test]
-fn objection_to_one_network_skips_its_whole_line() {
+fn rejected_network_skips_its_whole_line() {
     let too_wide = |network: Network| {
         network
             .is_wider_than(4, 12)
@@ -86,7 +86,7 @@ fn list_that_haproxy_reads_is_not_converted() {
 }
 
 #[test]
-fn list_that_loses_most_networks_is_questioned() {
+fn list_that_loses_most_networks_causes_warning() {
     let is_accepted = |before, now| {
         let list = NetworkList::parse(&"192.0.2.1\n".repeat(now));
         list.objection(before).is_none()
@@ -108,7 +108,7 @@ proptest! {
     }
 
     #[test]
-    fn output_is_plain(text in "([0-9.:/ #;\\-\r\n]|192\\.0\\.2\\.[0-9]){0,40}") {
+    fn output_needs_no_further_conversion(text in "([0-9.:/ #;\\-\r\n]|192\\.0\\.2\\.[0-9]){0,40}") {
         prop_assert_eq!(NetworkList::convert(&NetworkList::parse(&text).text), Ok(None));
     }
 }

@@ -1,6 +1,6 @@
-//! What is wrong with YAML, in plain words: its reader speaks of tokens, scalars and flow sequences.
+//! Translates the YAML parser's messages about tokens, scalars and flow sequences into their likely cause.
 
-/// What the reader says, by a part of it, and what that mostly means for the one who wrote the text.
+/// Fragments of parser messages, each with its replacement. The first match wins.
 const FAULTS: [(&str, &str); 19] = [
     ("illegal placement of ':'", COLON),
     ("mapping values are not allowed", COLON),
@@ -45,10 +45,10 @@ const LINE: &str = "this line does not continue the preceding block. Check its i
 const ITEM: &str = "a list item must start with '- ' and be indented like the preceding items";
 const QUOTE: &str = "unclosed quote. Add the closing quote";
 
-/// The reader's words, or better ones.
+/// Returns a clearer replacement for the parser's `message`, or the message itself.
 pub(super) fn plain(message: String) -> String {
-    let known = FAULTS.iter().find(|(part, _)| message.contains(part));
-    known.map_or(message, |(_, words)| (*words).to_owned())
+    let entry = FAULTS.iter().find(|(fragment, _)| message.contains(fragment));
+    entry.map_or(message, |(_, hint)| (*hint).to_owned())
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     use crate::spec::load;
 
     #[test]
-    fn faults_of_the_notation_are_told_in_plain_words() {
+    fn syntax_errors_name_likely_cause() {
         for (text, expected) in [
             (
                 "binds: [{port: 80}\nname: app\n",
@@ -80,8 +80,8 @@ mod tests {
             ("vars: {a: @x}\n", "needs quotes"),
             ("---\nversion: 1\n", "single YAML document"),
         ] {
-            let told = load(&format!("version: 1\n{text}")).unwrap_err();
-            assert!(told.to_string().contains(expected), "{text:?}: {told}");
+            let error = load(&format!("version: 1\n{text}")).unwrap_err();
+            assert!(error.to_string().contains(expected), "{text:?}: {error}");
         }
     }
 }

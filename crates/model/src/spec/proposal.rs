@@ -1,8 +1,10 @@
-//! What somebody may propose as a spec, which is less than what a stored one may have.
+//! Checks that apply to a proposed spec, but not to a stored one.
 //!
-//! HAProxy and templates read the text of a spec with all that it names: files, variables, code. So whoever may not apply
-//! a spec may not have such parts of their own read either. And a rule that came later than a fleet's spec does not keep
-//! that spec from being served: what the newest one has, others may have.
+//! Validating a spec makes HAProxy and the template engine evaluate the files, variables and code that it refers to. A
+//! caller who may not apply specs must therefore not introduce such content. Other checks catch likely mistakes.
+//!
+//! Every check exempts what the fleet's newest spec already contains, so that a rule added in a later release never
+//! blocks changes to an existing fleet.
 
 mod binds;
 mod blunders;
@@ -15,66 +17,67 @@ use super::{
     SpecFile,
 };
 
-/// What whoever proposes a spec may do with it.
+/// The caller's permission to apply or preview a spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Apply it, and with that command the fleet's machines.
+    /// The caller may apply specs, and thereby controls the fleet's machines.
     MayApply,
-    /// See what it would be.
+    /// The caller may only validate and preview specs.
     MayLook,
 }
 
-/// Whether somebody of `standing` may propose `loaded`, which is valid, to a fleet whose newest spec is `newest`.
+/// Checks whether a caller with `permission` may propose the valid spec `loaded`.
 ///
 /// # Errors
-/// Hosts that no request can have; what HAProxy takes and nobody means ([`blunders`]); health checks that reach no node; and parts in
-/// HAProxy's own words or in those of templates, if who proposes them may only look. None of this is a fault where the newest spec has
-/// the same.
+/// Reports invalid hosts, likely mistakes ([`lints`]), Route 53 health checks of private addresses, and embedded
+/// private keys. For a caller who may only preview, also reports raw HAProxy configuration and templates. Anything that
+/// `newest` already contains is exempt.
 pub fn examine(
     loaded: &LoadedSpec,
-    standing: Standing,
+    permission: Standing,
     newest: Option<&Spec>,
 ) -> Result<(), Findings> {
-    let mut findings = foreign_hosts(&loaded.spec, newest);
-    findings.extend(blunders::blunders(&loaded.spec, newest));
-    findings.extend(unreachable(&loaded.spec, newest));
-    findings.extend(embedded_keys(&loaded.spec, newest));
-    if standing == Standing::MayLook {
-        findings.extend(foreign_words(&loaded.spec, newest));
+    let mut diagnostics = foreign_hosts(&loaded.spec, newest);
+    diagnostics.extend(blunders::blunders(&loaded.spec, newest));
+    diagnostics.extend(unreachable(&loaded.spec, newest));
+    diagnostics.extend(embedded_keys(&loaded.spec, newest));
+    if permission == Standing::MayLook {
+        diagnostics.extend(foreign_words(&loaded.spec, newest));
     }
-    if findings.is_empty() {
+    if diagnostics.is_empty() {
         return Ok(());
     }
-    let located = findings.into_iter().map(|finding| loaded.locate(finding));
+    let located = diagnostics.into_iter().map(|diagnostic| loaded.locate(diagnostic));
     Err(Findings::truncated(located))
 }
 
-/// What is better said in `spec`, unless the fleet's `newest` one has the same: fleets that have chosen servers in one way go on so,
-/// since another way moves all clients.
+/// Warns about backends that use hash-based balancing without choosing a `hash_type`.
+///
+/// Backends that are unchanged from `newest` are exempt, because changing their hashing would remap all clients.
 pub fn advice(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
-    let known = newest.into_iter().flat_map(|newest| &newest.backends);
-    let known: BTreeSet<_> = known.map(|one| (&one.name, &one.balance)).collect();
-    let has_raw = |backend: &Backend| {
+    let existing = newest.into_iter().flat_map(|newest| &newest.backends);
+    let existing: BTreeSet<_> = existing.map(|backend| (&backend.name, &backend.balance)).collect();
+    let has_raw_hash_type = |backend: &Backend| {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
         lines.any(|line| line.trim_start().starts_with("hash-type"))
     };
     let backends = spec.backends.iter().enumerate();
-    let silent = backends.filter(|(_, backend)| {
-        let is_new = !known.contains(&(&backend.name, &backend.balance));
-        is_new && backend.hashes() && backend.hash_type.is_none() && !has_raw(backend)
+    let unspecified = backends.filter(|(_, backend)| {
+        let is_new = !existing.contains(&(&backend.name, &backend.balance));
+        is_new && backend.hashes() && backend.hash_type.is_none() && !has_raw_hash_type(backend)
     });
     let message = "adding or removing a server remaps most clients. Set `hash_type: consistent` to keep \
          clients on their servers across all load balancers, or `hash_type: map-based` to accept \
          this";
-    silent
-        .map(|(at, _)| Finding::new(format!("backends[{at}].balance"), message))
+    unspecified
+        .map(|(index, _)| Finding::new(format!("backends[{index}].balance"), message))
         .collect()
 }
 
-/// The hosts of routes, redirects and other rules with their paths.
+/// Returns the hosts of routes, redirects, access rules and rate limits, with their paths.
 fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     let frontends = spec.frontends.iter().enumerate();
-    frontends.flat_map(|(at, frontend)| {
+    frontends.flat_map(|(frontend_index, frontend)| {
         let routes = frontend.routes.iter().map(|route| &route.host);
         let redirects = frontend.redirects.iter().map(|redirect| &redirect.host);
         let access = frontend.access.iter().map(|access| &access.host);
@@ -88,17 +91,17 @@ fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
             .chain(access)
             .chain(limits)
             .filter_map(move |(kind, (index, host))| {
-                let path = format!("frontends[{at}].{kind}[{index}].host");
+                let path = format!("frontends[{frontend_index}].{kind}[{index}].host");
                 Some((path, host.as_deref()?))
             })
     })
 }
 
 fn foreign_hosts(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
-    let known = newest.into_iter().flat_map(hosts);
-    let known: BTreeSet<_> = known.map(|(_, host)| host).collect();
+    let existing = newest.into_iter().flat_map(hosts);
+    let existing: BTreeSet<_> = existing.map(|(_, host)| host).collect();
     hosts(spec)
-        .filter(|(_, host)| !is_host(host) && !known.contains(host))
+        .filter(|(_, host)| !is_host(host) && !existing.contains(host))
         .map(|(path, host)| {
             let message = format!(
                 "{host:?} is not a valid request host: use a DNS name such as www.example.com or \
@@ -109,17 +112,17 @@ fn foreign_hosts(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
         .collect()
 }
 
-/// Whether requests can be for `host`: a name in DNS, a wildcard before one, or an IP address (RFC 3986, section 3.2.2).
+/// Returns whether `host` is a DNS name, a wildcard name or an IP address (RFC 3986, section 3.2.2).
 fn is_host(host: &str) -> bool {
-    let bare = host
+    let unbracketed = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
-    if bare.unwrap_or(host).parse::<Ipv6Addr>().is_ok() || host.parse::<Ipv4Addr>().is_ok() {
+    if unbracketed.unwrap_or(host).parse::<Ipv6Addr>().is_ok() || host.parse::<Ipv4Addr>().is_ok() {
         return true;
     }
     let name = host.strip_prefix("*.").unwrap_or(host);
     let name = name.strip_suffix('.').unwrap_or(name);
-    // Underscores are in names that people use, though no host should have them (RFC 1123, section 2.1).
+    // Underscores are common in practice, although RFC 1123, section 2.1, does not allow them in hostnames.
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
             && !label.starts_with('-')
@@ -131,32 +134,32 @@ fn is_host(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// A text that HAProxy or the template engine reads as it is, and the kind of section in which it does.
+/// The kind of section or field, and a text in it that HAProxy or the template engine evaluates verbatim.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
-/// All such texts with their paths.
+/// Returns all verbatim texts of `spec`, with their paths.
 pub(super) fn verbatim(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
-    let frontends = frontends.flat_map(|(at, frontend)| {
-        let path = format!("frontends[{at}]");
+    let frontends = frontends.flat_map(|(index, frontend)| {
+        let path = format!("frontends[{index}]");
         files(path.clone(), &frontend.access).chain(lines(path, "frontend", &frontend.raw))
     });
     let backends = spec.backends.iter().enumerate();
     let backends = backends
-        .flat_map(|(at, backend)| lines(format!("backends[{at}]"), "backend", &backend.raw));
-    let whole = [
+        .flat_map(|(index, backend)| lines(format!("backends[{index}]"), "backend", &backend.raw));
+    let top_level = [
         ("raw", &spec.raw),
         ("template", &spec.template),
         ("haproxy_cfg", &spec.haproxy_cfg),
     ];
-    let whole = whole
+    let top_level = top_level
         .into_iter()
         .filter_map(|(field, text)| Some((field.to_owned(), (field, text.as_deref()?))));
     lines("global".to_owned(), "global", &spec.global.raw)
         .chain(lines("defaults".to_owned(), "defaults", &spec.defaults.raw))
         .chain(frontends)
         .chain(backends)
-        .chain(whole)
+        .chain(top_level)
 }
 
 /// Returns the sample expressions of `balance: hash …`, with their paths.
@@ -171,7 +174,7 @@ fn hash_expressions(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)>
         })
 }
 
-/// The `raw` lines of the section at `path`.
+/// Returns the `raw` lines of the section at `path`.
 fn lines<'a>(
     path: String,
     section: &'static str,
@@ -181,52 +184,54 @@ fn lines<'a>(
     raw.map(move |(index, text)| (format!("{path}.raw[{index}]"), (section, text.as_str())))
 }
 
-/// Files of nodes that lists of networks are in: HAProxy says what it finds there, if it finds something else.
+/// Returns the address list files of access rules. HAProxy's errors quote invalid lines, so naming a file can disclose
+/// its content.
 fn files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     access.iter().enumerate().flat_map(move |(index, access)| {
-        let named = [
+        let fields = [
             ("allow_file", &access.allow_file),
             ("deny_file", &access.deny_file),
         ];
         let path = format!("{path}.access[{index}]");
-        named.into_iter().filter_map(move |(field, file)| {
+        fields.into_iter().filter_map(move |(field, file)| {
             Some((format!("{path}.{field}"), (field, file.as_deref()?)))
         })
     })
 }
 
-/// What to do about a part that its author may not have read.
+/// The remedy for content that the caller may not introduce.
 const REMEDY: &str = "keep it as in the current spec (`hafleet spec get`), ask a user with the admin role, or \
      validate the file locally (`hafleet spec validate` without --endpoint)";
 
+/// Finds content that would be evaluated during validation, and that `newest` does not contain.
 fn foreign_words<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Finding> {
     let evaluated = |spec| verbatim(spec).chain(hash_expressions(spec));
-    let known = newest.into_iter().flat_map(evaluated);
-    let known: BTreeSet<_> = known.map(|(_, verbatim)| verbatim).collect();
-    let is_given =
+    let existing = newest.into_iter().flat_map(evaluated);
+    let existing: BTreeSet<_> = existing.map(|(_, verbatim)| verbatim).collect();
+    let is_spec_file =
         |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
-    let foreign = evaluated(spec);
-    let foreign = foreign.filter(|(_, verbatim)| !known.contains(verbatim) && !is_given(verbatim));
-    let mut findings: Vec<_> = foreign
+    let added = evaluated(spec);
+    let added = added.filter(|(_, verbatim)| !existing.contains(verbatim) && !is_spec_file(verbatim));
+    let mut diagnostics: Vec<_> = added
         .map(|(path, (_, text))| {
-            let begin: String = text.trim().chars().take(MAX_SHOWN).collect();
+            let excerpt: String = text.trim().chars().take(MAX_SHOWN).collect();
             let message = format!(
-                "{begin:?} is not in the current spec, and adding raw HAProxy configuration or \
+                "{excerpt:?} is not in the current spec, and adding raw HAProxy configuration or \
                  templates requires permission to apply specs: {REMEDY}"
             );
             Finding::new(path, message)
         })
         .collect();
-    if findings.is_empty() {
-        findings.extend(foreign_programs(spec, newest));
+    if diagnostics.is_empty() {
+        diagnostics.extend(foreign_programs(spec, newest));
     }
-    if findings.is_empty() && spec.template.is_some() {
-        findings.extend(changed_variable(spec, newest));
+    if diagnostics.is_empty() && spec.template.is_some() {
+        diagnostics.extend(changed_variable(spec, newest));
     }
-    findings
+    diagnostics
 }
 
-/// The files of `spec` that are not as in the newest spec, where HAProxy runs programs: each may be one, or be loaded by one.
+/// Reports every changed file if the spec loads Lua, because any file may be a script or be loaded by one.
 fn foreign_programs(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
     if !verbatim(spec).any(|(_, (_, text))| text.contains("lua-load")) {
         return Vec::new();
@@ -245,7 +250,7 @@ fn foreign_programs(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
 /// Only the rendered configuration shows how a file is used, so the caller supplies `is_evaluated`.
 ///
 /// # Errors
-/// Returns a finding for each such file that differs from the `newest` spec.
+/// Returns a diagnostic for each such file that differs from the `newest` spec.
 pub fn check_evaluated_files(
     loaded: &LoadedSpec,
     newest: Option<&Spec>,
@@ -255,13 +260,13 @@ pub fn check_evaluated_files(
         "HAProxy evaluates this file, and it differs from the current spec. Without the admin role, \
          you can change only maps, lists, static pages and CA files: {REMEDY}"
     );
-    let findings: Vec<_> = changed_files(&loaded.spec, newest)
+    let diagnostics: Vec<_> = changed_files(&loaded.spec, newest)
         .filter(|(name, _)| is_evaluated(name))
         .map(|(name, _)| loaded.locate(Finding::new(format!("files.{name}"), message.clone())))
         .collect();
-    match findings.is_empty() {
+    match diagnostics.is_empty() {
         true => Ok(()),
-        false => Err(Findings(findings)),
+        false => Err(Findings(diagnostics)),
     }
 }
 
@@ -269,8 +274,8 @@ pub fn check_evaluated_files(
 fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
     changed_files(spec, newest)
         .filter_map(|(name, file)| {
-            let fault = SpecFile::embedded_key_fault(file.text()?)?;
-            Some(Finding::new(format!("files.{name}"), fault))
+            let message = SpecFile::embedded_key_fault(file.text()?)?;
+            Some(Finding::new(format!("files.{name}"), message))
         })
         .collect()
 }
@@ -286,11 +291,11 @@ fn changed_files<'a>(
         .filter(move |(name, file)| stored(name) != Some(*file))
 }
 
-/// How much of a text is shown, in characters.
+/// The number of characters of a verbatim text that a diagnostic quotes.
 const MAX_SHOWN: usize = 60;
 
-/// The first part of `spec` that its template sees otherwise than in the newest spec: a template may write lines of HAProxy's
-/// configuration out of it.
+/// Reports the first template variable that differs from `newest`, because the template can turn it into HAProxy
+/// directives.
 fn changed_variable(spec: &Spec, newest: Option<&Spec>) -> Option<Finding> {
     let newest = newest?;
     let variables = [
@@ -308,45 +313,44 @@ fn changed_variable(spec: &Spec, newest: Option<&Spec>) -> Option<Finding> {
     Some(Finding::new(path, message))
 }
 
-/// Names of `spec` whose health checks would reach no node, since Route53 makes them from outside, and that the fleet's `newest` has
-/// not already.
+/// Finds new or changed DNS records whose Route 53 health checks, which come from the internet, cannot reach any node.
 fn unreachable(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
-    let known = newest.map(|newest| newest.dns.records.as_slice());
-    let known = known.unwrap_or_default();
+    let existing = newest.map(|newest| newest.dns.records.as_slice());
+    let existing = existing.unwrap_or_default();
     let records = spec.dns.records.iter().enumerate();
     records
-        .filter_map(|(index, record)| finding(index, record).filter(|_| !known.contains(record)))
+        .filter_map(|(index, record)| finding(index, record).filter(|_| !existing.contains(record)))
         .collect()
 }
 
 fn finding(index: usize, record: &PublishedName) -> Option<Finding> {
-    let is_inside = record
+    let is_private_only = record
         .addresses
         .iter()
         .all(|kind| *kind == NodeAddress::Private);
-    if record.health_check.is_none() || !is_inside {
+    if record.health_check.is_none() || !is_private_only {
         return None;
     }
-    let then = match record.routing {
+    let remedy = match record.routing {
         Routing::Failover { .. } => {
             "failover depends on the checks, so also publish public or ipv6 addresses, or choose another `routing`"
         }
         _ => "remove `health_check`, since the fleet itself withdraws failed nodes from DNS",
     };
     let path = format!("dns.records[{index}].health_check");
-    let message = format!("Route 53 health checks cannot reach private addresses; {then}");
+    let message = format!("Route 53 health checks cannot reach private addresses; {remedy}");
     Some(Finding::new(path, message))
 }
 
-/// Reads and examines a spec.
+/// Loads a spec and checks it as a proposal.
 #[cfg(test)]
 pub(super) fn propose(
     text: &str,
-    standing: Standing,
+    permission: Standing,
     newest: Option<&Spec>,
 ) -> Result<LoadedSpec, Findings> {
     let loaded = super::load(text)?;
-    examine(&loaded, standing, newest)?;
+    examine(&loaded, permission, newest)?;
     Ok(loaded)
 }
 

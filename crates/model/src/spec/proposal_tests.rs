@@ -2,11 +2,11 @@ use super::*;
 use crate::spec::load;
 
 fn spec(text: &str) -> Spec {
-    load(text).unwrap_or_else(|fault| panic!("{fault}")).spec
+    load(text).unwrap_or_else(|error| panic!("{error}")).spec
 }
 
-fn refused(text: &str, standing: Standing, newest: Option<&Spec>) -> Vec<Finding> {
-    propose(text, standing, newest).map_or_else(|findings| findings.0, |_| Vec::new())
+fn refused(text: &str, permission: Standing, newest: Option<&Spec>) -> Vec<Finding> {
+    propose(text, permission, newest).map_or_else(|diagnostics| diagnostics.0, |_| Vec::new())
 }
 
 fn routing(host: &str) -> String {
@@ -17,7 +17,7 @@ fn routing(host: &str) -> String {
 }
 
 #[test]
-fn hosts_are_names_in_dns_and_addresses() {
+fn host_must_be_dns_name_or_ip_address() {
     for host in [
         "www.example.com",
         "*.example.com",
@@ -44,19 +44,19 @@ fn hosts_are_names_in_dns_and_addresses() {
         ":",
         long.as_str(),
     ] {
-        let found = refused(&routing(host), Standing::MayApply, None);
+        let errors = refused(&routing(host), Standing::MayApply, None);
         assert!(
-            found.len() == 1
-                && found[0].path == "frontends[0].routes[0].host"
-                && found[0].line == Some(6)
-                && found[0].message.contains("2001:db8::1"),
-            "{host}: {found:?}"
+            errors.len() == 1
+                && errors[0].path == "frontends[0].routes[0].host"
+                && errors[0].line == Some(6)
+                && errors[0].message.contains("2001:db8::1"),
+            "{host}: {errors:?}"
         );
     }
 }
 
 #[test]
-fn a_host_that_the_fleet_has_already_stays() {
+fn stored_invalid_host_is_exempt() {
     let stored = routing("example.com:80");
     let newest = spec(&stored);
     assert_eq!(refused(&stored, Standing::MayApply, Some(&newest)), []);
@@ -73,8 +73,8 @@ raw: |
 ";
 
 #[test]
-fn who_may_only_look_has_no_words_of_haproxys_but_the_fleets() {
-    let all = [
+fn viewer_cannot_introduce_raw_config() {
+    let expected = [
         "global.raw[0]",
         "frontends[0].access[0].deny_file",
         "frontends[0].raw[0]",
@@ -82,10 +82,10 @@ fn who_may_only_look_has_no_words_of_haproxys_but_the_fleets() {
         "backends[0].raw[0]",
         "raw",
     ];
-    let found = refused(RAW, Standing::MayLook, None);
-    let paths: Vec<_> = found.iter().map(|finding| finding.path.as_str()).collect();
-    assert_eq!(paths, all);
-    let first = &found[0];
+    let errors = refused(RAW, Standing::MayLook, None);
+    let paths: Vec<_> = errors.iter().map(|diagnostic| diagnostic.path.as_str()).collect();
+    assert_eq!(paths, expected);
+    let first = &errors[0];
     assert!(
         first.line == Some(2)
             && first.message.contains("lua-load /etc/haproxy/own.lua")
@@ -97,32 +97,32 @@ fn who_may_only_look_has_no_words_of_haproxys_but_the_fleets() {
     let newest = spec(RAW);
     let changed = RAW.replace("port: 80", "port: 81");
     assert_eq!(refused(&changed, Standing::MayLook, Some(&newest)), []);
-    // The same words elsewhere would be others.
+    // A known line counts as new in another kind of section.
     let moved = RAW.replace("option redispatch", "option httplog");
-    let found = refused(&moved, Standing::MayLook, Some(&newest));
-    assert_eq!(found[0].path, "backends[0].raw[0]");
-    let whole = "version: 1\nhaproxy_cfg: |\n  global\n";
+    let errors = refused(&moved, Standing::MayLook, Some(&newest));
+    assert_eq!(errors[0].path, "backends[0].raw[0]");
+    let haproxy_cfg = "version: 1\nhaproxy_cfg: |\n  global\n";
     assert_eq!(
-        refused(whole, Standing::MayLook, Some(&newest))[0].path,
+        refused(haproxy_cfg, Standing::MayLook, Some(&newest))[0].path,
         "haproxy_cfg"
     );
 }
 
 #[test]
-fn what_a_template_writes_out_is_the_fleets_as_well() {
+fn viewer_cannot_change_template_inputs() {
     let text = "version: 1\nvars: {line: maxconn 5}\ntemplate: |\n  global\n    {{ vars.line }}\n";
     let newest = spec(text);
     assert_eq!(refused(text, Standing::MayLook, Some(&newest)), []);
     let changed = text.replace("maxconn 5", "lua-load /x");
-    let found = refused(&changed, Standing::MayLook, Some(&newest));
-    assert_eq!((found.len(), found[0].path.as_str()), (1, "vars"));
+    let errors = refused(&changed, Standing::MayLook, Some(&newest));
+    assert_eq!((errors.len(), errors[0].path.as_str()), (1, "vars"));
     assert_eq!(refused(&changed, Standing::MayApply, Some(&newest)), []);
     let template = refused(text, Standing::MayLook, Some(&spec("version: 1")));
     assert_eq!(template[0].path, "template");
 }
 
 #[test]
-fn who_may_only_look_has_no_programs_of_their_own_run() {
+fn viewer_cannot_change_files_if_spec_loads_lua() {
     let text = |lines: &str, list: &str| {
         format!(
             "version: 1\nglobal: {{raw: [{lines}]}}\nfiles: {{a.lst: '{list}', b.lua: 'x = 1'}}\n\
@@ -135,41 +135,41 @@ fn who_may_only_look_has_no_programs_of_their_own_run() {
     let same = text("lua-load b.lua", "192.0.2.1");
     assert_eq!(refused(&same, Standing::MayLook, Some(&newest)), []);
     let changed = text("lua-load b.lua", "192.0.2.2");
-    let found = refused(&changed, Standing::MayLook, Some(&newest));
-    assert_eq!(found[0].path, "files.a.lst");
+    let errors = refused(&changed, Standing::MayLook, Some(&newest));
+    assert_eq!(errors[0].path, "files.a.lst");
     assert_eq!(refused(&changed, Standing::MayApply, Some(&newest)), []);
 }
 
-fn findings(more: &str, newest: Option<&Spec>) -> Vec<String> {
-    let record = format!("{{zone: example.com, name: www.example.com{more}}}");
+fn findings(fields: &str, newest: Option<&Spec>) -> Vec<String> {
+    let record = format!("{{zone: example.com, name: www.example.com{fields}}}");
     let text = format!("version: 1\ndns: {{records: [{record}]}}\n");
-    let found = unreachable(&load(&text).unwrap().spec, newest);
-    found.iter().map(ToString::to_string).collect()
+    let errors = unreachable(&load(&text).unwrap().spec, newest);
+    errors.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn private_addresses_alone_have_no_health_checks() {
+fn health_check_of_private_addresses_is_rejected() {
     let check = "health_check: {port: 80}";
-    let inside = format!(", routing: multivalue, addresses: [private], {check}");
-    let found = findings(&inside, None);
-    assert!(found[0].contains("cannot reach private addresses"), "{found:?}");
+    let private_only = format!(", routing: multivalue, addresses: [private], {check}");
+    let errors = findings(&private_only, None);
+    assert!(errors[0].contains("cannot reach private addresses"), "{errors:?}");
     assert!(
-        found[0].contains("dns.records[0].health_check"),
-        "{found:?}"
+        errors[0].contains("dns.records[0].health_check"),
+        "{errors:?}"
     );
     let failover = "routing: {failover: {primary: [lb1]}}";
-    let found = findings(
+    let errors = findings(
         &format!(", {failover}, addresses: [private], {check}"),
         None,
     );
-    assert!(found[0].contains("failover depends on the checks"), "{found:?}");
+    assert!(errors[0].contains("failover depends on the checks"), "{errors:?}");
     let both = format!(", routing: multivalue, addresses: [private, public], {check}");
     assert_eq!(findings(&both, None), [""; 0]);
     assert_eq!(findings(", addresses: [private]", None), [""; 0]);
 }
 
 #[test]
-fn what_a_fleet_has_may_stay() {
+fn stored_unreachable_health_check_is_exempt() {
     let record = "{zone: a.test, name: a.test, routing: multivalue, addresses: [private], health_check: {port: 80}}";
     let spec = load(&format!("version: 1\ndns: {{records: [{record}]}}\n")).unwrap();
     assert_eq!(unreachable(&spec.spec, None).len(), 1);
@@ -179,8 +179,8 @@ fn what_a_fleet_has_may_stay() {
 #[test]
 fn viewer_cannot_introduce_a_hash_expression() {
     let text = "version: 1\nbackends: [{name: app, balance: 'hash env(SECRET)'}]\n";
-    let found = refused(text, Standing::MayLook, None);
-    assert_eq!(found[0].path, "backends[0].balance");
+    let errors = refused(text, Standing::MayLook, None);
+    assert_eq!(errors[0].path, "backends[0].balance");
     assert_eq!(refused(text, Standing::MayLook, Some(&spec(text))), []);
     assert_eq!(refused(text, Standing::MayApply, None), []);
 }
@@ -196,8 +196,8 @@ fn embedded_private_key_is_rejected_unless_already_stored() {
         r#"{"key": "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----\n"}"#,
     ] {
         let text = with_file(content);
-        let found = refused(&text, Standing::MayApply, None);
-        assert!(found[0].message.contains("certificate put"), "{found:?}");
+        let errors = refused(&text, Standing::MayApply, None);
+        assert!(errors[0].message.contains("certificate put"), "{errors:?}");
         assert_eq!(refused(&text, Standing::MayApply, Some(&spec(&text))), []);
     }
     let mention = with_file("if pem:find('-----BEGIN PRIVATE KEY-----') then end");

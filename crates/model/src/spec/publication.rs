@@ -1,4 +1,4 @@
-//! Publication: the names in DNS through which clients find the nodes in service.
+//! The `dns` section of a spec: the DNS records that point to the nodes in service.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,8 @@ pub struct Publication {
     pub records: Vec<PublishedName>,
     /// The handling of records that were changed outside hafleet.
     pub drift: Drift,
-    /// How long a name must go without writes before a leader without a quorum can take it over.
+    /// How long a leader without a quorum waits before it takes over a DNS name or moves an Elastic IP. The wait
+    /// restarts whenever another leader changes the name or the address.
     pub lease_ttl: TimeSpan,
     /// The maximum number of Route 53 record requests per second. An AWS account allows 10.
     pub requests_per_second: u16,
@@ -110,13 +111,15 @@ pub enum DnsProvider {
 }
 
 impl DnsProvider {
-    /// The id that `zone` is, without `/hostedzone/`; none if it is a name. Route53's ids are of upper case letters and digits,
-    /// and begin with Z or have `/hostedzone/` before them; nobody else has ids.
+    /// Returns `zone` without its `/hostedzone/` prefix if it is a Route 53 zone ID, or `None` if it is a zone name.
+    ///
+    /// An ID consists of uppercase letters and digits, and either starts with `Z` or has the prefix. Other providers
+    /// have no zone IDs.
     pub fn zone_id<'a>(&self, zone: &'a str) -> Option<&'a str> {
-        let marked = zone.strip_prefix("/hostedzone/");
-        let id = marked.unwrap_or(zone);
+        let prefixed = zone.strip_prefix("/hostedzone/");
+        let id = prefixed.unwrap_or(zone);
         let is_id = (2..=32).contains(&id.len())
-            && (marked.is_some() || id.starts_with('Z'))
+            && (prefixed.is_some() || id.starts_with('Z'))
             && id
                 .chars()
                 .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit());

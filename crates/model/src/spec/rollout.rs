@@ -49,7 +49,7 @@ const fn patience() -> TimeSpan {
 }
 
 impl RolloutRules {
-    /// The longest time for which a wave may be watched.
+    /// The upper limit for `settle` and `patience`.
     pub const LONGEST: Duration = Duration::from_secs(24 * 3_600);
 }
 
@@ -105,7 +105,7 @@ impl Serialize for Times {
 
 impl<'de> Deserialize<'de> for Times {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // 2 can only mean 2x.
+        // A bare number is unambiguous: 2 means 2x.
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => text.parse(),
             number => format!("{number}x").parse(),
@@ -132,10 +132,10 @@ impl FromStr for Times {
     fn from_str(text: &str) -> Result<Self, TextError> {
         let number = text.strip_suffix('x').and_then(|text| text.parse().ok());
         let number = number.filter(|number| (1..=1_000).contains(number));
-        let refused = "is not a multiplier: use an integer from 1 to 1000 followed by x, such as 2x";
+        let reason = "is not a multiplier: use an integer from 1 to 1000 followed by x, such as 2x";
         number
             .map(Self)
-            .ok_or_else(|| TextError::new(text, refused))
+            .ok_or_else(|| TextError::new(text, reason))
     }
 }
 
@@ -189,7 +189,6 @@ impl<'de> Deserialize<'de> for Wave {
     }
 }
 
-/// A wave as people write it.
 struct Written;
 
 impl<'de> Visitor<'de> for Written {

@@ -1,4 +1,4 @@
-//! Which requests go where: to a backend, or to another place.
+//! A frontend's routing and redirect rules.
 
 use std::collections::BTreeMap;
 
@@ -46,19 +46,19 @@ pub struct Route {
 }
 
 impl Route {
-    /// Whether it asks for nothing but a host and a path.
+    /// Returns whether the route has no conditions other than a host and a path prefix.
     pub fn is_plain(&self) -> bool {
-        let place = Self {
+        let reduced = Self {
             host: self.host.clone(),
             path_prefix: self.path_prefix.clone(),
             backend: self.backend.clone(),
             strip_prefix: self.strip_prefix,
             ..Self::default()
         };
-        *self == place
+        *self == reduced
     }
 
-    /// Whether it matches everything.
+    /// Returns whether the route matches every request.
     pub fn is_always(&self) -> bool {
         self.host.is_none() && self.path_prefix.is_none() && self.is_plain()
     }
@@ -121,7 +121,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Status codes that HAProxy's `redirect` allows.
+    /// The status codes that HAProxy's `redirect` directive accepts.
     pub const CODES: [u16; 5] = [301, 302, 303, 307, 308];
 
     fn default_code() -> u16 {

@@ -1,4 +1,4 @@
-//! Requests, and the way that each is to take.
+//! Routing tests: sample requests and their expected results.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -44,37 +44,33 @@ pub struct RouteTest {
     pub response_headers: BTreeMap<String, String>,
 }
 
-/// What a client speaks.
+/// The protocol of a test request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Speech {
-    /// HTTP in clear text.
     Http,
-    /// HTTP by TLS.
     Https,
-    /// Nothing that HAProxy has to read.
+    /// A plain TCP connection, without a request.
     Tcp,
 }
 
-/// What a URL says.
+/// The parsed URL of a routing test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// What is spoken.
     pub speech: Speech,
-    /// The host, without brackets.
+    /// The host, without IPv6 brackets.
     pub host: String,
-    /// The host as requests have it, with the port where it is not the usual one.
+    /// The value of the `Host` header, which includes the port unless that is the scheme's default.
     pub authority: String,
-    /// TCP port.
     pub port: u16,
-    /// Path and query.
+    /// The path and query.
     pub path: String,
 }
 
 impl RouteTest {
-    /// As many can stand in a spec: they have a second or two before each change.
+    /// The maximum number of tests in a spec. They run before each change, and must finish within a second or two.
     pub const MOST: usize = 10_000;
 
-    /// The request for `url`, of which nothing is expected.
+    /// Creates a request for `url` without any expectations.
     pub fn asking(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -82,7 +78,7 @@ impl RouteTest {
         }
     }
 
-    /// Whether it says what is to become of the request.
+    /// Returns whether the test specifies an expected result.
     pub fn expects_something(&self) -> bool {
         self.backend.is_some()
             || self.status.is_some()
@@ -90,34 +86,34 @@ impl RouteTest {
             || !self.response_headers.is_empty()
     }
 
-    /// Where the request goes.
+    /// Parses the URL.
     ///
     /// # Errors
-    /// What is wrong with the URL.
+    /// Returns a message if the URL is invalid.
     pub fn target(&self) -> Result<Target, String> {
         const REMEDY: &str = "use a URL such as https://shop.example.com/cart";
         let url = &self.url;
-        let wrong = |why: &str| format!("{url:?} {why}: {REMEDY}");
-        let uri = Uri::from_str(url).map_err(|error| wrong(&format!("is not a valid URL ({error})")))?;
-        let (speech, usual) = match uri.scheme() {
+        let invalid = |reason: &str| format!("{url:?} {reason}: {REMEDY}");
+        let uri = Uri::from_str(url).map_err(|error| invalid(&format!("is not a valid URL ({error})")))?;
+        let (protocol, default_port) = match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTP => (Speech::Http, Some(80)),
             Some(scheme) if *scheme == Scheme::HTTPS => (Speech::Https, Some(443)),
             Some(scheme) if scheme.as_str() == "tcp" => (Speech::Tcp, None),
-            _ => return Err(wrong("does not start with http://, https:// or tcp://")),
+            _ => return Err(invalid("does not start with http://, https:// or tcp://")),
         };
         let authority = uri.authority().map(Authority::as_str).unwrap_or_default();
         if authority.contains('@') {
-            let why = "contains credentials, which browsers send as a header: use `headers: {Authorization: …}`";
-            return Err(format!("{url:?} {why}"));
+            let reason = "contains credentials, which browsers send as a header: use `headers: {Authorization: …}`";
+            return Err(format!("{url:?} {reason}"));
         }
-        let port = uri.port_u16().or(usual).filter(|port| *port > 0);
-        let port = port.ok_or_else(|| wrong("has no port"))?;
+        let port = uri.port_u16().or(default_port).filter(|port| *port > 0);
+        let port = port.ok_or_else(|| invalid("has no port"))?;
         let host = uri.host().unwrap_or_default();
-        let is_usual = usual == Some(port);
+        let is_default_port = default_port == Some(port);
         Ok(Target {
-            speech,
+            speech: protocol,
             host: host.trim_matches(['[', ']']).to_owned(),
-            authority: if is_usual { host } else { authority }.to_owned(),
+            authority: if is_default_port { host } else { authority }.to_owned(),
             port,
             path: uri
                 .path_and_query()
@@ -126,18 +122,18 @@ impl RouteTest {
         })
     }
 
-    /// What is wrong with the request, whose fields stand behind `path`, such as `tests[0].`.
-    pub fn faults(&self, path: &str) -> Vec<Finding> {
-        let mut found = Vec::new();
-        let mut fault = |field: &str, message: String| {
-            found.push(Finding::new(format!("{path}{field}"), message));
+    /// Validates the request. `prefix`, such as `tests[0].`, is prepended to the field names in diagnostics.
+    pub fn faults(&self, prefix: &str) -> Vec<Finding> {
+        let mut diagnostics = Vec::new();
+        let mut report = |field: &str, message: String| {
+            diagnostics.push(Finding::new(format!("{prefix}{field}"), message));
         };
         if let Err(message) = self.target() {
-            fault("url", message);
+            report("url", message);
         }
         let method = self.method.as_deref().unwrap_or("GET");
         if http::Method::from_str(method).is_err() {
-            fault(
+            report(
                 "method",
                 format!("{method:?} is not an HTTP method: use one such as POST"),
             );
@@ -148,13 +144,13 @@ impl RouteTest {
         ] {
             for (name, value) in headers {
                 if http::HeaderName::from_str(name).is_err() {
-                    fault(field, format!("{name:?} is not a valid header name: use letters, digits and '-'"));
+                    report(field, format!("{name:?} is not a valid header name: use letters, digits and '-'"));
                 } else if http::HeaderValue::from_str(value).is_err() {
-                    fault(field, format!("{value:?} is not a valid header value: remove the control characters"));
+                    report(field, format!("{value:?} is not a valid header value: remove the control characters"));
                 }
             }
         }
-        found
+        diagnostics
     }
 }
 
@@ -164,19 +160,19 @@ mod tests {
     use crate::spec::load;
 
     #[test]
-    fn a_url_says_where_to_ask() {
+    fn url_is_parsed_into_target() {
         let target = |url| RouteTest::asking(url).target();
         let cart = target("https://shop.example.com/cart?a=1").unwrap();
         assert_eq!(
             (cart.speech, cart.port, cart.path.as_str()),
             (Speech::Https, 443, "/cart?a=1")
         );
-        let other = target("http://[2001:db8::1]:8080").unwrap();
+        let ipv6 = target("http://[2001:db8::1]:8080").unwrap();
         assert_eq!(
             (
-                other.host.as_str(),
-                other.authority.as_str(),
-                other.path.as_str()
+                ipv6.host.as_str(),
+                ipv6.authority.as_str(),
+                ipv6.path.as_str()
             ),
             ("2001:db8::1", "[2001:db8::1]:8080", "/")
         );
@@ -184,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_asked_or_wants_nothing_is_refused() {
+    fn invalid_test_is_rejected() {
         for (test, expected) in [
             ("{url: 'http://a/', backend: b}", ""),
             ("{url: 'http://a/', status: 403, from: 2001:db8::1}", ""),
@@ -204,13 +200,13 @@ mod tests {
             ),
             ("{url: 'http://a/', backend: b, from: x}", "from"),
         ] {
-            let read = load(&format!("version: 1\ntests: [{test}]\n"));
-            let told = read.err().map(|found| found.to_string());
+            let result = load(&format!("version: 1\ntests: [{test}]\n"));
+            let error = result.err().map(|diagnostics| diagnostics.to_string());
             match expected {
-                "" => assert_eq!(told, None, "{test}"),
-                words => assert!(
-                    told.as_ref().is_some_and(|told| told.contains(words)),
-                    "{test}: {told:?}"
+                "" => assert_eq!(error, None, "{test}"),
+                fragment => assert!(
+                    error.as_ref().is_some_and(|error| error.contains(fragment)),
+                    "{test}: {error:?}"
                 ),
             }
         }

@@ -1,4 +1,4 @@
-//! How many connections a server gets at once: from each load balancer, or from all of them together.
+//! Limits on concurrent connections to a server, either per load balancer or fleet-wide.
 
 use std::fmt;
 
@@ -32,16 +32,16 @@ pub struct FleetLimit {
 }
 
 impl ServerLimit {
-    /// The most connections from one load balancer. Each takes one at least.
+    /// Returns the limit for one load balancer. A share of a fleet-wide limit is at least 1.
     pub fn share(self) -> u32 {
         match self {
-            Self::Each(most) => most,
+            Self::Each(limit) => limit,
             // 0 would mean no limit.
-            Self::Fleet(FleetLimit { fleet, among }) => (fleet / among.max(1)).max(1),
+            Self::Fleet(FleetLimit { fleet, among: node_count }) => (fleet / node_count.max(1)).max(1),
         }
     }
 
-    /// The number for all load balancers together, if it has one.
+    /// Returns the fleet-wide limit, or `None` for a limit per load balancer.
     pub fn of_fleet(self) -> Option<u32> {
         match self {
             Self::Each(_) => None,
@@ -49,12 +49,12 @@ impl ServerLimit {
         }
     }
 
-    /// The same where so many load balancers are in service.
+    /// Sets the number of load balancers that share a fleet-wide limit.
     #[must_use]
-    pub fn among(self, among: u32) -> Self {
+    pub fn among(self, node_count: u32) -> Self {
         match self {
             Self::Each(_) => self,
-            Self::Fleet(limit) => Self::Fleet(FleetLimit { among, ..limit }),
+            Self::Fleet(limit) => Self::Fleet(FleetLimit { among: node_count, ..limit }),
         }
     }
 }
@@ -74,13 +74,13 @@ impl<'de> Visitor<'de> for LimitVisitor {
         f.write_str("an integer for a limit per load balancer, or {fleet: 200} for a fleet-wide limit")
     }
 
-    fn visit_u64<E: Error>(self, most: u64) -> Result<ServerLimit, E> {
-        let limit = u32::try_from(most).map(ServerLimit::Each);
-        limit.map_err(|_| E::custom(format!("{most} is too large: use at most {}", u32::MAX)))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<ServerLimit, E> {
+        let limit = u32::try_from(value).map(ServerLimit::Each);
+        limit.map_err(|_| E::custom(format!("{value} is too large: use at most {}", u32::MAX)))
     }
 
-    fn visit_i64<E: Error>(self, most: i64) -> Result<ServerLimit, E> {
-        let limit = u64::try_from(most).map_err(|_| E::custom(format!("{most} is negative: use 0 or more")));
+    fn visit_i64<E: Error>(self, value: i64) -> Result<ServerLimit, E> {
+        let limit = u64::try_from(value).map_err(|_| E::custom(format!("{value} is negative: use 0 or more")));
         self.visit_u64(limit?)
     }
 
@@ -90,24 +90,24 @@ impl<'de> Visitor<'de> for LimitVisitor {
 }
 
 impl Spec {
-    /// The limits of connections that all load balancers share, by their paths.
+    /// Returns the fleet-wide connection limits, with their paths.
     pub fn shared_limits(&self) -> impl Iterator<Item = (String, u32)> {
         let backends = self.backends.iter().enumerate();
-        backends.flat_map(|(at, backend)| {
-            let found = backend.discovered.maxconn.and_then(ServerLimit::of_fleet);
-            let found = found.map(|most| (format!("backends[{at}].discovered.maxconn"), most));
+        backends.flat_map(|(backend_index, backend)| {
+            let discovered = backend.discovered.maxconn.and_then(ServerLimit::of_fleet);
+            let discovered = discovered.map(|limit| (format!("backends[{backend_index}].discovered.maxconn"), limit));
             let servers = backend.servers.iter().enumerate();
             let servers = servers.filter_map(move |(index, server)| {
-                let most = server.maxconn?.of_fleet()?;
-                Some((format!("backends[{at}].servers[{index}].maxconn"), most))
+                let limit = server.maxconn?.of_fleet()?;
+                Some((format!("backends[{backend_index}].servers[{index}].maxconn"), limit))
             });
-            found.into_iter().chain(servers)
+            discovered.into_iter().chain(servers)
         })
     }
 
-    /// Whether load balancers have to know of each other to run it.
+    /// Returns whether the spec has fleet-wide connection or rate limits, which require the nodes to coordinate.
     pub fn counts_over_fleet(&self) -> bool {
-        let mut limits = self.frontends.iter().flat_map(|one| &one.rate_limits);
+        let mut limits = self.frontends.iter().flat_map(|frontend| &frontend.rate_limits);
         limits.any(|limit| limit.scope == RateScope::Fleet) || self.shared_limits().next().is_some()
     }
 }
@@ -117,7 +117,7 @@ mod tests {
     use crate::spec::load;
 
     #[test]
-    fn load_balancers_share_what_is_for_the_fleet_and_nobody_is_without_a_limit() {
+    fn fleet_limit_is_divided_and_never_zero() {
         let spec = |maxconn: &str| {
             load(&format!(
                 "version: 1\nbackends: [{{name: app, servers: [{{name: a, address: 192.0.2.1, port: 80, maxconn: {maxconn}}}]}}]\n"
@@ -129,14 +129,14 @@ mod tests {
         };
         assert_eq!(shares("200"), [200; 4]);
         assert_eq!(shares("{fleet: 200}"), [200, 200, 66, 1]);
-        for (wrong, told) in [
+        for (invalid, expected) in [
             ("many", "{fleet: 200}"),
             ("{fleet: 0}", "no limit"),
             ("{flet: 2}", "Did you mean \"fleet\""),
             ("-1", "is negative"),
         ] {
-            let error = spec(wrong).unwrap_err().to_string();
-            assert!(error.contains(told), "{wrong}: {error}");
+            let error = spec(invalid).unwrap_err().to_string();
+            assert!(error.contains(expected), "{invalid}: {error}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Sources: where the servers of a backend come from, besides those that the spec lists.
+//! Service discovery sources and settings.
 //!
-//! A source is written as a mapping with one key, its kind: `- ec2: {security_groups: [web], port: 8080}`.
+//! A source is written as a mapping whose only key is its kind: `- ec2: {security_groups: [web], port: 8080}`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// Whether its servers may be on loopback.
+    /// Returns whether the source's servers may have loopback addresses.
     pub fn loopback(&self) -> bool {
         match self {
             Self::Ec2(source) => source.loopback,
@@ -169,9 +169,9 @@ impl TryFrom<String> for Resolver {
 
     fn try_from(text: String) -> Result<Self, TextError> {
         let with_port = text.parse();
-        let alone = || text.parse().map(|address| SocketAddr::new(address, 53));
+        let with_default_port = || text.parse().map(|address| SocketAddr::new(address, 53));
         with_port
-            .or_else(|_| alone())
+            .or_else(|_| with_default_port())
             .map(Self)
             .map_err(|_| TextError::new(&text, "is not a name server address: use an IP address with an optional port, such as \
                  192.0.2.53:5353 or [2001:db8::53]:53"))

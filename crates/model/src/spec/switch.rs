@@ -1,4 +1,4 @@
-//! Parts of a spec that are mostly wanted as they usually are: `hsts: true` is `hsts: {}`.
+//! Optional spec sections that also accept a boolean: `hsts: true` is short for `hsts: {}`.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -7,13 +7,13 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 
-/// What may be written for a part `T`.
+/// Returns the schema that accepts a `T`, a boolean or null.
 pub(super) fn schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
-    let part = generator.subschema_for::<T>();
-    json_schema!({"anyOf": [{"type": "boolean"}, part, {"type": "null"}]})
+    let section = generator.subschema_for::<T>();
+    json_schema!({"anyOf": [{"type": "boolean"}, section, {"type": "null"}]})
 }
 
-/// Reads a part that may be a mapping, or `true` for the usual one.
+/// Deserializes a mapping as `T`, `true` as the default `T`, and `false` or null as `None`.
 pub(super) fn read<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -31,8 +31,8 @@ impl<'de, T: Deserialize<'de> + Default> Visitor<'de> for SwitchVisitor<T> {
         f.write_str("a mapping, or `true` for the defaults")
     }
 
-    fn visit_bool<E: Error>(self, is_on: bool) -> Result<Option<T>, E> {
-        Ok(is_on.then(T::default))
+    fn visit_bool<E: Error>(self, is_enabled: bool) -> Result<Option<T>, E> {
+        Ok(is_enabled.then(T::default))
     }
 
     fn visit_unit<E: Error>(self) -> Result<Option<T>, E> {

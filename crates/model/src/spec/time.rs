@@ -1,4 +1,4 @@
-//! Lengths of time as HAProxy's manual writes them.
+//! Durations in HAProxy's time format.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::TextError;
 
-/// The longest time that HAProxy's timers hold, in milliseconds (`INT_MAX`: 24 days, 20 hours and 31 minutes).
+/// The maximum value of an HAProxy timer (`INT_MAX` milliseconds: 24 days, 20 hours and 31 minutes).
 const MAX_MS: u128 = i32::MAX as u128;
 
 /// A duration: an integer and one of the units `ms`, `s`, `m`, `h` and `d` (HAProxy's Configuration Manual, section 2.5, "Time
@@ -25,17 +25,14 @@ const MAX_MS: u128 = i32::MAX as u128;
 pub struct TimeSpan(Duration);
 
 impl TimeSpan {
-    /// So many seconds.
     pub const fn from_secs(secs: u32) -> Self {
         Self(Duration::from_secs(secs as u64))
     }
 
-    /// So many milliseconds.
     pub const fn from_millis(millis: u32) -> Self {
         Self(Duration::from_millis(millis as u64))
     }
 
-    /// The same as a standard duration.
     pub fn duration(self) -> Duration {
         self.0
     }
@@ -64,32 +61,32 @@ impl FromStr for TimeSpan {
     type Err = TextError;
 
     fn from_str(text: &str) -> Result<Self, TextError> {
-        let refused = || {
+        let invalid = || {
             TextError::new(
                 text,
                 "is not a duration: use an integer and a unit (ms, s, m, h or d), such as 30s",
             )
         };
-        let unit_at = text
+        let unit_start = text
             .find(|c: char| !c.is_ascii_digit())
-            .ok_or_else(refused)?;
-        let (number, unit) = text.split_at(unit_at);
+            .ok_or_else(invalid)?;
+        let (number, unit) = text.split_at(unit_start);
         let unit_ms: u128 = match unit {
             "ms" => 1,
             "s" => 1_000,
             "m" => 60_000,
             "h" => 3_600_000,
             "d" => 86_400_000,
-            _ => return Err(refused()),
+            _ => return Err(invalid()),
         };
-        let number: u64 = number.parse().map_err(|_| refused())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let ms = u128::from(number) * unit_ms;
         if ms > MAX_MS {
-            return Err(refused());
+            return Err(invalid());
         }
         u64::try_from(ms)
             .map(|ms| Self(Duration::from_millis(ms)))
-            .map_err(|_| refused())
+            .map_err(|_| invalid())
     }
 }
 
@@ -99,14 +96,13 @@ impl<'de> Deserialize<'de> for TimeSpan {
     }
 }
 
-/// Reads a length of time in a field whose numbers are seconds wherever else it is written, such as a TTL.
+/// Deserializes a duration for a field that is conventionally in seconds, such as a TTL, and so may omit the unit.
 pub(super) fn in_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TimeSpan, D::Error> {
     deserializer.deserialize_any(Written { are_seconds: true })
 }
 
-/// A length of time as people write it.
 struct Written {
-    /// Whether a number without a unit can only be one of seconds.
+    /// Whether a number without a unit means seconds. Otherwise it is rejected.
     are_seconds: bool,
 }
 
@@ -146,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_unit_that_divides_it_is_written() {
+    fn display_uses_largest_exact_unit() {
         for text in ["0ms", "1ms", "1500ms", "2s", "90s", "2m", "5h", "24d"] {
             assert_eq!(text.parse::<TimeSpan>().unwrap().to_string(), text);
         }
@@ -154,11 +150,11 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_taken_where_it_can_mean_one_time_only() {
-        let read = |text: &str| serde_json::from_str::<TimeSpan>(text);
-        assert_eq!(read("0").unwrap(), TimeSpan::from_secs(0));
+    fn bare_number_is_accepted_only_if_unambiguous() {
+        let parse = |text: &str| serde_json::from_str::<TimeSpan>(text);
+        assert_eq!(parse("0").unwrap(), TimeSpan::from_secs(0));
         for text in ["30", "\"30\""] {
-            let error = read(text).unwrap_err().to_string();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.contains("use 30s for seconds"), "{error}");
         }
         let mut json = serde_json::Deserializer::from_str("30");
@@ -166,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_haproxy_would_misread_is_refused() {
+    fn invalid_durations_are_rejected() {
         for text in [
             "",
             "30",

@@ -60,8 +60,8 @@ impl Items {
         self.0.insert(key, Value::Null);
     }
 
-    /// Returns the paths that a revision changed from `before` to `after`, and that this spec changes back. Paths that `current` has
-    /// already changed back, and paths below another one, are left out.
+    /// Returns the paths that a revision changed from `before` to `after`, and that this spec reverts. Omits paths that
+    /// `current` has already reverted, and paths nested in another result.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
         let keys = before.0.keys().chain(after.0.keys());
         let undone = keys.filter(|key| {

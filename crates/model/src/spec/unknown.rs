@@ -1,10 +1,9 @@
-//! What to write in the place of a field that there is not: the nearest one, the one that does it by another name, or the line of
-//! HAProxy's own that does.
+//! Suggestions for unknown fields: a synonym, an equivalent raw HAProxy line, or the most similar field name.
 
-/// Where a field stands, and what people call it there.
+/// A section, the names that users may try in it, and the suggestion for them.
 type Known = (&'static str, &'static [&'static str], &'static str);
 
-/// Fields that do what HAProxy or other programs call otherwise.
+/// Maps the terms of HAProxy and other programs to spec fields.
 const OTHER_NAMES: [Known; 32] = [
     (
         "frontends",
@@ -101,7 +100,7 @@ const OTHER_NAMES: [Known; 32] = [
     ("health_check", &["uri", "url"], "path"),
 ];
 
-/// Lines of HAProxy's own for what the spec has no field for.
+/// Example HAProxy lines for features that have no spec field.
 const RAW: [Known; 34] = [
     ("frontends", &["acl"], "acl is_office src 10.0.0.0/8"),
     ("frontends", &["option", "options"], "option NAME"),
@@ -216,65 +215,65 @@ const RAW: [Known; 34] = [
     ("global", &["log", "logs"], "log /dev/log local0"),
 ];
 
-/// Parts of a spec with `raw` lines, from the inside to the outside.
+/// The sections that accept `raw` lines.
 const WITH_RAW: [&str; 4] = ["frontends", "backends", "global", "defaults"];
 
-/// The field that was meant by `found` at `path`, where `fields` are what there is.
+/// Returns which of the valid `fields` the user probably meant by `name` at `path`.
 pub(super) fn meant<'a>(
     path: &str,
-    found: &str,
+    name: &str,
     fields: impl Iterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let fields: Vec<_> = fields.collect();
-    let place = Place::of(path.strip_suffix(found).unwrap_or(path));
-    let word = word(found);
-    match place.find(&OTHER_NAMES, &word) {
-        Some(known) if fields.contains(&known) => fields.into_iter().find(|field| *field == known),
-        _ if place.raw(&word).is_some() => None,
-        _ => near(&word, &fields),
+    let context = Place::of(path.strip_suffix(name).unwrap_or(path));
+    let normalized = word(name);
+    match context.find(&OTHER_NAMES, &normalized) {
+        Some(synonym) if fields.contains(&synonym) => fields.into_iter().find(|field| *field == synonym),
+        _ if context.raw(&normalized).is_some() => None,
+        _ => near(&normalized, &fields),
     }
 }
 
-/// What to do about the unknown field `found` within `path`, where `fields` are what there is.
-pub(super) fn remedy(path: &str, found: &str, fields: &[&str]) -> String {
-    let place = Place::of(path);
-    let word = word(found);
-    let other = place.find(&OTHER_NAMES, &word);
-    if let Some(field) = other.filter(|field| fields.contains(field)) {
+/// Returns the advice for the unknown field `name` in the section at `path`, which accepts `fields`.
+pub(super) fn remedy(path: &str, name: &str, fields: &[&str]) -> String {
+    let context = Place::of(path);
+    let normalized = word(name);
+    let synonym = context.find(&OTHER_NAMES, &normalized);
+    if let Some(field) = synonym.filter(|field| fields.contains(field)) {
         return format!("Use {field:?} instead");
     }
-    let part = place.with_raw();
-    if let (Some(line), Some(part)) = (place.raw(&word), part) {
+    let section = context.with_raw();
+    if let (Some(line), Some(section)) = (context.raw(&normalized), section) {
         return format!(
-            "The spec has no equivalent field. Add the HAProxy directive to `raw` of {part}, such as: raw: ['{line}']"
+            "The spec has no equivalent field. Add the HAProxy directive to `raw` of {section}, such as: raw: ['{line}']"
         );
     }
-    if let Some(field) = near(&word, fields) {
+    if let Some(field) = near(&normalized, fields) {
         return format!("Did you mean {field:?}?");
     }
-    let known = format!("Valid fields are {}", fields.join(", "));
-    match part {
-        Some(part) => {
-            format!("{known}. For anything else, add an HAProxy directive to `raw` of {part}")
+    let field_list = format!("Valid fields are {}", fields.join(", "));
+    match section {
+        Some(section) => {
+            format!("{field_list}. For anything else, add an HAProxy directive to `raw` of {section}")
         }
-        None => known,
+        None => field_list,
     }
 }
 
-/// As fields are written.
-fn word(found: &str) -> String {
-    found.to_ascii_lowercase().replace('-', "_")
+/// Converts `name` to snake case, the style of spec fields.
+fn word(name: &str) -> String {
+    name.to_ascii_lowercase().replace('-', "_")
 }
 
-fn near<'a>(word: &str, fields: &[&'a str]) -> Option<&'a str> {
-    let likeness = |field: &str| strsim::jaro_winkler(word, field);
+fn near<'a>(name: &str, fields: &[&'a str]) -> Option<&'a str> {
+    let similarity = |field: &str| strsim::jaro_winkler(name, field);
     let nearest = fields
         .iter()
-        .max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
-    nearest.copied().filter(|field| likeness(field) > 0.7)
+        .max_by(|left, right| similarity(left).total_cmp(&similarity(right)));
+    nearest.copied().filter(|field| similarity(field) > 0.7)
 }
 
-/// The parts of a spec around a field, from the outside to the inside.
+/// The names of the sections that enclose a field, outermost first.
 struct Place<'p>(Vec<&'p str>);
 
 impl<'p> Place<'p> {
@@ -284,20 +283,20 @@ impl<'p> Place<'p> {
         Self(names.collect())
     }
 
-    fn find(&self, all: &[Known], word: &str) -> Option<&'static str> {
-        let place = self.0.last().copied().unwrap_or_default();
-        let known = all
+    fn find(&self, table: &[Known], name: &str) -> Option<&'static str> {
+        let innermost = self.0.last().copied().unwrap_or_default();
+        let entry = table
             .iter()
-            .find(|(section, words, _)| *section == place && words.contains(&word));
-        known.map(|(_, _, remedy)| *remedy)
+            .find(|(section, names, _)| *section == innermost && names.contains(&name));
+        entry.map(|(_, _, remedy)| *remedy)
     }
 
-    /// HAProxy's own line for `word`, where it can be written.
-    fn raw(&self, word: &str) -> Option<&'static str> {
-        self.find(&RAW, word).filter(|_| self.with_raw().is_some())
+    /// Returns the HAProxy line that is equivalent to the field `name`, if an enclosing section accepts raw lines.
+    fn raw(&self, name: &str) -> Option<&'static str> {
+        self.find(&RAW, name).filter(|_| self.with_raw().is_some())
     }
 
-    /// The nearest part around the field that takes HAProxy's own lines.
+    /// Describes the innermost enclosing section that accepts raw lines.
     fn with_raw(&self) -> Option<&'p str> {
         let section = self.0.iter().rev().find(|part| WITH_RAW.contains(part))?;
         Some(match *section {
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_leads_to_what_does_it() {
+    fn unknown_field_suggests_alternative() {
         for (frontend, backend, expected) in [
             (", maxcon: 5", "", "Did you mean \"maxconn\"?"),
             (", forwardfor: true", "", "Use \"forwarded\" instead"),

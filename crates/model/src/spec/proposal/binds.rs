@@ -1,5 +1,6 @@
-//! Ports that a spec binds twice: by a field, and by a `bind` line in HAProxy's own words. HAProxy takes both, and the system gives
-//! connections now to one frontend, now to the other.
+//! Detects ports that are bound both by a spec field and by a raw `bind` line.
+//!
+//! HAProxy accepts both binds, and the kernel then splits the connections between the two frontends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,59 +10,59 @@ use hafleet_haproxy_text::{RawBind, raw_binds};
 use super::Spec;
 use crate::spec::BindAddress;
 
-/// A port that the spec has a field for.
+/// A port that a frontend bind or a load balancer listener declares.
 struct Wanted {
     path: String,
-    /// The frontend's place in the list; none for a load balancer's listener.
+    /// The index of the frontend; `None` for a load balancer's listener.
     frontend: Option<usize>,
-    /// None for all addresses.
+    /// The bind address; `None` for all addresses.
     address: Option<IpAddr>,
     port: u16,
 }
 
-/// Each with its path.
+/// Returns the path and message of each conflict.
 pub(super) fn bound_twice(spec: &Spec) -> Vec<(String, String)> {
     let raw = in_raw(spec);
-    // A template writes what it likes of either.
+    // A template decides which fields and raw lines it renders.
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
     }
     // Binds of a single port by that port; port ranges under `None`.
     let mut by_port: BTreeMap<Option<u16>, Vec<_>> = BTreeMap::new();
-    for (at, bind) in raw {
+    for (owner, bind) in raw {
         let port = Some(*bind.ports.start()).filter(|start| start == bind.ports.end());
-        by_port.entry(port).or_default().push((at, bind));
+        by_port.entry(port).or_default().push((owner, bind));
     }
-    let clash = |wanted: &Wanted| {
-        let candidates = [Some(wanted.port), None].map(|port| by_port.get(&port));
+    let conflict = |declared: &Wanted| {
+        let candidates = [Some(declared.port), None].map(|port| by_port.get(&port));
         let mut others = candidates
             .into_iter()
             .flatten()
             .flatten()
-            .filter(|(at, _)| {
-                // A frontend may well listen twice itself.
-                at.is_none() || *at != wanted.frontend
+            .filter(|(owner, _)| {
+                // A frontend may bind its own port twice.
+                owner.is_none() || *owner != declared.frontend
             });
-        let (at, bind) = others.find(|(_, bind)| bind.divides(wanted.address, wanted.port))?;
-        let frontend = at.and_then(|at| spec.frontends.get(at));
+        let (owner, bind) = others.find(|(_, bind)| bind.divides(declared.address, declared.port))?;
+        let frontend = owner.and_then(|owner| spec.frontends.get(owner));
         let name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));
         Some(format!(
             "port {} is already in use: {} binds it with the `raw` line `{}`. Choose another port, or remove that line",
-            wanted.port,
+            declared.port,
             name.unwrap_or("another section"),
             bind.line
         ))
     };
-    let found = wanted(spec).filter_map(|wanted| Some((clash(&wanted)?, wanted.path)));
-    found.map(|(message, path)| (path, message)).collect()
+    let conflicts = wanted(spec).filter_map(|declared| Some((conflict(&declared)?, declared.path)));
+    conflicts.map(|(message, path)| (path, message)).collect()
 }
 
-/// The binds in HAProxy's own words, with the frontends of the spec that have them.
+/// Returns the raw binds, each with the index of its frontend if it belongs to one.
 fn in_raw(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
-    let lines = frontends.flat_map(|(at, frontend)| {
+    let lines = frontends.flat_map(|(index, frontend)| {
         let lines = frontend.raw.iter().flat_map(|line| raw_binds(line));
-        lines.map(move |bind| (Some(at), bind))
+        lines.map(move |bind| (Some(index), bind))
     });
     let sections = spec.raw.iter().flat_map(|text| raw_binds(text));
     lines.chain(sections.map(|bind| (None, bind))).collect()
@@ -69,16 +70,16 @@ fn in_raw(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
 
 fn wanted(spec: &Spec) -> impl Iterator<Item = Wanted> {
     let frontends = spec.frontends.iter().enumerate();
-    let binds = frontends.flat_map(|(at, frontend)| {
+    let binds = frontends.flat_map(|(parent_index, frontend)| {
         let binds = frontend.binds.iter().enumerate();
         binds.filter_map(move |(index, bind)| {
             Some(Wanted {
-                path: format!("frontends[{at}].binds[{index}].port"),
-                frontend: Some(at),
+                path: format!("frontends[{parent_index}].binds[{index}].port"),
+                frontend: Some(parent_index),
                 address: match bind.address {
                     BindAddress::Any => None,
                     BindAddress::Ip(address) => Some(address),
-                    // Another on each node.
+                    // The address differs on each node.
                     BindAddress::Node => return None,
                 },
                 port: bind.port,
@@ -86,10 +87,10 @@ fn wanted(spec: &Spec) -> impl Iterator<Item = Wanted> {
         })
     });
     let balancers = spec.load_balancers.iter().enumerate();
-    let listeners = balancers.flat_map(|(at, balancer)| {
+    let listeners = balancers.flat_map(|(parent_index, balancer)| {
         let listeners = balancer.listeners.iter().enumerate();
         listeners.map(move |(index, listener)| Wanted {
-            path: format!("load_balancers[{at}].listeners[{index}].port"),
+            path: format!("load_balancers[{parent_index}].listeners[{index}].port"),
             frontend: None,
             address: None,
             port: listener.port,
@@ -111,25 +112,25 @@ mod tests {
     }
 
     fn paths(text: &str, newest: Option<&Spec>) -> Vec<String> {
-        let findings = propose(text, Standing::MayApply, newest);
-        let findings = findings.map_or_else(|findings| findings.0, |_| Vec::new());
-        let words =
+        let diagnostics = propose(text, Standing::MayApply, newest);
+        let diagnostics = diagnostics.map_or_else(|diagnostics| diagnostics.0, |_| Vec::new());
+        let names_raw_bind =
             |message: &str| message.contains("old binds it") && message.contains("name http");
         assert!(
-            findings.iter().all(|found| words(&found.message)),
-            "{findings:?}"
+            diagnostics.iter().all(|found| names_raw_bind(&found.message)),
+            "{diagnostics:?}"
         );
-        findings.into_iter().map(|finding| finding.path).collect()
+        diagnostics.into_iter().map(|diagnostic| diagnostic.path).collect()
     }
 
     #[test]
-    fn a_port_that_raw_text_binds_is_in_use() {
+    fn port_bound_by_raw_line_is_rejected() {
         let frontend = spec(
             "frontends: [{name: web, binds: [{port: 443}, {port: 80}], default_backend: app}]\n",
         );
         assert_eq!(paths(&frontend, None), ["frontends[0].binds[1].port"]);
-        let of_node = frontend.replace("port: 80}", "port: 80, address: node}");
-        assert_eq!(paths(&of_node, None), [""; 0]);
+        let on_node_address = frontend.replace("port: 80}", "port: 80, address: node}");
+        assert_eq!(paths(&on_node_address, None), [""; 0]);
         let balancer = spec(
             "load_balancers: [{name: shop, listeners: [{port: 80, protocol: http, instance_port: 80}]}]\n",
         );
@@ -141,13 +142,13 @@ mod tests {
             paths(&balancer.replace("{port: 80", "{port: 81"), None),
             [""; 0]
         );
-        // What the fleet has already is served, and taken again.
+        // A conflict in the stored spec is exempt.
         let newest = load(&frontend).unwrap().spec;
         assert_eq!(paths(&frontend, Some(&newest)), [""; 0]);
     }
 
     #[test]
-    fn a_frontend_may_have_further_lines_for_its_own_port() {
+    fn frontend_may_rebind_its_own_port() {
         let own = "version: 1\nbackends: [{name: app}]\nfrontends:\n- {name: web, binds: [{port: 80}], default_backend: app, raw: ['bind :80']}\n";
         assert_eq!(paths(own, None), [""; 0]);
         let other = format!(

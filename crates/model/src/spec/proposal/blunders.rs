@@ -1,5 +1,5 @@
-//! What HAProxy takes without a word, and what nobody means: a site that redirects for ever, users who stay logged out, a
-//! port that two frontends share.
+//! Detects configurations that HAProxy accepts but that are almost certainly mistakes, such as redirect loops,
+//! overwritten session cookies, and ports shared by two frontends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::{Spec, verbatim};
 use crate::spec::load_balancer::{Policy, SECURITY_POLICIES};
 use crate::spec::{Finding, Frontend, LoadBalancer, Redirect};
 
-/// Names under which applications and their frameworks keep sessions.
+/// The names of session cookies in common application frameworks, in lowercase.
 const SESSIONS: [&str; 15] = [
     "_session_id",
     "asp.net_sessionid",
@@ -27,51 +27,51 @@ const SESSIONS: [&str; 15] = [
     "sid",
 ];
 
-/// Those of `spec` that the fleet's `newest` has not already.
+/// Returns the mistakes in `spec` that `newest` does not already have.
 pub(super) fn blunders(spec: &Spec, newest: Option<&Spec>) -> Vec<Finding> {
-    let known = newest.into_iter().flat_map(all);
-    let known: BTreeSet<_> = known.map(|(_, message)| message).collect();
-    let found = all(spec).into_iter();
-    let new = found.filter(|(_, message)| !known.contains(message));
+    let existing = newest.into_iter().flat_map(all);
+    let existing: BTreeSet<_> = existing.map(|(_, message)| message).collect();
+    let mistakes = all(spec).into_iter();
+    let new = mistakes.filter(|(_, message)| !existing.contains(message));
     new.map(|(path, message)| Finding::new(path, message))
         .collect()
 }
 
-/// Each with its path.
+/// Returns the path and message of each mistake in `spec`.
 fn all(spec: &Spec) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    for (at, frontend) in spec.frontends.iter().enumerate() {
+    let mut mistakes = Vec::new();
+    for (section_index, frontend) in spec.frontends.iter().enumerate() {
         let served = Served::by(frontend);
         for (index, redirect) in frontend.redirects.iter().enumerate() {
-            let path = format!("frontends[{at}].redirects[{index}]");
+            let path = format!("frontends[{section_index}].redirects[{index}]");
             let message = fetch(redirect).or_else(|| circle(redirect, &served));
-            found.extend(message.map(|message| (path, message)));
+            mistakes.extend(message.map(|message| (path, message)));
         }
     }
-    for (at, backend) in spec.backends.iter().enumerate() {
+    for (section_index, backend) in spec.backends.iter().enumerate() {
         let name = backend.cookie.as_ref().map(|cookie| cookie.name.as_str());
-        let is_taken = |name: &&str| SESSIONS.contains(&name.to_ascii_lowercase().as_str());
-        if let Some(name) = name.filter(is_taken) {
+        let is_session_cookie = |name: &&str| SESSIONS.contains(&name.to_ascii_lowercase().as_str());
+        if let Some(name) = name.filter(is_session_cookie) {
             let message = format!(
                 "{name} is a common name for an application's session cookie. HAProxy would \
                  overwrite it with the server name, which logs users out. Use a dedicated name, such \
                  as SERVERID"
             );
-            found.push((format!("backends[{at}].cookie.name"), message));
+            mistakes.push((format!("backends[{section_index}].cookie.name"), message));
         }
     }
-    found.extend(bound_twice(spec));
-    found.extend(misnamed(spec));
+    mistakes.extend(bound_twice(spec));
+    mistakes.extend(misnamed(spec));
     let raw = verbatim(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
-    found.extend(raw.map(|(path, _)| {
+    mistakes.extend(raw.map(|(path, _)| {
         let message = "the line contains a line break, because YAML expands \\r\\n inside double quotes: use \
              single quotes or no quotes, so that HAProxy receives the backslashes";
         (path, message.to_owned())
     }));
-    found
+    mistakes
 }
 
-/// A redirect that means HAProxy to put something in.
+/// Reports a redirect target that contains a sample fetch, which would not be expanded.
 fn fetch(redirect: &Redirect) -> Option<String> {
     let texts = [
         &redirect.prefix,
@@ -87,7 +87,7 @@ fn fetch(redirect: &Redirect) -> Option<String> {
     })
 }
 
-/// A redirect that applies again where it leads.
+/// Reports a redirect whose target matches the same redirect again.
 fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
     let location = redirect.location.as_ref();
     let location = location.or(redirect.replace_prefix.as_ref());
@@ -97,7 +97,7 @@ fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
         (None, None) => return None,
     };
     let (host, target) = match text.split_once("://") {
-        // To another scheme, or past this frontend.
+        // The frontend does not serve the target's scheme.
         Some((scheme, _)) if !served.has_scheme(scheme) => return None,
         Some((_, rest)) => {
             let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
@@ -106,10 +106,10 @@ fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
         None => (None, text.as_str()),
     };
     let is_same_host = match (host, &redirect.host) {
-        // The place where the request was, which the redirect is for.
+        // A relative target keeps the request's host, which has already matched.
         (None, _) => true,
-        (Some(target), Some(wanted)) => target.eq_ignore_ascii_case(wanted),
-        // All hosts are sent on, that one too; whether it is served here, a route tells.
+        (Some(target), Some(rule_host)) => target.eq_ignore_ascii_case(rule_host),
+        // The redirect matches every host, so it loops if this frontend has a route for the target.
         (Some(target), None) => served.hosts.contains(&target.to_ascii_lowercase()),
     };
     let target = target.split(['?', '#']).next().unwrap_or_default();
@@ -129,7 +129,7 @@ fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
             target.trim_end_matches('/').is_empty() && path.starts_with('/')
         }
         (Some(path), _) => path == target || (path == "/" && target.is_empty()),
-        // What comes behind a prefix is the request's own path, which matched already.
+        // A prefix is followed by the request's own path, which has already matched.
         (None, Some(prefix)) => {
             is_below(target, prefix) || (is_prefix && target.trim_end_matches('/').is_empty())
         }
@@ -145,7 +145,7 @@ fn circle(redirect: &Redirect, served: &Served) -> Option<String> {
 
 /// The URLs that a frontend serves.
 struct Served {
-    /// The hosts of its routes, in lower case.
+    /// The hosts of the frontend's routes, in lowercase.
     hosts: BTreeSet<String>,
     has_http: bool,
     has_https: bool,
@@ -172,34 +172,34 @@ impl Served {
     }
 }
 
-/// Names of load balancers and their policies that are not what they look like, each with its path.
+/// Finds load balancer names that collide in DNS, and references to unknown security policies.
 fn misnamed(spec: &Spec) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut mistakes = Vec::new();
     let mut by_name = BTreeMap::new();
-    for (at, balancer) in spec.load_balancers.iter().enumerate() {
+    for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
         let name = balancer.name.to_ascii_lowercase();
-        let alike = by_name.get(&name).copied();
+        let duplicate = by_name.get(&name).copied();
         by_name.entry(name).or_insert(balancer);
-        found.extend(alike.map(|other: &LoadBalancer| {
+        mistakes.extend(duplicate.map(|other: &LoadBalancer| {
             let message = format!(
                 "{} and {} have the same DNS name, because DNS is case-insensitive: choose another name",
                 balancer.name, other.name
             );
-            (format!("load_balancers[{at}].name"), message)
+            (format!("load_balancers[{balancer_index}].name"), message)
         }));
         for (index, policy) in balancer.policies.iter().enumerate() {
             let reference = policy.attribute(Policy::REFERENCE);
             let unknown = reference.filter(|name| !SECURITY_POLICIES.contains(name));
-            found.extend(unknown.map(|name| {
+            mistakes.extend(unknown.map(|name| {
                 let message = format!(
                     "{name:?} is not a Classic Load Balancer security policy: use one of {}",
                     SECURITY_POLICIES.join(", ")
                 );
-                (format!("load_balancers[{at}].policies[{index}]"), message)
+                (format!("load_balancers[{balancer_index}].policies[{index}]"), message)
             }));
         }
     }
-    found
+    mistakes
 }
 
 #[cfg(test)]
@@ -209,7 +209,7 @@ mod tests {
     use crate::spec::{Standing, load};
 
     fn found(text: &str) -> Vec<(String, String)> {
-        all(&load(text).unwrap_or_else(|fault| panic!("{fault}")).spec)
+        all(&load(text).unwrap_or_else(|error| panic!("{error}")).spec)
     }
 
     fn redirects(redirect: &str) -> usize {
@@ -221,8 +221,8 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_into_itself_is_found_and_others_are_left() {
-        for circle in [
+    fn only_looping_redirects_are_reported() {
+        for looping in [
             "{path_prefix: /, location: /app/}",
             "{path_prefix: /app, location: /app/start}",
             "{location: /}",
@@ -233,9 +233,9 @@ mod tests {
             "{host: example.com, prefix: 'https://www.%[hdr(host)]'}",
             "{path_prefix: /old, replace_prefix: /old/new}",
         ] {
-            assert_eq!(redirects(circle), 1, "{circle}");
+            assert_eq!(redirects(looping), 1, "{looping}");
         }
-        for right in [
+        for valid in [
             "{path: /, location: /app/}",
             "{path_prefix: /old, location: /new}",
             "{path_prefix: /app, location: /apple}",
@@ -247,19 +247,19 @@ mod tests {
             "{path_prefix: /old, replace_prefix: /new}",
             "{prefix: 'http://www.example.com', except_hosts: [www.example.com]}",
         ] {
-            assert_eq!(redirects(right), 0, "{right}");
+            assert_eq!(redirects(valid), 0, "{valid}");
         }
     }
 
     #[test]
-    fn cookies_of_applications_and_line_ends_in_raw_lines_are_found() {
+    fn session_cookie_and_raw_line_break_are_reported() {
         let text = |cookie: &str, raw: &str| {
             format!(
                 "version: 1\nbackends: [{{name: app, cookie: {{name: {cookie}}}, raw: [{raw}]}}]\n"
             )
         };
-        let right = text("SERVERID", r"'tcp-check send PING\r\n'");
-        assert_eq!(found(&right), []);
+        let valid = text("SERVERID", r"'tcp-check send PING\r\n'");
+        assert_eq!(found(&valid), []);
         let paths: Vec<_> = found(&text("PHPSESSID", r#""tcp-check send PING\r\n""#))
             .into_iter()
             .map(|(path, _)| path)
@@ -271,18 +271,18 @@ mod tests {
     }
 
     #[test]
-    fn new_names_are_known_and_unlike_others() {
+    fn elb_name_collision_and_unknown_policy_are_reported() {
         let text = "version: 1\nload_balancers:\n- {name: MyShop}\n- name: myshop\n  policies: [{name: tls, type: SSLNegotiationPolicyType, \
                     attributes: [{name: Reference-Security-Policy, value: ELBSecurityPolicy-TLS-1.2-2017-01}]}]\n";
-        let refused = propose(text, Standing::MayApply, None).unwrap_err();
-        let paths: Vec<_> = refused.0.iter().map(|found| found.path.as_str()).collect();
+        let errors = propose(text, Standing::MayApply, None).unwrap_err();
+        let paths: Vec<_> = errors.0.iter().map(|diagnostic| diagnostic.path.as_str()).collect();
         assert_eq!(
             paths,
             ["load_balancers[1].name", "load_balancers[1].policies[0]"]
         );
-        let right = text.replace("myshop", "blog").replace("1.2", "1-2");
-        propose(&right, Standing::MayApply, None).unwrap();
-        // A fleet that has such a spec goes on.
+        let valid = text.replace("myshop", "blog").replace("1.2", "1-2");
+        propose(&valid, Standing::MayApply, None).unwrap();
+        // Mistakes in the stored spec are exempt.
         let stored = load(text).unwrap().spec;
         propose(text, Standing::MayApply, Some(&stored)).unwrap();
     }
