@@ -13,7 +13,7 @@ const PRIVATE_KEY_FAULT: &str = "the file contains a private key, which anyone w
 
 /// A file's inline content, or a reference to its content.
 #[derive(Clone, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a string, or `from:` with a file path")]
+#[serde(untagged, expecting = "expected a string, or `from:` with a file path")]
 pub enum SpecFile {
     /// Inline content.
     Text(Arc<str>),

@@ -82,7 +82,11 @@ impl FromStr for TimeSpan {
         let number: u64 = number.parse().map_err(|_| invalid())?;
         let ms = u128::from(number) * unit_ms;
         if ms > MAX_MS {
-            return Err(invalid());
+            return Err(TextError::new(
+                text,
+                "is too long: the limit is 24d, except for command-line options that accept any \
+                 number of whole days",
+            ));
         }
         u64::try_from(ms)
             .map(|ms| Self(Duration::from_millis(ms)))
