@@ -224,18 +224,17 @@ impl Document {
 
 /// The error returned when a document body cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum BodyError {
-    #[error("the {kind} document is malformed: {why}")]
-    Malformed { kind: DocumentKind, why: String },
+    #[error("the {kind} document is malformed: {reason}")]
+    Malformed { kind: DocumentKind, reason: String },
     /// The body has a format version that this build does not support.
     #[error(
-        "the {kind} document has format version {found}, but this hafleet supports version {known}: upgrade hafleet"
+        "the {kind} document has format version {found}, but this hafleet supports version {supported}: upgrade hafleet"
     )]
     OtherVersion {
         kind: DocumentKind,
         found: u32,
-        known: u32,
+        supported: u32,
     },
     /// The document has more entries than its kind allows.
     #[error("too many {kind}: {found} exceeds the limit of {most}; remove some")]
@@ -249,16 +248,16 @@ pub enum BodyError {
 /// Parses a JSON document body after checking its format version.
 pub(crate) fn read_body<T: DeserializeOwned>(
     kind: DocumentKind,
-    known: u32,
+    supported: u32,
     body: &str,
 ) -> Result<T, BodyError> {
     let malformed = |error: serde_json::Error| BodyError::Malformed {
         kind,
-        why: error.to_string(),
+        reason: error.to_string(),
     };
     match version_of(body).map_err(malformed)? {
-        found if found == known => serde_json::from_str(body).map_err(malformed),
-        found => Err(BodyError::OtherVersion { kind, found, known }),
+        found if found == supported => serde_json::from_str(body).map_err(malformed),
+        found => Err(BodyError::OtherVersion { kind, found, supported }),
     }
 }
 

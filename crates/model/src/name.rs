@@ -12,17 +12,17 @@ pub const MAX_NAME_LEN: usize = 63;
 /// The error returned for an invalid fleet name or node ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{what} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \
+    "{kind} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \
      with a letter or digit"
 )]
 pub struct NameError {
-    what: &'static str,
+    kind: &'static str,
     allowed: &'static str,
     found: String,
 }
 
 fn check(
-    what: &'static str,
+    kind: &'static str,
     allowed: &'static str,
     found: &str,
     is_allowed: fn(char) -> bool,
@@ -35,14 +35,14 @@ fn check(
         return Ok(());
     }
     Err(NameError {
-        what,
+        kind,
         allowed,
         found: found.chars().take(80).collect(),
     })
 }
 
 macro_rules! name {
-    ($(#[$doc:meta])* $type:ident, $what:literal, $allowed:literal, $is_allowed:expr) => {
+    ($(#[$doc:meta])* $type:ident, $kind:literal, $allowed:literal, $is_allowed:expr) => {
         $(#[$doc])*
         ///
         /// Cloning is cheap, because node names are copied frequently.
@@ -57,7 +57,7 @@ macro_rules! name {
             /// Fails if `text` is empty, is too long, or contains an invalid character.
             pub fn new(text: impl Into<String>) -> Result<Self, NameError> {
                 let text = text.into();
-                check($what, $allowed, &text, $is_allowed)?;
+                check($kind, $allowed, &text, $is_allowed)?;
                 Ok(Self(text.into()))
             }
 

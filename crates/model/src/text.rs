@@ -2,17 +2,17 @@
 
 /// The error returned when a string is not a valid value. It quotes the first 80 characters of the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{begin:?} {fault}")]
+#[error("{excerpt:?} {reason}")]
 pub struct TextError {
-    begin: String,
-    fault: &'static str,
+    excerpt: String,
+    reason: &'static str,
 }
 
 impl TextError {
-    /// Creates an error whose message is the quoted `text` followed by the reason, such as `is not a revision: use …`.
-    pub fn new(text: &str, fault: &'static str) -> Self {
-        let begin = text.chars().take(80).collect();
-        Self { begin, fault }
+    /// Creates an error whose message is the quoted `text` followed by `reason`, such as `is not a revision: use …`.
+    pub fn new(text: &str, reason: &'static str) -> Self {
+        let excerpt = text.chars().take(80).collect();
+        Self { excerpt, reason }
     }
 }
 

@@ -45,7 +45,7 @@ enum Mover<A> {
 /// The reason why an address must not move yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Hold {
-    /// Another client moved the address within [`FOREIGN_MOVE_HOLD`].
+    /// Another client moved the address a few seconds ago.
     #[error("another client has just moved it")]
     RecentlyMoved,
     /// Another leader may be renewing a DNS ownership record.

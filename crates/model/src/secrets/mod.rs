@@ -34,10 +34,10 @@ pub const MAX_PEM_BYTES: usize = 128 * 1024;
 /// An error in parsing or changing the secrets document. It never quotes secret content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretsError {
-    #[error("the secrets document is malformed: {what} at line {line}, column {column}")]
+    #[error("the secrets document is malformed: {category} at line {line}, column {column}")]
     Malformed {
         /// The category of the JSON error.
-        what: &'static str,
+        category: &'static str,
         /// The 1-based line.
         line: usize,
         /// The 1-based column.
@@ -257,13 +257,13 @@ impl Secrets {
 
 /// Reduces a JSON error to its category and position, because serde's message may quote a private key.
 fn at(error: &serde_json::Error) -> SecretsError {
-    let what = match error.classify() {
+    let category = match error.classify() {
         serde_json::error::Category::Data => "unexpected value",
         serde_json::error::Category::Eof => "unexpected end of input",
         serde_json::error::Category::Syntax | serde_json::error::Category::Io => "invalid JSON",
     };
     SecretsError::Malformed {
-        what,
+        category,
         line: error.line(),
         column: error.column(),
     }

@@ -16,7 +16,7 @@ pub struct MovingAddress {
     /// An IPv4 or IPv6 VIP in one of the nodes' subnets. keepalived handles its failover.
     #[serde(
         default,
-        deserialize_with = "read_ip",
+        deserialize_with = "deserialize_ip",
         skip_serializing_if = "Option::is_none"
     )]
     #[schemars(with = "Option<String>")]
@@ -59,7 +59,7 @@ impl Spec {
     }
 }
 
-fn read_ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
+fn deserialize_ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let reason = "is not an IP address: use one without a prefix length or port, such as 192.0.2.10 or 2001:db8::10";
     let ip = text.parse().map_err(|_| TextError::new(&text, reason));

@@ -41,8 +41,8 @@ pub struct Backend {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_timeout: Option<TimeSpan>,
     /// Static servers.
-    #[serde(default)]
     // Specs share unchanged servers through `Arc`, which saves memory and speeds up comparisons.
+    #[serde(default)]
     pub servers: Vec<Arc<Server>>,
     /// Service discovery sources that provide additional servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -38,7 +38,7 @@ pub struct Frontend {
     /// Passes the client IP and scheme to applications in forwarded headers (`http` mode only).
     #[serde(
         default,
-        deserialize_with = "switch::read",
+        deserialize_with = "switch::deserialize",
         skip_serializing_if = "Option::is_none"
     )]
     #[schemars(schema_with = "switch::schema::<Forwarded>")]
@@ -58,7 +58,7 @@ pub struct Frontend {
     /// HTTP Strict Transport Security, which instructs browsers to use only HTTPS (`http` mode only).
     #[serde(
         default,
-        deserialize_with = "switch::read",
+        deserialize_with = "switch::deserialize",
         skip_serializing_if = "Option::is_none"
     )]
     #[schemars(schema_with = "switch::schema::<Hsts>")]
@@ -69,7 +69,7 @@ pub struct Frontend {
     /// Compresses responses (`http` mode only).
     #[serde(
         default,
-        deserialize_with = "switch::read",
+        deserialize_with = "switch::deserialize",
         skip_serializing_if = "Option::is_none"
     )]
     #[schemars(schema_with = "switch::schema::<Compression>")]

@@ -48,7 +48,7 @@ impl Network {
         std::iter::successors(self.0.supernet(), IpNet::supernet).map(Self)
     }
 
-    /// Returns whether it contains the IPv4-mapped range, against which HAProxy also matches every IPv4 client.
+    /// Returns whether the network contains the IPv4-mapped range, against which HAProxy also matches every IPv4 client.
     pub fn contains_all_of_ipv4(&self) -> bool {
         let ends = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
         ends.iter().all(|end| self.contains((*end).into()))

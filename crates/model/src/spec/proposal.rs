@@ -29,7 +29,7 @@ pub enum Standing {
 /// Checks whether a caller with `permission` may propose the valid spec `loaded`.
 ///
 /// # Errors
-/// Reports invalid hosts, likely mistakes ([`lints`]), Route 53 health checks of private addresses, and embedded
+/// Reports invalid hosts, likely mistakes such as redirect loops, Route 53 health checks of private addresses, and embedded
 /// private keys. For a caller who may only preview, also reports raw HAProxy configuration and templates. Anything that
 /// `newest` already contains is exempt.
 pub fn examine(

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::TimeSpan;
-use super::time::in_seconds;
+use super::time::deserialize_seconds;
 use crate::name::NodeId;
 
 /// DNS records that point to the load balancers. Without `records`, nothing is published.
@@ -19,8 +19,8 @@ pub struct Publication {
     pub records: Vec<PublishedName>,
     /// The handling of records that were changed outside hafleet.
     pub drift: Drift,
-    /// How long a leader without a quorum waits before it takes over a DNS name or moves an Elastic IP. The wait
-    /// restarts whenever another leader changes the name or the address.
+    /// How long a leader without a quorum must see no changes by another leader before it takes over a DNS name or
+    /// moves an Elastic IP.
     pub lease_ttl: TimeSpan,
     /// The maximum number of Route 53 record requests per second. An AWS account allows 10.
     pub requests_per_second: u16,
@@ -62,7 +62,7 @@ pub struct PublishedName {
     /// The TTL, which limits how long resolvers may cache the records.
     #[serde(
         default = "PublishedName::default_ttl",
-        deserialize_with = "in_seconds"
+        deserialize_with = "deserialize_seconds"
     )]
     pub ttl: TimeSpan,
     /// The node addresses to publish, as A or AAAA records depending on the address family.
@@ -186,7 +186,7 @@ pub struct DnsHealthCheck {
     /// The interval between checks: 10s or 30s. AWS charges more for 10s.
     #[serde(
         default = "DnsHealthCheck::default_interval",
-        deserialize_with = "in_seconds"
+        deserialize_with = "deserialize_seconds"
     )]
     pub interval: TimeSpan,
     /// The number of consecutive failed checks that mark a node unhealthy, 1 to 10.

@@ -20,13 +20,13 @@ use crate::name::NodeId;
 pub struct RolloutRules {
     /// The load balancers that run the change after each wave: a count, a percentage such as 25%, or names. The last wave is
     /// 100%.
-    #[serde(default = "waves")]
+    #[serde(default = "default_waves")]
     pub waves: Vec<Wave>,
     /// The shortest time for which each wave is analysed.
-    #[serde(default = "settle")]
+    #[serde(default = "default_settle")]
     pub settle: TimeSpan,
     /// The longest time to wait for 100 successful requests at each changed frontend and backend.
-    #[serde(default = "patience")]
+    #[serde(default = "default_patience")]
     pub patience: TimeSpan,
     /// The action to take after an inconclusive wave.
     #[serde(default)]
@@ -36,15 +36,15 @@ pub struct RolloutRules {
     pub stop_at: StopAt,
 }
 
-fn waves() -> Vec<Wave> {
+fn default_waves() -> Vec<Wave> {
     vec![Wave::Count(1), Wave::Share(25), Wave::ALL]
 }
 
-const fn settle() -> TimeSpan {
+const fn default_settle() -> TimeSpan {
     TimeSpan::from_secs(30)
 }
 
-const fn patience() -> TimeSpan {
+const fn default_patience() -> TimeSpan {
     TimeSpan::from_secs(600)
 }
 
@@ -56,9 +56,9 @@ impl RolloutRules {
 impl Default for RolloutRules {
     fn default() -> Self {
         Self {
-            waves: waves(),
-            settle: settle(),
-            patience: patience(),
+            waves: default_waves(),
+            settle: default_settle(),
+            patience: default_patience(),
             then: Then::default(),
             stop_at: StopAt::default(),
         }

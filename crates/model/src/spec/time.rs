@@ -101,7 +101,7 @@ impl<'de> Deserialize<'de> for TimeSpan {
 }
 
 /// Deserializes a duration for a field that is conventionally in seconds, such as a TTL, and so may omit the unit.
-pub(super) fn in_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TimeSpan, D::Error> {
+pub(super) fn deserialize_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TimeSpan, D::Error> {
     deserializer.deserialize_any(Written { are_seconds: true })
 }
 
@@ -162,7 +162,7 @@ mod tests {
             assert!(error.contains("use 30s for seconds"), "{error}");
         }
         let mut json = serde_json::Deserializer::from_str("30");
-        assert_eq!(in_seconds(&mut json).unwrap(), TimeSpan::from_secs(30));
+        assert_eq!(deserialize_seconds(&mut json).unwrap(), TimeSpan::from_secs(30));
     }
 
     #[test]

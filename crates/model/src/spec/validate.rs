@@ -33,32 +33,32 @@ pub(super) fn validate(spec: &Spec) -> Vec<Finding> {
     validator.backends = backend_modes(spec);
     let mut global_lines = spec.global.raw.iter().flat_map(|text| text.lines());
     validator.has_global_log = global_lines.any(|line| line.split_whitespace().next() == Some("log"));
-    validator.whole();
-    validator.files();
-    validator.global();
+    validator.check_top_level();
+    validator.check_files();
+    validator.check_global();
     for (index, frontend) in spec.frontends.iter().enumerate() {
-        validator.frontend(&format!("frontends[{index}]"), frontend);
+        validator.check_frontend(&format!("frontends[{index}]"), frontend);
     }
     for (index, backend) in spec.backends.iter().enumerate() {
-        validator.backend(&format!("backends[{index}]"), backend);
+        validator.check_backend(&format!("backends[{index}]"), backend);
     }
-    validator.discovery();
-    validator.etcd();
-    validator.publication();
-    validator.addresses();
-    validator.rollout();
-    validator.tests();
-    validator.certificates();
+    validator.check_discovery();
+    validator.check_etcd();
+    validator.check_dns_section();
+    validator.check_addresses();
+    validator.check_rollout();
+    validator.check_tests();
+    validator.check_certificates();
     validator.findings.extend(collisions(spec));
-    validator.load_balancers();
+    validator.check_load_balancers();
     validator.findings
 }
 
 /// Returns only the errors for duplicate section names and conflicting binds.
 pub fn collisions(spec: &Spec) -> Vec<Finding> {
     let mut validator = Check::new(spec);
-    validator.names();
-    validator.binds();
+    validator.check_unique_names();
+    validator.check_bind_conflicts();
     validator.findings
 }
 
@@ -69,7 +69,7 @@ pub(super) fn are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     let mut validator = Check::new(&empty);
     let changed = servers.get(range).unwrap_or_default();
     for server in changed {
-        validator.server("", server);
+        validator.check_server("", server);
     }
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
     let same_name = servers.iter();
@@ -119,18 +119,18 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn fault(&mut self, path: impl Into<String>, message: impl Into<String>) {
+    fn error(&mut self, path: impl Into<String>, message: impl Into<String>) {
         self.findings.push(Finding::new(path, message));
     }
 
-    fn tests(&mut self) {
+    fn check_tests(&mut self) {
         let tests = &self.spec.tests;
         if tests.len() > RouteTest::MOST {
             let message = format!(
                 "too many tests: the limit is {}, because they run before every change",
                 RouteTest::MOST
             );
-            return self.fault("tests", message);
+            return self.error("tests", message);
         }
         for (index, test) in tests.iter().enumerate() {
             let path = format!("tests[{index}]");
@@ -138,12 +138,12 @@ impl<'a> Check<'a> {
             if !test.expects_something() {
                 let message =
                     "the test has no expected result: add `backend`, `status`, `redirect` or `response_headers`";
-                self.fault(path, message);
+                self.error(path, message);
             }
         }
     }
 
-    fn whole(&mut self) {
+    fn check_top_level(&mut self) {
         let spec = self.spec;
         if spec.version != Spec::VERSION {
             let message = format!(
@@ -151,7 +151,7 @@ impl<'a> Check<'a> {
                 spec.version,
                 Spec::VERSION
             );
-            self.fault("version", message);
+            self.error("version", message);
         }
         if spec.haproxy_cfg.is_some() {
             let permitted = Spec {
@@ -166,7 +166,7 @@ impl<'a> Check<'a> {
                 ..Spec::default()
             };
             if *spec != permitted {
-                self.fault(
+                self.error(
                     "haproxy_cfg",
                     "`haproxy_cfg` replaces the entire configuration: remove all other fields \
                      except `version`, `dns`, `addresses`, `certificates`, `rollout`, `tests` and \
@@ -177,91 +177,91 @@ impl<'a> Check<'a> {
         if spec.template.is_some() && spec.counts_over_fleet() {
             let message = "`maxconn: {fleet: …}` and `scope: fleet` cannot be combined with a template: use \
                  limits per load balancer";
-            self.fault("template", message);
+            self.error("template", message);
         }
         for (path, text) in [
             ("haproxy_cfg", &spec.haproxy_cfg),
             ("template", &spec.template),
             ("raw", &spec.raw),
         ] {
-            self.no_nul(path, text.as_deref().unwrap_or_default());
+            self.check_no_nul(path, text.as_deref().unwrap_or_default());
         }
     }
 
-    fn files(&mut self) {
+    fn check_files(&mut self) {
         for (name, file) in &self.spec.files {
             let path = format!("files.{name}");
             let error = SpecFile::fault_of_name(name);
             let content_error = || SpecFile::fault_of_content(file.text()?);
             if let Some(error) = error.or_else(content_error) {
-                self.fault(path, error);
+                self.error(path, error);
             }
         }
     }
 
-    fn global(&mut self) {
+    fn check_global(&mut self) {
         let global = &self.spec.global;
         for (path, name) in [
             ("global.user", &global.user),
             ("global.group", &global.group),
         ] {
             if let Some(name) = name {
-                self.word(path, name);
+                self.check_word(path, name);
             }
         }
         if global.threads == Some(0) {
-            self.fault(
+            self.error(
                 "global.threads",
                 "0 is not allowed: use 1 or more, or omit the field for one thread per core",
             );
         }
-        self.raw_lines("global.raw", &global.raw);
-        self.raw_lines("defaults.raw", &self.spec.defaults.raw);
+        self.check_raw_lines("global.raw", &global.raw);
+        self.check_raw_lines("defaults.raw", &self.spec.defaults.raw);
     }
 
-    fn backend(&mut self, path: &str, backend: &Backend) {
-        self.name(&format!("{path}.name"), &backend.name);
-        self.balance(&format!("{path}.balance"), &backend.balance);
+    fn check_backend(&mut self, path: &str, backend: &Backend) {
+        self.check_name(&format!("{path}.name"), &backend.name);
+        self.check_balance(&format!("{path}.balance"), &backend.balance);
         if backend.hash_type.is_some() && !backend.hashes() {
             let message = format!(
                 "{:?} is not a hash-based algorithm: remove `hash_type`, or set `balance` to one of {}",
                 backend.balance,
                 Backend::HASHES.join(", ")
             );
-            self.fault(format!("{path}.hash_type"), message);
+            self.error(format!("{path}.hash_type"), message);
         }
         if let Some(check) = &backend.health_check {
-            self.health_check(&format!("{path}.health_check"), check);
+            self.check_health_check(&format!("{path}.health_check"), check);
         }
         if backend.proto.is_some() && backend.mode == Mode::Tcp {
             let message =
                 "mode tcp forwards any protocol unchanged, including HTTP/2: remove `proto`, or use mode http";
-            self.fault(format!("{path}.proto"), message);
+            self.error(format!("{path}.proto"), message);
         }
-        self.error_pages(path, backend.mode, &backend.error_pages);
+        self.check_error_pages(path, backend.mode, &backend.error_pages);
         if let Some(cookie) = &backend.cookie {
-            self.cookie(&format!("{path}.cookie"), backend.mode, cookie);
+            self.check_cookie(&format!("{path}.cookie"), backend.mode, cookie);
         }
-        self.server_limit(&format!("{path}.discovered"), backend.discovered.maxconn);
+        self.check_server_limit(&format!("{path}.discovered"), backend.discovered.maxconn);
         let mut indexes = BTreeMap::new();
         for (index, server) in backend.servers.iter().enumerate() {
             let path = format!("{path}.servers[{index}]");
-            self.server(&path, server);
+            self.check_server(&path, server);
             if let Some(first) = indexes.insert(server.name.as_str(), index) {
                 let message = format!(
                     "{:?} is already the name of servers[{first}]: choose a unique name",
                     server.name
                 );
-                self.fault(format!("{path}.name"), message);
+                self.error(format!("{path}.name"), message);
             }
         }
-        self.raw_lines(&format!("{path}.raw"), &backend.raw);
+        self.check_raw_lines(&format!("{path}.raw"), &backend.raw);
     }
 
-    fn error_pages(&mut self, path: &str, mode: Mode, pages: &ErrorPages) {
+    fn check_error_pages(&mut self, path: &str, mode: Mode, pages: &ErrorPages) {
         let path = format!("{path}.error_pages");
         if mode == Mode::Tcp && !pages.is_empty() {
-            self.fault(
+            self.error(
                 path.as_str(),
                 "error pages are not supported in mode tcp: use mode http",
             );
@@ -271,7 +271,7 @@ impl<'a> Check<'a> {
             if !ErrorPages::STATUSES.contains(&status.as_str()) {
                 let supported = ErrorPages::STATUSES.join(", ");
                 let message = format!("HAProxy does not support an error page for status {status:?}: use one of {supported}");
-                self.fault(path.as_str(), message);
+                self.error(path.as_str(), message);
             }
             if page.len() > ErrorPages::MAX_BYTES {
                 let message = format!(
@@ -280,7 +280,7 @@ impl<'a> Check<'a> {
                     page.len(),
                     ErrorPages::MAX_BYTES
                 );
-                self.fault(path.as_str(), message);
+                self.error(path.as_str(), message);
             }
             if page.trim().starts_with('/') && !page.trim().contains(char::is_whitespace) {
                 let message = format!(
@@ -288,32 +288,32 @@ impl<'a> Check<'a> {
                      a file on each node with the `raw` line: errorfile {status} {}",
                     page.trim()
                 );
-                self.fault(path.as_str(), message);
+                self.error(path.as_str(), message);
             }
-            self.no_nul(&path, page);
+            self.check_no_nul(&path, page);
         }
     }
 
-    fn balance(&mut self, path: &str, balance: &str) {
+    fn check_balance(&mut self, path: &str, balance: &str) {
         let algorithm = balance.split([' ', '(']).next().unwrap_or_default();
         if !Backend::ALGORITHMS.contains(&algorithm) {
             let message = format!(
                 "{balance:?} is not a load-balancing algorithm: use one of {}",
                 Backend::ALGORITHMS.join(", ")
             );
-            self.fault(path, message);
+            self.error(path, message);
         } else if !balance
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || " (),-_.".contains(c))
         {
-            self.fault(
+            self.error(
                 path,
                 format!("{balance:?} contains an invalid character: use letters, digits, spaces and (),-_."),
             );
         }
     }
 
-    fn health_check(&mut self, path: &str, check: &HealthCheck) {
+    fn check_health_check(&mut self, path: &str, check: &HealthCheck) {
         use HealthCheckType::{Http, Mysql, Pgsql, Smtp};
         let typed_fields: [(_, _, &[HealthCheckType], _); 5] = [
             ("path", &check.path, &[Http], "http"),
@@ -326,9 +326,9 @@ impl<'a> Check<'a> {
             let Some(value) = value else { continue };
             let path = format!("{path}.{field}");
             if types.contains(&check.check_type) {
-                self.word(&path, value);
+                self.check_word(&path, value);
             } else {
-                self.fault(path, format!("`{field}` requires a health check of type {type_names}: remove it, or change `type`"));
+                self.error(path, format!("`{field}` requires a health check of type {type_names}: remove it, or change `type`"));
             }
         }
         if check
@@ -336,7 +336,7 @@ impl<'a> Check<'a> {
             .as_ref()
             .is_some_and(|path| !path.starts_with('/'))
         {
-            self.fault(format!("{path}.path"), "the path must start with /");
+            self.error(format!("{path}.path"), "the path must start with /");
         }
         if let Some(status) = &check.expect_status {
             let is_status =
@@ -347,41 +347,41 @@ impl<'a> Check<'a> {
             {
                 let message =
                     format!("{status:?} is not a status code or range: use a value such as 200, 200-299 or 200,301-302");
-                self.fault(format!("{path}.expect_status"), message);
+                self.error(format!("{path}.expect_status"), message);
             }
         }
         for (field, count) in [("rise", check.rise), ("fall", check.fall)] {
             if count == 0 {
-                self.fault(
+                self.error(
                     format!("{path}.{field}"),
                     "0 is not allowed: use 1 or more",
                 );
             }
         }
         if check.interval.duration().is_zero() {
-            self.fault(
+            self.error(
                 format!("{path}.interval"),
                 "0 is not allowed: use at least 1ms",
             );
         }
         if let Some(port) = check.port {
-            self.port(&format!("{path}.port"), port);
+            self.check_port(&format!("{path}.port"), port);
         }
     }
 
-    fn cookie(&mut self, path: &str, mode: Mode, cookie: &Cookie) {
+    fn check_cookie(&mut self, path: &str, mode: Mode, cookie: &Cookie) {
         if mode == Mode::Tcp {
-            self.fault(path, "cookies are not supported in mode tcp: use mode http");
+            self.error(path, "cookies are not supported in mode tcp: use mode http");
         }
-        self.name(&format!("{path}.name"), &cookie.name);
+        self.check_name(&format!("{path}.name"), &cookie.name);
     }
 
-    fn server(&mut self, path: &str, server: &Server) {
-        self.name(&format!("{path}.name"), &server.name);
+    fn check_server(&mut self, path: &str, server: &Server) {
+        self.check_name(&format!("{path}.name"), &server.name);
         if let Some(socket) = server.socket() {
-            self.word(&format!("{path}.address"), socket);
+            self.check_word(&format!("{path}.address"), socket);
             if server.port != 0 {
-                self.fault(
+                self.error(
                     format!("{path}.port"),
                     "a UNIX socket has no port: remove `port`",
                 );
@@ -392,19 +392,19 @@ impl<'a> Check<'a> {
                     "{:?} is not a server address: use an IP address, a hostname, or the absolute path of a UNIX socket",
                     server.address
                 );
-                self.fault(format!("{path}.address"), message);
+                self.error(format!("{path}.address"), message);
             }
             if server.port == 0 {
-                self.fault(
+                self.error(
                     format!("{path}.port"),
                     "the port is missing or 0: set a TCP port from 1 to 65535",
                 );
             }
         }
-        self.server_limit(path, server.maxconn);
+        self.check_server_limit(path, server.maxconn);
         if server.send_proxy && server.send_proxy_v2 {
             let message = "`send_proxy` and `send_proxy_v2` are mutually exclusive: remove one of them";
-            self.fault(format!("{path}.send_proxy_v2"), message);
+            self.error(format!("{path}.send_proxy_v2"), message);
         }
         if server.weight > Server::MAX_WEIGHT {
             let message = format!(
@@ -412,27 +412,27 @@ impl<'a> Check<'a> {
                 server.weight,
                 Server::MAX_WEIGHT
             );
-            self.fault(format!("{path}.weight"), message);
+            self.error(format!("{path}.weight"), message);
         }
         if let Some(tls) = &server.tls {
             if let Some(ca) = &tls.ca {
-                self.file_name(&format!("{path}.tls.ca"), ca);
+                self.check_file_name(&format!("{path}.tls.ca"), ca);
             }
             if let Some(name) = &tls.server_name {
-                self.name(&format!("{path}.tls.server_name"), name);
+                self.check_name(&format!("{path}.tls.server_name"), name);
             }
         }
     }
 
-    fn server_limit(&mut self, path: &str, limit: Option<ServerLimit>) {
+    fn check_server_limit(&mut self, path: &str, limit: Option<ServerLimit>) {
         if limit.and_then(ServerLimit::of_fleet) == Some(0) {
             let message = "0 would mean no limit: set the total for all load balancers, or remove `maxconn`";
-            self.fault(format!("{path}.maxconn.fleet"), message);
+            self.error(format!("{path}.maxconn.fleet"), message);
         }
     }
 
     /// Checks that names are unique across frontends and backends, because statistics and routes refer to them.
-    fn names(&mut self) {
+    fn check_unique_names(&mut self) {
         let mut paths: BTreeMap<&str, String> = BTreeMap::new();
         let frontends = self
             .spec
@@ -461,7 +461,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks that no two binds use the same address and port. `*` conflicts with every address.
-    fn binds(&mut self) {
+    fn check_bind_conflicts(&mut self) {
         // The first bind on each port, and on each address and port.
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
         let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
@@ -490,16 +490,16 @@ impl<'a> Check<'a> {
     }
 
     /// Checks the syntax of an HAProxy proxy or server name (Configuration Manual, section 4).
-    fn name(&mut self, path: &str, name: &str) {
+    fn check_name(&mut self, path: &str, name: &str) {
         if name.len() > 128 || !is_name(name) {
-            self.fault(
+            self.error(
                 path,
                 format!("{name:?} is not a valid name: use up to 128 characters from A-Z, a-z, 0-9, '-', '_', '.' and ':'"),
             );
         }
     }
 
-    fn file_name(&mut self, path: &str, name: &str) {
+    fn check_file_name(&mut self, path: &str, name: &str) {
         let is_file = !name.is_empty()
             && !name.starts_with('.')
             && name
@@ -510,28 +510,28 @@ impl<'a> Check<'a> {
                 "{name:?} is not a valid file name for the certificate directory: use A-Z, a-z, \
                  0-9, '-', '_', '.', '@' and '+'"
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    fn port(&mut self, path: &str, port: u16) {
+    fn check_port(&mut self, path: &str, port: u16) {
         if port == 0 {
-            self.fault(path, "0 is not a valid port: use 1 to 65535");
+            self.error(path, "0 is not a valid port: use 1 to 65535");
         }
     }
 
-    fn word(&mut self, path: &str, text: &str) {
+    fn check_word(&mut self, path: &str, text: &str) {
         if text.is_empty() || !text.chars().all(|c| c.is_ascii_graphic()) {
-            self.fault(
+            self.error(
                 path,
                 format!("{text:?} is not allowed: use printable ASCII without spaces"),
             );
         }
     }
 
-    fn printable(&mut self, path: &str, text: &str) {
+    fn check_printable(&mut self, path: &str, text: &str) {
         if text.is_empty() || text.chars().any(|c| c.is_control() || c == ' ') {
-            self.fault(
+            self.error(
                 path,
                 format!(
                     "{text:?} is not allowed: use a non-empty value without spaces or control characters"
@@ -540,15 +540,15 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn no_nul(&mut self, path: &str, text: &str) {
+    fn check_no_nul(&mut self, path: &str, text: &str) {
         if text.contains('\0') {
-            self.fault(path, "the text contains a NUL character, which HAProxy cannot parse: remove it");
+            self.error(path, "the text contains a NUL character, which HAProxy cannot parse: remove it");
         }
     }
 
-    fn raw_lines(&mut self, path: &str, lines: &[String]) {
+    fn check_raw_lines(&mut self, path: &str, lines: &[String]) {
         for (index, line) in lines.iter().enumerate() {
-            self.no_nul(&format!("{path}[{index}]"), line);
+            self.check_no_nul(&format!("{path}[{index}]"), line);
         }
     }
 }

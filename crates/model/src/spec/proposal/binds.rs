@@ -117,7 +117,7 @@ mod tests {
         let names_raw_bind =
             |message: &str| message.contains("old binds it") && message.contains("name http");
         assert!(
-            diagnostics.iter().all(|found| names_raw_bind(&found.message)),
+            diagnostics.iter().all(|diagnostic| names_raw_bind(&diagnostic.message)),
             "{diagnostics:?}"
         );
         diagnostics.into_iter().map(|diagnostic| diagnostic.path).collect()

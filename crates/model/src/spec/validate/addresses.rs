@@ -7,7 +7,7 @@ use super::Check;
 use crate::spec::MovingAddress;
 
 impl Check<'_> {
-    pub(super) fn addresses(&mut self) {
+    pub(super) fn check_addresses(&mut self) {
         let (mut addresses, mut ids) = (BTreeMap::new(), BTreeMap::new());
         let mut elastic = BTreeMap::new();
         for (index, address) in self.spec.addresses.iter().enumerate() {
@@ -15,17 +15,17 @@ impl Check<'_> {
             match (&address.ip, &address.elastic_ip) {
                 (Some(_), None) => {}
                 (None, Some(name)) => {
-                    self.elastic_ip(&path, name);
+                    self.check_elastic_ip(&path, name);
                     if address.id.is_some() {
                         let message = "`id` applies only to VIPs: remove it";
-                        self.fault(format!("{path}.id"), message);
+                        self.error(format!("{path}.id"), message);
                     }
                     if let Some(first) = elastic.insert(name, index) {
                         let message = format!("duplicate of addresses[{first}]: remove one of them");
-                        self.fault(format!("{path}.elastic_ip"), message);
+                        self.error(format!("{path}.elastic_ip"), message);
                     }
                 }
-                _ => self.fault(
+                _ => self.error(
                     path.as_str(),
                     "set either `ip` (a VIP in the nodes' subnet) or `elastic_ip` (an AWS allocation ID)",
                 ),
@@ -34,21 +34,21 @@ impl Check<'_> {
                 continue;
             };
             if let Some(message) = fault_of(ip) {
-                self.fault(format!("{path}.ip"), message);
+                self.error(format!("{path}.ip"), message);
             }
             if id == 0 {
                 let message = "0 is not a valid VRRP ID: set `id` to a value from 1 to 255 that no other \
                      router in the network uses";
-                self.fault(format!("{path}.id"), message);
+                self.error(format!("{path}.id"), message);
             }
             if let Some(first) = addresses.insert(ip, index) {
                 let message = format!("duplicate of addresses[{first}]: remove one of them");
-                self.fault(format!("{path}.ip"), message);
+                self.error(format!("{path}.ip"), message);
             } else if let Some(first) = ids.insert((ip.is_ipv4(), id), index) {
                 let message = format!(
                     "{id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
                 );
-                self.fault(format!("{path}.id"), message);
+                self.error(format!("{path}.id"), message);
             }
         }
         if addresses.len() > MovingAddress::MOST {
@@ -56,18 +56,18 @@ impl Check<'_> {
                 "too many VIPs: use at most {}",
                 MovingAddress::MOST
             );
-            self.fault("addresses", message);
+            self.error("addresses", message);
         }
     }
 
-    fn elastic_ip(&mut self, path: &str, name: &str) {
+    fn check_elastic_ip(&mut self, path: &str, name: &str) {
         let digits = name.strip_prefix("eipalloc-").unwrap_or_default();
         if !matches!(digits.len(), 8 | 17) || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             let message = format!(
                 "{name:?} is not an allocation ID: use one such as eipalloc-0123456789abcdef0, as \
                  shown by `aws ec2 describe-addresses`"
             );
-            self.fault(format!("{path}.elastic_ip"), message);
+            self.error(format!("{path}.elastic_ip"), message);
         }
     }
 }

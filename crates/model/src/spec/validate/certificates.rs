@@ -11,42 +11,42 @@ use crate::spec::{AcmeDirectory, CertificateOrder, Challenge, KnownIssuer, Other
 const MAX_NAMES: usize = 100;
 
 impl Check<'_> {
-    pub(super) fn certificates(&mut self) {
+    pub(super) fn check_certificates(&mut self) {
         let mut indexes = BTreeMap::new();
         let records = self.spec.dns.records.iter();
         let zones = records.map(|record| record.zone.trim_end_matches('.').to_ascii_lowercase());
         let zones: BTreeSet<_> = zones.collect();
         for (index, order) in self.spec.certificates.iter().enumerate() {
             let path = format!("certificates[{index}]");
-            self.order(&path, order, &zones);
+            self.check_certificate_order(&path, order, &zones);
             if let Some(first) = indexes.insert(order.name(), index) {
                 let message = format!(
                     "{:?} is already the name of certificates[{first}]: set a unique `name`",
                     order.name()
                 );
-                self.fault(path, message);
+                self.error(path, message);
             }
         }
     }
 
-    fn order(&mut self, path: &str, order: &CertificateOrder, zones: &BTreeSet<String>) {
-        self.name_of_order(path, order);
+    fn check_certificate_order(&mut self, path: &str, order: &CertificateOrder, zones: &BTreeSet<String>) {
+        self.check_certificate_name(path, order);
         if order.names.is_empty() {
             let message = "the list is empty: add the names that the certificate should cover, such as www.example.com";
-            self.fault(format!("{path}.names"), message);
+            self.error(format!("{path}.names"), message);
         }
         if order.names.len() > MAX_NAMES {
             let message = format!(
                 "{} names exceed the limit of {MAX_NAMES} per certificate: split them across several certificates",
                 order.names.len()
             );
-            return self.fault(format!("{path}.names"), message);
+            return self.error(format!("{path}.names"), message);
         }
         for (index, name) in order.names.iter().enumerate() {
             let path = format!("{path}.names[{index}]");
-            self.name_in_order(&path, order, name);
+            self.check_subject_name(&path, order, name);
             if order.names[..index].contains(name) {
-                self.fault(path, format!("{name:?} is listed twice: remove the duplicate"));
+                self.error(path, format!("{name:?} is listed twice: remove the duplicate"));
             }
         }
         let uses_dns_challenge = order.challenge() == Challenge::Dns;
@@ -55,7 +55,7 @@ impl Check<'_> {
             ("provider", order.provider.is_some()),
         ] {
             if is_set && !uses_dns_challenge {
-                self.fault(format!("{path}.{field}"), "this field requires `challenge: dns`");
+                self.error(format!("{path}.{field}"), "this field requires `challenge: dns`");
             }
         }
         let lacks_zone = |name: &String| {
@@ -67,27 +67,27 @@ impl Check<'_> {
                 "no zone in `dns.records` contains {:?}: set `zone`, and also `provider` unless it is Route 53",
                 order.names[0]
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
         if order.provider.is_some() && order.zone.is_none() {
             let message = "`provider` requires `zone`: set both";
-            self.fault(format!("{path}.provider"), message);
+            self.error(format!("{path}.provider"), message);
         }
         if let Some(profile) = &order.profile {
-            self.word(&format!("{path}.profile"), profile);
+            self.check_word(&format!("{path}.profile"), profile);
         }
         if order.issuers.is_empty() {
             let message = "the list is empty: add an ACME CA, or omit the field to use Let's Encrypt";
-            self.fault(format!("{path}.issuers"), message);
+            self.error(format!("{path}.issuers"), message);
         }
         for (index, issuer) in order.issuers.iter().enumerate() {
             if let AcmeDirectory::Other(issuer) = issuer {
-                self.issuer(&format!("{path}.issuers[{index}]"), issuer);
+                self.check_acme_ca(&format!("{path}.issuers[{index}]"), issuer);
             }
         }
     }
 
-    fn name_of_order(&mut self, path: &str, order: &CertificateOrder) {
+    fn check_certificate_name(&mut self, path: &str, order: &CertificateOrder) {
         let name = order.name();
         if order.names.is_empty() && order.name.is_none() {
             return;
@@ -95,20 +95,20 @@ impl Check<'_> {
         let is_reserved = [IssuerKey::NAME, AcmeAccount::NAME].contains(&name);
         match CertificateName::new(name) {
             Ok(_) if !is_reserved => {}
-            Ok(_) => self.fault(
+            Ok(_) => self.error(
                 format!("{path}.name"),
                 format!("{name:?} is reserved for hafleet's own keys: choose another name"),
             ),
             Err(_) if order.name.is_none() => {
                 let message =
                     format!("{name:?} cannot be used as the certificate's name: set `name`, such as shop");
-                self.fault(path, message);
+                self.error(path, message);
             }
-            Err(error) => self.fault(format!("{path}.name"), error.to_string()),
+            Err(error) => self.error(format!("{path}.name"), error.to_string()),
         }
     }
 
-    fn name_in_order(&mut self, path: &str, order: &CertificateOrder, name: &str) {
+    fn check_subject_name(&mut self, path: &str, order: &CertificateOrder, name: &str) {
         let uses_dns_challenge = order.challenge() == Challenge::Dns;
         let uses_lets_encrypt = order
             .issuers
@@ -119,12 +119,12 @@ impl Check<'_> {
                     "{name} is an IP address, which the DNS challenge cannot validate: move it to a \
                      separate certificate with `challenge: http`"
                 );
-                self.fault(path, message);
+                self.error(path, message);
             } else if uses_lets_encrypt && order.profile.as_deref() != Some("shortlived") {
                 let message = format!(
                     "Let's Encrypt issues certificates for the IP address {name} only with `profile: shortlived`"
                 );
-                self.fault(path, message);
+                self.error(path, message);
             }
             return;
         }
@@ -134,21 +134,21 @@ impl Check<'_> {
                 "{name:?} is not valid in a certificate: use a name such as www.example.com or \
                  *.example.com, and Punycode (xn--…) for non-ASCII letters"
             );
-            self.fault(path, message);
+            self.error(path, message);
         } else if name.chars().any(|c| c.is_ascii_uppercase()) {
             let message = format!("the name must be lowercase: use {:?}", name.to_ascii_lowercase());
-            self.fault(path, message);
+            self.error(path, message);
         } else if uses_lets_encrypt && !base_name.contains('.') {
             let message = format!("{name:?} is not a public DNS name, so Let's Encrypt cannot validate it: use a fully qualified name");
-            self.fault(path, message);
+            self.error(path, message);
         } else if name != base_name && !uses_dns_challenge {
             let message = format!("the wildcard {name:?} can only be validated through DNS: use `challenge: dns`");
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    fn issuer(&mut self, path: &str, issuer: &OtherIssuer) {
-        self.name(&format!("{path}.name"), &issuer.name);
+    fn check_acme_ca(&mut self, path: &str, issuer: &OtherIssuer) {
+        self.check_name(&format!("{path}.name"), &issuer.name);
         let directories = [("directory", Some(&issuer.directory))];
         let staging = [("staging", issuer.staging.as_ref())];
         for (field, url) in directories.into_iter().chain(staging) {
@@ -160,22 +160,22 @@ impl Check<'_> {
                 let message = format!(
                     "{url:?} is not an ACME directory URL: use one such as https://ca.example.com/acme/directory"
                 );
-                self.fault(format!("{path}.{field}"), message);
+                self.error(format!("{path}.{field}"), message);
             }
         }
         if let Some(ca) = &issuer.ca
             && !self.spec.files.contains_key(ca)
         {
             let message = format!("unknown file {ca:?}: add it to `files`");
-            self.fault(format!("{path}.ca"), message);
+            self.error(format!("{path}.ca"), message);
         }
         if let Some(contact) = &issuer.contact {
             let path = format!("{path}.contact");
-            self.word(&path, contact);
+            self.check_word(&path, contact);
             if !contact.starts_with("mailto:") {
                 let message =
                     format!("{contact:?} is not a mailto URL: use one such as mailto:ops@example.com");
-                self.fault(path, message);
+                self.error(path, message);
             }
         }
     }

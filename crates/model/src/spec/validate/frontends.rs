@@ -7,17 +7,17 @@ use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, 
 const MAX_SUGGESTIONS: usize = 20;
 
 impl Check<'_> {
-    pub(super) fn frontend(&mut self, path: &str, frontend: &Frontend) {
-        self.name(&format!("{path}.name"), &frontend.name);
+    pub(super) fn check_frontend(&mut self, path: &str, frontend: &Frontend) {
+        self.check_name(&format!("{path}.name"), &frontend.name);
         if frontend.binds.is_empty() {
-            self.fault(
+            self.error(
                 format!("{path}.binds"),
                 "the list is empty: add at least one bind, such as `- port: 8080`",
             );
         }
         for (index, bind) in frontend.binds.iter().enumerate() {
             let path = format!("{path}.binds[{index}]");
-            self.bind(&path, bind);
+            self.check_bind(&path, bind);
             if bind.http3 {
                 let message = match () {
                     () if frontend.mode == Mode::Tcp => "HTTP/3 is not supported in mode tcp: use mode http",
@@ -27,18 +27,18 @@ impl Check<'_> {
                     }
                     () => continue,
                 };
-                self.fault(format!("{path}.http3"), message);
+                self.error(format!("{path}.http3"), message);
             }
         }
-        self.requests(path, frontend);
+        self.check_request_rules(path, frontend);
         for (index, redirect) in frontend.redirects.iter().enumerate() {
-            self.redirect(&format!("{path}.redirects[{index}]"), redirect);
+            self.check_redirect(&format!("{path}.redirects[{index}]"), redirect);
         }
         for (index, route) in frontend.routes.iter().enumerate() {
-            self.route(&format!("{path}.routes[{index}]"), frontend, route);
+            self.check_route(&format!("{path}.routes[{index}]"), frontend, route);
         }
         if let Some(name) = &frontend.default_backend {
-            self.reference(&format!("{path}.default_backend"), frontend.mode, name);
+            self.check_backend_reference(&format!("{path}.default_backend"), frontend.mode, name);
         } else if frontend.routes.is_empty()
             && frontend.redirects.is_empty()
             && frontend.raw.is_empty()
@@ -49,9 +49,9 @@ impl Check<'_> {
                 Some(_) => ", or refer to it in `discovery.services.frontend`",
                 None => "",
             };
-            self.fault(path, format!("{message}{services}"));
+            self.error(path, format!("{message}{services}"));
         }
-        self.raw_lines(&format!("{path}.raw"), &frontend.raw);
+        self.check_raw_lines(&format!("{path}.raw"), &frontend.raw);
     }
 
     /// Returns whether the routes of discovered services are added to `frontend`.
@@ -63,16 +63,16 @@ impl Check<'_> {
         })
     }
 
-    fn bind(&mut self, path: &str, bind: &Bind) {
-        self.port(&format!("{path}.port"), bind.port);
+    fn check_bind(&mut self, path: &str, bind: &Bind) {
+        self.check_port(&format!("{path}.port"), bind.port);
         if let Some(tls) = &bind.tls {
-            self.bind_tls(&format!("{path}.tls"), tls);
+            self.check_bind_tls(&format!("{path}.tls"), tls);
         }
     }
 
-    fn bind_tls(&mut self, path: &str, tls: &BindTls) {
+    fn check_bind_tls(&mut self, path: &str, tls: &BindTls) {
         if tls.certificates.is_empty() {
-            self.fault(
+            self.error(
                 format!("{path}.certificates"),
                 "the list is empty: add at least one certificate",
             );
@@ -87,7 +87,7 @@ impl Check<'_> {
                 .map(|file| (format!("{path}.client_ca"), file)),
         );
         for (path, file) in files {
-            self.file_name(&path, file);
+            self.check_file_name(&path, file);
         }
         if tls.client_ca.is_none() {
             for (field, is_set) in [
@@ -99,23 +99,23 @@ impl Check<'_> {
             ] {
                 if is_set {
                     let message = "this field requires a CA for client certificates: set `client_ca`";
-                    self.fault(format!("{path}.{field}"), message);
+                    self.error(format!("{path}.{field}"), message);
                 }
             }
         }
         if let Some(name) = &tls.client_header {
-            self.header_name(&format!("{path}.client_header"), name);
+            self.check_header_name(&format!("{path}.client_header"), name);
         }
         if let Some(ciphers) = &tls.ciphers {
-            self.word(&format!("{path}.ciphers"), ciphers);
+            self.check_word(&format!("{path}.ciphers"), ciphers);
         }
         for (index, protocol) in tls.alpn.iter().flatten().enumerate() {
-            self.word(&format!("{path}.alpn[{index}]"), protocol);
+            self.check_word(&format!("{path}.alpn[{index}]"), protocol);
         }
     }
 
-    fn redirect(&mut self, path: &str, redirect: &Redirect) {
-        self.condition(
+    fn check_redirect(&mut self, path: &str, redirect: &Redirect) {
+        self.check_host_and_path(
             path,
             redirect.host.as_deref(),
             redirect.path_prefix.as_deref(),
@@ -128,33 +128,33 @@ impl Check<'_> {
             redirect.www.is_some(),
         ];
         if targets.into_iter().filter(|is_set| *is_set).count() != 1 {
-            self.fault(
+            self.error(
                 path,
                 "set exactly one of `scheme`, `prefix`, `location`, `replace_prefix` and `www`",
             );
         }
         if redirect.replace_prefix.is_some() && redirect.path_prefix.is_none() {
             let message = "there is no prefix to replace: set `path_prefix`";
-            self.fault(format!("{path}.replace_prefix"), message);
+            self.error(format!("{path}.replace_prefix"), message);
         }
         let is_exact_host = |host: &String| !host.starts_with('*');
         if redirect.www == Some(Www::Add) && !redirect.host.as_ref().is_some_and(is_exact_host) {
             let message = "`www: add` would also redirect subdomains, such as to www.api.example.com: set \
                  `host` to one name, such as example.com";
-            self.fault(format!("{path}.www"), message);
+            self.error(format!("{path}.www"), message);
         }
-        self.paths(&format!("{path}.except_paths"), &redirect.except_paths);
+        self.check_paths(&format!("{path}.except_paths"), &redirect.except_paths);
         for (index, host) in redirect.except_hosts.iter().enumerate() {
-            self.host(&format!("{path}.except_hosts[{index}]"), host);
+            self.check_host(&format!("{path}.except_hosts[{index}]"), host);
         }
-        self.few(&format!("{path}.except_hosts"), redirect.except_hosts.len());
+        self.check_inline_count(&format!("{path}.except_hosts"), redirect.except_hosts.len());
         for (field, text) in [
             ("prefix", &redirect.prefix),
             ("location", &redirect.location),
             ("replace_prefix", &redirect.replace_prefix),
         ] {
             if let Some(text) = text {
-                self.printable(&format!("{path}.{field}"), text);
+                self.check_printable(&format!("{path}.{field}"), text);
             }
         }
         if !Redirect::CODES.contains(&redirect.code) {
@@ -162,12 +162,12 @@ impl Check<'_> {
                 "{} is not a redirect status code: use 301, 302, 303, 307 or 308",
                 redirect.code
             );
-            self.fault(format!("{path}.code"), message);
+            self.error(format!("{path}.code"), message);
         }
     }
 
-    fn route(&mut self, path: &str, frontend: &Frontend, route: &Route) {
-        self.condition(path, route.host.as_deref(), route.path_prefix.as_deref());
+    fn check_route(&mut self, path: &str, frontend: &Frontend, route: &Route) {
+        self.check_host_and_path(path, route.host.as_deref(), route.path_prefix.as_deref());
         if route.is_always() {
             let message = match frontend.mode {
                 Mode::Http => {
@@ -177,28 +177,28 @@ impl Check<'_> {
                     "the route has no conditions: set `sni`, `networks` or `share`, or use `default_backend`"
                 }
             };
-            self.fault(path, message);
+            self.error(path, message);
         }
-        self.route_conditions(path, frontend.mode, route);
+        self.check_route_conditions(path, frontend.mode, route);
         if route.strip_prefix && route.path_prefix.is_none() {
-            self.fault(
+            self.error(
                 format!("{path}.strip_prefix"),
                 "there is no prefix to strip: set `path_prefix`",
             );
         }
-        self.reference(&format!("{path}.backend"), frontend.mode, &route.backend);
+        self.check_backend_reference(&format!("{path}.backend"), frontend.mode, &route.backend);
     }
 
-    pub(super) fn condition(&mut self, path: &str, host: Option<&str>, path_prefix: Option<&str>) {
+    pub(super) fn check_host_and_path(&mut self, path: &str, host: Option<&str>, path_prefix: Option<&str>) {
         if let Some(host) = host {
-            self.host(&format!("{path}.host"), host);
+            self.check_host(&format!("{path}.host"), host);
         }
         if let Some(prefix) = path_prefix {
-            self.path(&format!("{path}.path_prefix"), prefix);
+            self.check_path(&format!("{path}.path_prefix"), prefix);
         }
     }
 
-    pub(super) fn host(&mut self, path: &str, host: &str) {
+    pub(super) fn check_host(&mut self, path: &str, host: &str) {
         let name = host.strip_prefix("*.").unwrap_or(host);
         let is_name = !name.is_empty()
             && name
@@ -208,20 +208,20 @@ impl Check<'_> {
             let message = format!(
                 "{host:?} is not a valid host: use a name such as www.example.com or *.example.com"
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    pub(super) fn path(&mut self, path: &str, prefix: &str) {
+    pub(super) fn check_path(&mut self, path: &str, prefix: &str) {
         let is_path = prefix.starts_with('/') && prefix.chars().all(|c| c.is_ascii_graphic());
         if !is_path || prefix.contains(['?', '#']) {
             let message =
                 format!("{prefix:?} is not a valid path: start it with /, and use printable ASCII without spaces, ? or #");
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    fn reference(&mut self, path: &str, mode: Mode, name: &str) {
+    fn check_backend_reference(&mut self, path: &str, mode: Mode, name: &str) {
         let Some(backend_mode) = self.backends.get(name).copied() else {
             // Each suggestion takes a pass over all backends.
             let candidates = (self.findings.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
@@ -229,7 +229,7 @@ impl Check<'_> {
                 || "define it under `backends`".to_owned(),
                 |suggestion| format!("did you mean {suggestion:?}?"),
             );
-            self.fault(path, format!("unknown backend {name:?}; {hint}"));
+            self.error(path, format!("unknown backend {name:?}; {hint}"));
             return;
         };
         if let Some(backend_mode) = backend_mode.filter(|backend_mode| *backend_mode != mode) {
@@ -238,7 +238,7 @@ impl Check<'_> {
                 mode.as_str(),
                 backend_mode.as_str()
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 }

@@ -15,7 +15,7 @@ const MAX_KEPT: usize = 1024;
 pub fn faults_of_load_balancer(balancer: &LoadBalancer) -> Vec<Finding> {
     let empty = Spec::default();
     let mut validator = Check::new(&empty);
-    validator.load_balancer("", balancer);
+    validator.check_load_balancer("", balancer);
     let diagnostics = validator.findings.into_iter().map(|diagnostic| Finding {
         path: diagnostic.path.trim_start_matches('.').to_owned(),
         ..diagnostic
@@ -24,19 +24,19 @@ pub fn faults_of_load_balancer(balancer: &LoadBalancer) -> Vec<Finding> {
 }
 
 impl Check<'_> {
-    pub(super) fn load_balancers(&mut self) {
+    pub(super) fn check_load_balancers(&mut self) {
         let mut names = BTreeSet::new();
         for (index, balancer) in self.spec.load_balancers.iter().enumerate() {
             let path = format!("load_balancers[{index}]");
             if !names.insert(&balancer.name) {
                 let message = format!("{:?} is already the name of another load balancer: choose a unique name", balancer.name);
-                self.fault(format!("{path}.name"), message);
+                self.error(format!("{path}.name"), message);
             }
-            self.load_balancer(&path, balancer);
+            self.check_load_balancer(&path, balancer);
         }
     }
 
-    fn load_balancer(&mut self, path: &str, balancer: &LoadBalancer) {
+    fn check_load_balancer(&mut self, path: &str, balancer: &LoadBalancer) {
         let name = &balancer.name;
         let is_name = (1..=32).contains(&name.len())
             && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
@@ -47,12 +47,12 @@ impl Check<'_> {
                 "{name:?} is not a valid load balancer name: use 1 to 32 letters, digits and \
                  hyphens, without a leading or trailing hyphen"
             );
-            self.fault(format!("{path}.name"), message);
+            self.error(format!("{path}.name"), message);
         }
         let policies = balancer.policies.iter().map(|policy| &policy.name);
         let policies: BTreeSet<_> = policies.collect();
         for (index, listener) in balancer.listeners.iter().enumerate() {
-            self.listener(&format!("{path}.listeners[{index}]"), &policies, listener);
+            self.check_listener(&format!("{path}.listeners[{index}]"), &policies, listener);
         }
         for (index, instance) in balancer.instances.iter().enumerate() {
             if Instance::read(instance).is_none() {
@@ -60,11 +60,11 @@ impl Check<'_> {
                     "{instance:?} is not a valid instance: use an instance ID such as \
                      i-0123456789abcdef0, an IP address, a hostname or a server name"
                 );
-                self.fault(format!("{path}.instances[{index}]"), message);
+                self.error(format!("{path}.instances[{index}]"), message);
             }
         }
         if let Some(group) = &balancer.auto_scaling_group {
-            self.kept(&format!("{path}.auto_scaling_group"), group);
+            self.check_metadata(&format!("{path}.auto_scaling_group"), group);
         }
         let exclusions = [
             ("except_instances", &balancer.except_instances),
@@ -73,54 +73,54 @@ impl Check<'_> {
         ];
         for (field, names) in exclusions {
             for (index, name) in names.iter().enumerate() {
-                self.kept(&format!("{path}.{field}[{index}]"), name);
+                self.check_metadata(&format!("{path}.{field}[{index}]"), name);
             }
         }
         for (index, host) in balancer.hosts.iter().enumerate() {
-            self.condition(&format!("{path}.hosts[{index}]"), Some(host), None);
+            self.check_host_and_path(&format!("{path}.hosts[{index}]"), Some(host), None);
         }
         if let Some(check) = &balancer.health_check {
-            self.instance_check(&format!("{path}.health_check"), check);
+            self.check_elb_health_check(&format!("{path}.health_check"), check);
         }
         for (index, policy) in balancer.policies.iter().enumerate() {
-            self.policy(&format!("{path}.policies[{index}]"), policy);
+            self.check_policy(&format!("{path}.policies[{index}]"), policy);
         }
         for (index, port_policies) in balancer.instance_policies.iter().enumerate() {
             let path = format!("{path}.instance_policies[{index}].policies");
-            self.policies_named(&path, &policies, &port_policies.policies);
+            self.check_policy_references(&path, &policies, &port_policies.policies);
         }
         let idle = balancer.attributes.idle_timeout;
         if !(1..=4000).contains(&idle) {
             let message = format!("{idle} is out of range: use 1 to 4000 seconds");
-            self.fault(format!("{path}.attributes.idle_timeout"), message);
+            self.error(format!("{path}.attributes.idle_timeout"), message);
         }
         if let Some(log) = &balancer.attributes.access_log {
-            self.access_log(&format!("{path}.attributes.access_log"), log);
+            self.check_access_log(&format!("{path}.attributes.access_log"), log);
         }
         for (key, value) in &balancer.tags {
-            self.kept(&format!("{path}.tags"), key);
-            self.kept(&format!("{path}.tags.{key}"), value);
+            self.check_metadata(&format!("{path}.tags"), key);
+            self.check_metadata(&format!("{path}.tags.{key}"), value);
         }
     }
 
-    fn access_log(&mut self, path: &str, log: &AccessLog) {
+    fn check_access_log(&mut self, path: &str, log: &AccessLog) {
         if log.directory().is_none() {
             let message = format!(
                 "bucket {:?} and prefix {:?} are not a valid S3 location: use letters, digits and \
                  -_.!*'(), with slashes only in the prefix",
                 log.bucket, log.prefix
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
         if ![0, 5, 60].contains(&log.interval) {
             let message = format!("{} is not allowed: use 5 or 60 minutes", log.interval);
-            self.fault(format!("{path}.interval"), message);
+            self.error(format!("{path}.interval"), message);
         }
     }
 
-    fn listener(&mut self, path: &str, policies: &BTreeSet<&String>, listener: &Listener) {
-        self.port(&format!("{path}.port"), listener.port);
-        self.port(&format!("{path}.instance_port"), listener.instance_port);
+    fn check_listener(&mut self, path: &str, policies: &BTreeSet<&String>, listener: &Listener) {
+        self.check_port(&format!("{path}.port"), listener.port);
+        self.check_port(&format!("{path}.instance_port"), listener.instance_port);
         let (protocol, instance_protocol) = (listener.protocol, listener.instance_protocol());
         if protocol.is_http() != instance_protocol.is_http() {
             let message = format!(
@@ -129,57 +129,57 @@ impl Check<'_> {
                 instance_protocol.as_str(),
                 protocol.as_str()
             );
-            self.fault(format!("{path}.instance_protocol"), message);
+            self.error(format!("{path}.instance_protocol"), message);
         }
         match &listener.certificate {
             Some(certificate) if protocol.is_tls() => {
-                self.file_name(
+                self.check_file_name(
                     &format!("{path}.certificate"),
                     certificate_name(certificate),
                 );
             }
             None if protocol.is_tls() => {
                 let message = format!("an {} listener requires a certificate: set `certificate`", protocol.as_str());
-                self.fault(format!("{path}.certificate"), message);
+                self.error(format!("{path}.certificate"), message);
             }
             _ => {}
         }
-        self.policies_named(&format!("{path}.policies"), policies, &listener.policies);
+        self.check_policy_references(&format!("{path}.policies"), policies, &listener.policies);
     }
 
-    fn policies_named(&mut self, path: &str, defined: &BTreeSet<&String>, names: &[String]) {
+    fn check_policy_references(&mut self, path: &str, defined: &BTreeSet<&String>, names: &[String]) {
         for (index, name) in names.iter().enumerate() {
             if !defined.contains(name) {
                 let message = format!("unknown policy {name:?}: define it under `policies`");
-                self.fault(format!("{path}[{index}]"), message);
+                self.error(format!("{path}[{index}]"), message);
             }
         }
     }
 
-    fn policy(&mut self, path: &str, policy: &Policy) {
-        self.kept(&format!("{path}.name"), &policy.name);
+    fn check_policy(&mut self, path: &str, policy: &Policy) {
+        self.check_metadata(&format!("{path}.name"), &policy.name);
         for attribute in &policy.attributes {
-            self.kept(&format!("{path}.attributes"), &attribute.name);
+            self.check_metadata(&format!("{path}.attributes"), &attribute.name);
         }
         let name = policy.attribute("CookieName").unwrap_or_default();
         if policy.policy_type == Policy::APP_COOKIE && !is_cookie(name) {
             let message = format!(
                 "{name:?} is not a supported cookie name: use letters, digits, '-', '_' and '.'"
             );
-            self.fault(format!("{path}.attributes"), message);
+            self.error(format!("{path}.attributes"), message);
         }
     }
 
-    fn instance_check(&mut self, path: &str, check: &InstanceCheck) {
+    fn check_elb_health_check(&mut self, path: &str, check: &InstanceCheck) {
         match check.target() {
-            Some((_, _, Some(target))) => self.word(&format!("{path}.target"), target),
+            Some((_, _, Some(target))) => self.check_word(&format!("{path}.target"), target),
             Some(_) => {}
             None => {
                 let message = format!(
                     "{:?} is not a valid target: use the form TCP:80, SSL:443, HTTP:80/path or HTTPS:443/path",
                     check.target
                 );
-                self.fault(format!("{path}.target"), message);
+                self.error(format!("{path}.target"), message);
             }
         }
         let numbers = [
@@ -195,18 +195,18 @@ impl Check<'_> {
                     allowed.start(),
                     allowed.end()
                 );
-                self.fault(format!("{path}.{field}"), message);
+                self.error(format!("{path}.{field}"), message);
             }
         }
     }
 
     /// Checks a text that is returned to API clients verbatim.
-    fn kept(&mut self, path: &str, text: &str) {
+    fn check_metadata(&mut self, path: &str, text: &str) {
         if text.len() > MAX_KEPT || text.chars().any(char::is_control) {
             let message = format!(
                 "the value must be at most {MAX_KEPT} bytes long, without control characters"
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 }

@@ -24,14 +24,14 @@ const LEASE_TTL: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 
 impl Check<'_> {
-    pub(super) fn publication(&mut self) {
+    pub(super) fn check_dns_section(&mut self) {
         let dns = &self.spec.dns;
         if !LEASE_TTL.contains(&dns.lease_ttl.duration()) {
             let message = format!("{} is out of range: use 20s to 10m", dns.lease_ttl);
-            self.fault("dns.lease_ttl", message);
+            self.error("dns.lease_ttl", message);
         }
         if dns.requests_per_second == 0 {
-            self.fault(
+            self.error(
                 "dns.requests_per_second",
                 "0 is not allowed: use 1 or more; the default is 5",
             );
@@ -39,7 +39,7 @@ impl Check<'_> {
         let mut paths = BTreeMap::new();
         for (index, record) in dns.records.iter().enumerate() {
             let path = format!("dns.records[{index}]");
-            self.published(&path, record);
+            self.check_dns_record(&path, record);
             let aliases = record.aliases.iter().enumerate();
             let names = aliases
                 .map(|(alias_index, alias)| (format!("{path}.aliases[{alias_index}].name"), &alias.name));
@@ -50,7 +50,7 @@ impl Check<'_> {
                 let key = (zone_key(record), normal(name));
                 if let Some(first) = paths.get(&key) {
                     let message = format!("{name:?} is already published in this zone by {first}: remove one of them");
-                    self.fault(path, message);
+                    self.error(path, message);
                 } else {
                     paths.insert(key, path);
                 }
@@ -58,99 +58,99 @@ impl Check<'_> {
         }
     }
 
-    fn published(&mut self, path: &str, record: &PublishedName) {
-        self.zone(&format!("{path}.zone"), record);
-        self.name_in_zone(&format!("{path}.name"), record, &record.name);
+    fn check_dns_record(&mut self, path: &str, record: &PublishedName) {
+        self.check_zone(&format!("{path}.zone"), record);
+        self.check_name_in_zone(&format!("{path}.name"), record, &record.name);
         let ttl = record.ttl.duration();
         if ttl.subsec_nanos() != 0 || !(1..=MAX_TTL_SECS).contains(&ttl.as_secs()) {
             let message = format!("{} is not a valid TTL: use whole seconds from 1s to 7d", record.ttl);
-            self.fault(format!("{path}.ttl"), message);
+            self.error(format!("{path}.ttl"), message);
         }
         let kinds: BTreeSet<_> = record.addresses.iter().collect();
         if kinds.is_empty() || kinds.len() != record.addresses.len() {
-            self.fault(
+            self.error(
                 format!("{path}.addresses"),
                 "list at least one of public, private, ipv6 and moving, without duplicates",
             );
         }
         if kinds.contains(&NodeAddress::Moving) {
-            self.moving(path, record);
+            self.check_vip_record(path, record);
         }
         if record.min_published == 0 {
-            self.fault(
+            self.error(
                 format!("{path}.min_published"),
                 "0 is not allowed, because the last node always stays published: use 1 or more",
             );
         }
-        self.routing(path, record);
+        self.check_routing(path, record);
         if let Some(check) = &record.health_check {
-            self.dns_health_check(&format!("{path}.health_check"), record, check);
+            self.check_dns_health_check(&format!("{path}.health_check"), record, check);
         }
         for (index, alias) in record.aliases.iter().enumerate() {
-            self.alias(&format!("{path}.aliases[{index}]"), record, alias);
+            self.check_alias(&format!("{path}.aliases[{index}]"), record, alias);
         }
     }
 
     /// Checks a record that publishes VIPs. A VIP fails over without a DNS change, so routing policies and health
     /// checks do not apply.
-    fn moving(&mut self, path: &str, record: &PublishedName) {
+    fn check_vip_record(&mut self, path: &str, record: &PublishedName) {
         let is_simple = record.routing == Routing::Simple && record.health_check.is_none();
         if record.addresses.len() > 1 || !is_simple {
             let message = "moving cannot be combined with other addresses, `health_check` or a `routing` \
                  other than simple, because a VIP fails over without DNS changes";
-            self.fault(format!("{path}.addresses"), message);
+            self.error(format!("{path}.addresses"), message);
         }
         if self.spec.virtual_routers().next().is_none() {
             let message = "the spec has no VIP to publish: add one to `addresses`, such as {ip: 192.0.2.10}";
-            self.fault(format!("{path}.addresses"), message);
+            self.error(format!("{path}.addresses"), message);
         }
     }
 
-    fn zone(&mut self, path: &str, record: &PublishedName) {
+    fn check_zone(&mut self, path: &str, record: &PublishedName) {
         if zone_name(record).is_some_and(|zone| !is_name(zone) || zone.starts_with('*')) {
             let message = format!(
                 "{:?} is not a valid zone: use a zone name, or a Route 53 zone ID such as Z0123456789ABC",
                 record.zone
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
         if let DnsProvider::Rfc2136(server) = &record.provider {
             if server.server.port() == 0 {
-                self.fault(path, "0 is not a valid port: name servers usually listen on 53");
+                self.error(path, "0 is not a valid port: name servers usually listen on 53");
             }
             if let Some(key) = server.key.as_ref().filter(|key| !is_name(key)) {
                 let message = format!("{key:?} is not a valid TSIG key name: use DNS name syntax");
-                self.fault(path.replace("zone", "provider.rfc2136.key"), message);
+                self.error(path.replace("zone", "provider.rfc2136.key"), message);
             }
         }
     }
 
-    fn name_in_zone(&mut self, path: &str, record: &PublishedName, name: &str) {
+    fn check_name_in_zone(&mut self, path: &str, record: &PublishedName, name: &str) {
         let first = name.split('.').next().unwrap_or_default();
         if !is_name(name) {
             let message = format!(
                 "{name:?} is not a valid DNS name: use up to {MAX_NAME} characters in dot-separated \
                  labels of A-Z, a-z, 0-9, '-' and '_'; the first label may be *"
             );
-            self.fault(path, message);
+            self.error(path, message);
         } else if ["wildcard", "_hafleet"].contains(&first.to_ascii_lowercase().as_str()) {
             let message = format!(
                 "{first:?} is reserved for hafleet's ownership records: use another first label"
             );
-            self.fault(path, message);
+            self.error(path, message);
         } else if let Some(zone) =
             zone_name(record).filter(|zone| is_name(zone) && !is_inside(name, zone))
         {
             let message = format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    fn routing(&mut self, path: &str, record: &PublishedName) {
+    fn check_routing(&mut self, path: &str, record: &PublishedName) {
         let routing_path = format!("{path}.routing");
         let is_route53 = record.provider == DnsProvider::Route53;
         if !is_route53 && record.routing != Routing::Simple {
-            self.fault(
+            self.error(
                 routing_path,
                 "only Route 53 supports this routing policy: use simple with rfc2136",
             );
@@ -160,38 +160,38 @@ impl Check<'_> {
             return;
         };
         if primary.is_empty() {
-            self.fault(
+            self.error(
                 format!("{routing_path}.failover.primary"),
                 "the list is empty: add the primary nodes",
             );
         }
         if record.health_check.is_none() {
-            self.fault(
+            self.error(
                 routing_path,
                 "failover requires `health_check`, which Route 53 uses to decide when to fail over",
             );
         }
     }
 
-    fn dns_health_check(&mut self, path: &str, record: &PublishedName, check: &DnsHealthCheck) {
+    fn check_dns_health_check(&mut self, path: &str, record: &PublishedName, check: &DnsHealthCheck) {
         if record.provider != DnsProvider::Route53 {
-            self.fault(path, "only Route 53 supports health checks: remove `health_check`");
+            self.error(path, "only Route 53 supports health checks: remove `health_check`");
         } else if record.routing == Routing::Simple {
-            self.fault(
+            self.error(
                 path,
                 "a health check has no effect with routing simple: use multivalue, weighted or failover",
             );
         }
-        self.port(&format!("{path}.port"), check.port);
+        self.check_port(&format!("{path}.port"), check.port);
         if let Some(request_path) = &check.path {
             let path = format!("{path}.path");
             if !request_path.starts_with('/') || request_path.len() > MAX_PATH {
-                self.fault(
+                self.error(
                     path,
                     format!("the path must start with / and have at most {MAX_PATH} characters"),
                 );
             } else {
-                self.word(&path, request_path);
+                self.check_word(&path, request_path);
             }
         }
         if ![10, 30]
@@ -199,19 +199,19 @@ impl Check<'_> {
             .contains(&check.interval.duration())
         {
             let message = format!("{} is not allowed: use 10s or 30s", check.interval);
-            self.fault(format!("{path}.interval"), message);
+            self.error(format!("{path}.interval"), message);
         }
         if !(1..=10).contains(&check.fall) {
             let message = format!("{} is out of range: use 1 to 10", check.fall);
-            self.fault(format!("{path}.fall"), message);
+            self.error(format!("{path}.fall"), message);
         }
     }
 
-    fn alias(&mut self, path: &str, record: &PublishedName, alias: &DnsAlias) {
-        self.name_in_zone(&format!("{path}.name"), record, &alias.name);
+    fn check_alias(&mut self, path: &str, record: &PublishedName, alias: &DnsAlias) {
+        self.check_name_in_zone(&format!("{path}.name"), record, &alias.name);
         match alias.alias_type {
             DnsAliasType::Alias if record.provider != DnsProvider::Route53 => {
-                self.fault(
+                self.error(
                     format!("{path}.type"),
                     "only Route 53 supports alias records: use cname",
                 );
@@ -219,7 +219,7 @@ impl Check<'_> {
             DnsAliasType::Cname
                 if zone_name(record).is_some_and(|zone| normal(zone) == normal(&alias.name)) =>
             {
-                self.fault(
+                self.error(
                     format!("{path}.type"),
                     "a CNAME cannot be at the zone apex (RFC 1034 section 3.6.2): use alias",
                 );

@@ -12,19 +12,19 @@ use crate::spec::{
 const FEW: usize = 40;
 
 impl Check<'_> {
-    pub(super) fn requests(&mut self, path: &str, frontend: &Frontend) {
+    pub(super) fn check_request_rules(&mut self, path: &str, frontend: &Frontend) {
         if frontend.mode == Mode::Tcp {
-            self.nothing_of_http(path, frontend);
+            self.check_no_http_fields(path, frontend);
         }
         if let Some(log) = &frontend.log {
-            self.log(&format!("{path}.log"), frontend.mode, log);
+            self.check_log(&format!("{path}.log"), frontend.mode, log);
         }
         for (index, access) in frontend.access.iter().enumerate() {
-            self.access(&format!("{path}.access[{index}]"), frontend.mode, access);
+            self.check_access(&format!("{path}.access[{index}]"), frontend.mode, access);
         }
         let limits = frontend.rate_limits.iter().take(RateLimit::MOST);
         for (index, limit) in limits.enumerate() {
-            self.rate_limit(&format!("{path}.rate_limits[{index}]"), limit);
+            self.check_rate_limit(&format!("{path}.rate_limits[{index}]"), limit);
         }
         if frontend.rate_limits.len() > RateLimit::MOST {
             let message = format!(
@@ -32,28 +32,28 @@ impl Check<'_> {
                 frontend.rate_limits.len(),
                 RateLimit::MOST
             );
-            self.fault(format!("{path}.rate_limits"), message);
+            self.error(format!("{path}.rate_limits"), message);
         }
         for (field, headers) in [
             ("request_headers", &frontend.request_headers),
             ("response_headers", &frontend.response_headers),
         ] {
-            self.headers(&format!("{path}.{field}"), headers);
+            self.check_headers(&format!("{path}.{field}"), headers);
         }
         if let Some(cors) = &frontend.cors {
-            self.cors(&format!("{path}.cors"), cors);
+            self.check_cors(&format!("{path}.cors"), cors);
         }
         if let Some(compression) = &frontend.compression {
             let path = format!("{path}.compression.types");
             if compression.types.is_empty() {
-                self.fault(path.as_str(), "the list is empty: add content types, or omit the field to use the defaults");
+                self.error(path.as_str(), "the list is empty: add content types, or omit the field to use the defaults");
             }
-            self.words(&path, &compression.types);
+            self.check_words(&path, &compression.types);
         }
-        self.error_pages(path, frontend.mode, &frontend.error_pages);
+        self.check_error_pages(path, frontend.mode, &frontend.error_pages);
     }
 
-    fn nothing_of_http(&mut self, path: &str, frontend: &Frontend) {
+    fn check_no_http_fields(&mut self, path: &str, frontend: &Frontend) {
         let client_header = frontend.binds.iter().any(|bind| {
             let tls = bind.tls.as_ref();
             tls.is_some_and(|tls| tls.client_header.is_some())
@@ -76,11 +76,11 @@ impl Check<'_> {
                 "mode tcp does not support {}: use mode http",
                 http_fields.join(", ")
             );
-            self.fault(format!("{path}.mode"), message);
+            self.error(format!("{path}.mode"), message);
         }
     }
 
-    pub(super) fn route_conditions(&mut self, path: &str, mode: Mode, route: &Route) {
+    pub(super) fn check_route_conditions(&mut self, path: &str, mode: Mode, route: &Route) {
         let http_conditions = [
             ("host", route.host.is_some()),
             ("path_prefix", route.path_prefix.is_some()),
@@ -98,21 +98,21 @@ impl Check<'_> {
                 }
                 _ => "this condition is not supported in mode tcp: use mode http",
             };
-            self.fault(format!("{path}.{field}"), message);
+            self.error(format!("{path}.{field}"), message);
         }
         if let Some(name) = &route.sni {
             let path = format!("{path}.sni");
             if mode == Mode::Http {
                 let message = "`sni` is not supported in mode http: use `host`";
-                self.fault(path.as_str(), message);
+                self.error(path.as_str(), message);
             }
-            self.host(&path, name);
+            self.check_host(&path, name);
         }
-        self.words(&format!("{path}.methods"), &route.methods);
+        self.check_words(&format!("{path}.methods"), &route.methods);
         for (name, value) in &route.headers {
             let path = format!("{path}.headers.{name}");
-            self.header_name(&path, name);
-            self.header_value(&path, value.as_deref().unwrap_or_default());
+            self.check_header_name(&path, name);
+            self.check_header_value(&path, value.as_deref().unwrap_or_default());
         }
         for (name, value) in &route.query {
             let path = format!("{path}.query.{name}");
@@ -121,20 +121,20 @@ impl Check<'_> {
                 let message = format!(
                     "{name:?} is not a valid parameter name: use A-Z, a-z, 0-9, '-', '_' and '.'"
                 );
-                self.fault(path.as_str(), message);
+                self.error(path.as_str(), message);
             }
-            self.header_value(&path, value.as_deref().unwrap_or_default());
+            self.check_header_value(&path, value.as_deref().unwrap_or_default());
         }
         if let Some(share) = route.share.filter(|share| *share > 100) {
             let message = format!("{share} is too large: use a percentage from 0 to 100");
-            self.fault(format!("{path}.share"), message);
+            self.error(format!("{path}.share"), message);
         }
     }
 
-    fn log(&mut self, path: &str, mode: Mode, log: &RequestLog) {
+    fn check_log(&mut self, path: &str, mode: Mode, log: &RequestLog) {
         if log.format == LogFormat::Clf && mode == Mode::Tcp {
             let message = "format clf is not supported in mode tcp: use haproxy or json";
-            self.fault(format!("{path}.format"), message);
+            self.error(format!("{path}.format"), message);
         }
         if !RequestLog::FACILITIES.contains(&log.facility.as_str()) {
             let message = format!(
@@ -142,13 +142,13 @@ impl Check<'_> {
                 log.facility,
                 RequestLog::FACILITIES.join(", ")
             );
-            self.fault(format!("{path}.facility"), message);
+            self.error(format!("{path}.facility"), message);
         }
         let Some(target) = &log.target else {
             if !self.has_global_log {
                 let message =
                     "the log has no destination: set `target`, such as /dev/log or 192.0.2.5:514";
-                self.fault(path, message);
+                self.error(path, message);
             }
             return;
         };
@@ -164,19 +164,19 @@ impl Check<'_> {
                 "{target:?} is not a syslog target: use a socket path such as /dev/log, or an \
                  address and port such as 192.0.2.5:514"
             );
-            self.fault(format!("{path}.target"), message);
+            self.error(format!("{path}.target"), message);
         }
     }
 
-    fn access(&mut self, path: &str, mode: Mode, access: &Access) {
-        self.condition(path, access.host.as_deref(), access.path_prefix.as_deref());
+    fn check_access(&mut self, path: &str, mode: Mode, access: &Access) {
+        self.check_host_and_path(path, access.host.as_deref(), access.path_prefix.as_deref());
         let has_users = !access.users.is_empty();
         let has_networks = access.allow.is_some()
             || access.allow_file.is_some()
             || !access.deny.is_empty()
             || access.deny_file.is_some();
         if !has_networks && !has_users {
-            self.fault(
+            self.error(
                 path,
                 "the rule restricts nothing: set `allow`, `deny`, `allow_file`, `deny_file` or `users`",
             );
@@ -184,7 +184,7 @@ impl Check<'_> {
         if access.allow.as_ref().is_some_and(Vec::is_empty) {
             let message =
                 "an empty list would deny all clients: add CIDRs, or omit the field to allow all clients";
-            self.fault(format!("{path}.allow"), message);
+            self.error(format!("{path}.allow"), message);
         }
         for (field, file) in [
             ("allow_file", &access.allow_file),
@@ -196,7 +196,7 @@ impl Check<'_> {
                 let message = format!(
                     "unknown file {file:?}: use a name from `files`, or the absolute path of a file on each node"
                 );
-                self.fault(format!("{path}.{field}"), message);
+                self.error(format!("{path}.{field}"), message);
             }
         }
         for (field, is_set) in [
@@ -204,14 +204,14 @@ impl Check<'_> {
             ("without_password", !access.without_password.is_empty()),
         ] {
             if is_set && !has_users {
-                self.fault(
+                self.error(
                     format!("{path}.{field}"),
                     "this field applies only to basic authentication: set `users`",
                 );
             }
         }
         if let Some(realm) = &access.realm {
-            self.header_value(&format!("{path}.realm"), realm);
+            self.check_header_value(&format!("{path}.realm"), realm);
         }
         for name in access.users.keys() {
             if name.is_empty() || name.contains(':') || !name.chars().all(|c| c.is_ascii_graphic())
@@ -219,42 +219,42 @@ impl Check<'_> {
                 let message = format!(
                     "{name:?} is not a valid username: use printable ASCII without spaces or colons"
                 );
-                self.fault(format!("{path}.users"), message);
+                self.error(format!("{path}.users"), message);
             }
         }
         let needs_http = has_users || access.host.is_some() || access.path_prefix.is_some();
         if mode == Mode::Tcp && needs_http {
             let message = "mode tcp supports only CIDR rules, not `host`, `path_prefix` or `users`: use mode http";
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    fn rate_limit(&mut self, path: &str, limit: &RateLimit) {
-        self.condition(path, limit.host.as_deref(), limit.path_prefix.as_deref());
+    fn check_rate_limit(&mut self, path: &str, limit: &RateLimit) {
+        self.check_host_and_path(path, limit.host.as_deref(), limit.path_prefix.as_deref());
         if limit.requests == 0 {
             let message = "0 would reject every request: use 1 or more, or deny clients with `access`";
-            self.fault(format!("{path}.requests"), message);
+            self.error(format!("{path}.requests"), message);
         }
         if limit.per.duration().as_secs() == 0 {
             let message = "the period is too short: use at least 1s";
-            self.fault(format!("{path}.per"), message);
+            self.error(format!("{path}.per"), message);
         }
         match (limit.by, &limit.header) {
             (RateKey::Header, None) => {
-                self.fault(format!("{path}.header"), "`by: header` requires a header name: set `header`");
+                self.error(format!("{path}.header"), "`by: header` requires a header name: set `header`");
             }
-            (RateKey::Header, Some(name)) => self.header_name(&format!("{path}.header"), name),
+            (RateKey::Header, Some(name)) => self.check_header_name(&format!("{path}.header"), name),
             (_, Some(_)) => {
                 let message = "`header` has no effect: remove it, or set `by: header`";
-                self.fault(format!("{path}.header"), message);
+                self.error(format!("{path}.header"), message);
             }
             _ => {}
         }
-        self.paths(&format!("{path}.except_paths"), &limit.except_paths);
+        self.check_paths(&format!("{path}.except_paths"), &limit.except_paths);
         if limit.scope == RateScope::Fleet {
             if limit.by != RateKey::Address {
                 let message = "`scope: fleet` can only count by client address: remove `by`, or use `scope: node`";
-                self.fault(format!("{path}.scope"), message);
+                self.error(format!("{path}.scope"), message);
             }
             if limit.per.duration() < RateLimit::SHORTEST_OF_FLEET {
                 let message = format!(
@@ -262,47 +262,47 @@ impl Check<'_> {
                      counts once per second: use at least 10s",
                     limit.per
                 );
-                self.fault(format!("{path}.per"), message);
+                self.error(format!("{path}.per"), message);
             }
         }
     }
 
-    fn headers(&mut self, path: &str, headers: &Headers) {
+    fn check_headers(&mut self, path: &str, headers: &Headers) {
         for (field, headers) in [("set", &headers.set), ("add", &headers.add)] {
-            self.header_map(&format!("{path}.{field}"), headers);
+            self.check_header_map(&format!("{path}.{field}"), headers);
         }
         for (index, name) in headers.remove.iter().enumerate() {
-            self.header_name(&format!("{path}.remove[{index}]"), name);
+            self.check_header_name(&format!("{path}.remove[{index}]"), name);
         }
     }
 
-    fn header_map(&mut self, path: &str, headers: &BTreeMap<String, String>) {
+    fn check_header_map(&mut self, path: &str, headers: &BTreeMap<String, String>) {
         for (name, value) in headers {
             let path = format!("{path}.{name}");
-            self.header_name(&path, name);
-            self.header_value(&path, value);
+            self.check_header_name(&path, name);
+            self.check_header_value(&path, value);
             if value.contains("%[") {
                 let message = format!(
                     "{value:?} would be sent literally, because %[…] is not expanded here. Use a \
                      `raw` line, such as http-request set-header {name} {value}"
                 );
-                self.fault(path, message);
+                self.error(path, message);
             }
         }
     }
 
-    fn cors(&mut self, path: &str, cors: &Cors) {
+    fn check_cors(&mut self, path: &str, cors: &Cors) {
         let is_any = cors.origins.iter().any(|origin| origin == "*");
         if cors.origins.is_empty() {
             let message =
                 "the list is empty: add the allowed origins, such as https://app.example.com, or \"*\"";
-            self.fault(format!("{path}.origins"), message);
+            self.error(format!("{path}.origins"), message);
         }
         if is_any && cors.credentials {
             let message = "browsers do not allow credentials with the origin \"*\": list specific origins in `origins`";
-            self.fault(format!("{path}.credentials"), message);
+            self.error(format!("{path}.credentials"), message);
         }
-        self.few(&format!("{path}.origins"), cors.origins.len());
+        self.check_inline_count(&format!("{path}.origins"), cors.origins.len());
         for (index, origin) in cors
             .origins
             .iter()
@@ -321,56 +321,56 @@ impl Check<'_> {
                     "{origin:?} is not a valid origin: use a scheme and host without a path, such \
                      as https://app.example.com"
                 );
-                self.fault(format!("{path}.origins[{index}]"), message);
+                self.error(format!("{path}.origins[{index}]"), message);
             }
         }
-        self.words(&format!("{path}.methods"), &cors.methods);
+        self.check_words(&format!("{path}.methods"), &cors.methods);
         let headers = cors.headers.iter().flatten().enumerate();
         let headers = headers.map(|(index, name)| (format!("{path}.headers[{index}]"), name));
         let exposed = cors.expose.iter().enumerate();
         let exposed = exposed.map(|(index, name)| (format!("{path}.expose[{index}]"), name));
         for (path, name) in headers.chain(exposed) {
-            self.header_name(&path, name);
+            self.check_header_name(&path, name);
         }
     }
 
     /// Checks a header name (RFC 9110, section 5.1), allowing only characters that HAProxy also accepts in sample fetch
     /// arguments.
-    pub(super) fn header_name(&mut self, path: &str, name: &str) {
+    pub(super) fn check_header_name(&mut self, path: &str, name: &str) {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 128 || !name.chars().all(is_name_char) {
             let message =
                 format!("{name:?} is not a valid header name: use A-Z, a-z, 0-9, '-', '_' and '.'");
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    fn header_value(&mut self, path: &str, value: &str) {
+    fn check_header_value(&mut self, path: &str, value: &str) {
         if value.chars().any(char::is_control) {
             let message = format!(
                 "{value:?} is not a valid header value: remove line breaks and other control characters"
             );
-            self.fault(path, message);
+            self.error(path, message);
         }
     }
 
-    pub(super) fn paths(&mut self, path: &str, paths: &[String]) {
+    pub(super) fn check_paths(&mut self, path: &str, paths: &[String]) {
         for (index, prefix) in paths.iter().enumerate() {
-            self.path(&format!("{path}[{index}]"), prefix);
+            self.check_path(&format!("{path}[{index}]"), prefix);
         }
-        self.few(path, paths.len());
+        self.check_inline_count(path, paths.len());
     }
 
-    fn words(&mut self, path: &str, words: &[String]) {
+    fn check_words(&mut self, path: &str, words: &[String]) {
         for (index, word) in words.iter().take(FEW).enumerate() {
-            self.word(&format!("{path}[{index}]"), word);
+            self.check_word(&format!("{path}[{index}]"), word);
         }
-        self.few(path, words.len());
+        self.check_inline_count(path, words.len());
     }
 
-    pub(super) fn few(&mut self, path: &str, count: usize) {
+    pub(super) fn check_inline_count(&mut self, path: &str, count: usize) {
         if count > FEW {
-            self.fault(
+            self.error(
                 path,
                 format!("the list has {count} entries: use at most {FEW}"),
             );

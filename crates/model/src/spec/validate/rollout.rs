@@ -4,7 +4,7 @@ use super::Check;
 use crate::spec::{RolloutRules, Wave};
 
 impl Check<'_> {
-    pub(super) fn rollout(&mut self) {
+    pub(super) fn check_rollout(&mut self) {
         let Some(rules) = &self.spec.rollout else {
             return;
         };
@@ -17,20 +17,20 @@ impl Check<'_> {
                 }
                 _ => continue,
             };
-            self.fault(format!("rollout.waves[{index}]"), message);
+            self.error(format!("rollout.waves[{index}]"), message);
         }
         if rules.waves.last() != Some(&Wave::ALL) {
-            self.fault("rollout.waves", "the last wave must be 100%: add it");
+            self.error("rollout.waves", "the last wave must be 100%: add it");
         }
         let (settle, patience) = (rules.settle.duration(), rules.patience.duration());
         if settle.is_zero() {
             let message = "0 leaves no time to analyse traffic: use a duration such as 30s";
-            self.fault("rollout.settle", message);
+            self.error("rollout.settle", message);
         }
         for (field, time) in [("settle", settle), ("patience", patience)] {
             if time > RolloutRules::LONGEST {
                 let message = "the duration is too long: use at most 24h";
-                self.fault(format!("rollout.{field}"), message);
+                self.error(format!("rollout.{field}"), message);
             }
         }
     }

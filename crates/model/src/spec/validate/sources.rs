@@ -10,57 +10,57 @@ use crate::spec::{DnsRecord, DnsSource, Ec2Source, Server, Source};
 const MAX_FILTER_VALUES: usize = 200;
 
 impl Check<'_> {
-    pub(super) fn discovery(&mut self) {
+    pub(super) fn check_discovery(&mut self) {
         let discovery = &self.spec.discovery;
         let interval = discovery.poll_interval.duration();
         if !(Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&interval) {
             let message = format!("{} is out of range: use 1s to 1h", discovery.poll_interval);
-            self.fault("discovery.poll_interval", message);
+            self.error("discovery.poll_interval", message);
         }
         if discovery.max_shrink > 100 {
             let message = format!(
                 "{} is out of range: use a percentage from 0 to 100",
                 discovery.max_shrink
             );
-            self.fault("discovery.max_shrink", message);
+            self.error("discovery.max_shrink", message);
         }
         if discovery.shrink_confirm == 0 {
             let message = "0 would disable the protection against mass removal: use 1 or more";
-            self.fault("discovery.shrink_confirm", message);
+            self.error("discovery.shrink_confirm", message);
         }
         for (index, backend) in self.spec.backends.iter().enumerate() {
             let mut unique = BTreeSet::new();
             for (source_index, source) in backend.sources.iter().enumerate() {
                 let path = format!("backends[{index}].sources[{source_index}]");
-                self.source(&path, source);
+                self.check_source(&path, source);
                 if !unique.insert(format!("{source:?}")) {
-                    self.fault(path, "duplicate source: remove it");
+                    self.error(path, "duplicate source: remove it");
                 }
             }
         }
     }
 
-    fn source(&mut self, path: &str, source: &Source) {
+    fn check_source(&mut self, path: &str, source: &Source) {
         match source {
-            Source::Ec2(ec2) => self.ec2(&format!("{path}.ec2"), ec2),
-            Source::Dns(dns) => self.dns(&format!("{path}.dns"), dns),
+            Source::Ec2(ec2) => self.check_ec2_source(&format!("{path}.ec2"), ec2),
+            Source::Dns(dns) => self.check_dns_source(&format!("{path}.dns"), dns),
             Source::Docker(docker) => {
-                self.port_and_weight(&format!("{path}.docker"), docker.port, docker.weight);
+                self.check_port_and_weight(&format!("{path}.docker"), docker.port, docker.weight);
             }
             Source::File(file) => {
                 let path = format!("{path}.file");
                 if !file.path.starts_with('/') {
                     let message = format!("{:?} is not an absolute path: start it with /", file.path);
-                    self.fault(format!("{path}.path"), message);
+                    self.error(format!("{path}.path"), message);
                 }
-                self.port_and_weight(&path, file.port, file.weight);
+                self.check_port_and_weight(&path, file.port, file.weight);
             }
             // Checked in the `etcd` module.
             Source::Etcd(_) => {}
         }
     }
 
-    fn ec2(&mut self, path: &str, ec2: &Ec2Source) {
+    fn check_ec2_source(&mut self, path: &str, ec2: &Ec2Source) {
         let has_filter = !ec2.security_groups.is_empty()
             || !ec2.tags.is_empty()
             || !ec2.auto_scaling_groups.is_empty()
@@ -69,22 +69,22 @@ impl Check<'_> {
         if !has_filter {
             let message = "the source would match every instance in the account: set `security_groups`, \
                  `tags`, `auto_scaling_groups`, `vpc` or `filters`";
-            self.fault(path, message);
+            self.error(path, message);
         }
         if ec2.port.is_none() && ec2.port_tag.is_none() {
-            self.fault(
+            self.error(
                 path,
                 "the servers' port is missing: set `port` or `port_tag`",
             );
         }
         if ec2.filters.contains_key("instance-state-name") {
             let message = "only running instances are ever discovered: remove this filter";
-            self.fault(format!("{path}.filters.instance-state-name"), message);
+            self.error(format!("{path}.filters.instance-state-name"), message);
         }
         for (name, values) in &ec2.filters {
             if values.is_empty() || values.len() > MAX_FILTER_VALUES {
                 let message = format!("a filter must have 1 to {MAX_FILTER_VALUES} values");
-                self.fault(format!("{path}.filters.{name}"), message);
+                self.error(format!("{path}.filters.{name}"), message);
             }
         }
         for (index, role) in ec2.roles.iter().enumerate() {
@@ -92,32 +92,32 @@ impl Check<'_> {
                 let message = format!(
                     "{role:?} is not a role ARN: use one such as arn:aws:iam::123456789012:role/hafleet"
                 );
-                self.fault(format!("{path}.roles[{index}]"), message);
+                self.error(format!("{path}.roles[{index}]"), message);
             }
         }
-        self.port_and_weight(path, ec2.port, ec2.weight);
+        self.check_port_and_weight(path, ec2.port, ec2.weight);
     }
 
-    fn dns(&mut self, path: &str, dns: &DnsSource) {
+    fn check_dns_source(&mut self, path: &str, dns: &DnsSource) {
         if !is_in_dns(&dns.name) {
             let message = format!("{:?} is not a valid DNS name: use one such as app.example.com", dns.name);
-            self.fault(format!("{path}.name"), message);
+            self.error(format!("{path}.name"), message);
         }
         if dns.record != DnsRecord::Srv && dns.port.is_none() {
             let message = "A and AAAA records have no port: set `port`, or use `record: srv`";
-            self.fault(path, message);
+            self.error(path, message);
         }
-        self.port_and_weight(path, dns.port, dns.weight);
+        self.check_port_and_weight(path, dns.port, dns.weight);
     }
 
-    pub(super) fn port_and_weight(&mut self, path: &str, port: Option<u16>, weight: Option<u16>) {
+    pub(super) fn check_port_and_weight(&mut self, path: &str, port: Option<u16>, weight: Option<u16>) {
         if let Some(port) = port {
-            self.port(&format!("{path}.port"), port);
+            self.check_port(&format!("{path}.port"), port);
         }
         if let Some(weight) = weight.filter(|weight| *weight > Server::MAX_WEIGHT) {
             let max = Server::MAX_WEIGHT;
             let message = format!("{weight} is too large: use a weight from 0 to {max}");
-            self.fault(format!("{path}.weight"), message);
+            self.error(format!("{path}.weight"), message);
         }
     }
 }
