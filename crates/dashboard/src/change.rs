@@ -40,7 +40,7 @@ pub(crate) async fn carry_out(
         "rollback" => ("spec?", session.roll_back(&fields).await),
         "rollout" => ("fleet?", session.lead_rollout(&fields).await),
         "confirm" => ("sources?", session.confirm(&fields).await),
-        _ => return (StatusCode::NOT_FOUND, "there is no such action").into_response(),
+        _ => return (StatusCode::NOT_FOUND, "unknown action").into_response(),
     };
     session.fleet.look_again().await;
     let id = session.notices.put(done.unwrap_or_else(Notice::from));
@@ -58,7 +58,7 @@ fn revision(written: &v1::WriteOverrideResponse) -> Option<Revision> {
 
 fn changed_since(what: &str) -> Refused {
     Refused::from(format!(
-        "somebody has changed {what} since: see below how it is now"
+        "another user has changed {what} since this page loaded; the current state is shown below"
     ))
 }
 
@@ -85,7 +85,7 @@ impl Session {
             admin.drain_node(request).await
         };
         let written = revision(&self.fleet.ask(drain).await?);
-        let words = format!("{node} is drained: it leaves DNS, and its health page says so.");
+        let words = format!("{node} is drained: it is removed from DNS, and its health endpoint reports the drain.");
         let since = self.drained_since(node, written).await.unwrap_or_default();
         let back = vec![one("node", node), one("since", &since)];
         Ok(Notice::done(words).with_undo("undrain-node", back))
@@ -118,7 +118,7 @@ impl Session {
             admin.undrain_node(request).await
         };
         self.fleet.ask(undrain).await?;
-        Ok(Notice::done(format!("{node} is in service again.")))
+        Ok(Notice::done(format!("{node} is back in service.")))
     }
 
     async fn forget_node(&self, fields: &Fields) -> Result<Notice, Refused> {
@@ -133,7 +133,7 @@ impl Session {
         };
         self.fleet.ask(forget).await?;
         Ok(Notice::done(format!(
-            "{node} is removed, and counts no more."
+            "{node} was removed and no longer counts toward the quorum."
         )))
     }
 
@@ -149,7 +149,7 @@ impl Session {
         };
         self.fleet.ask(leave).await?;
         Ok(Notice::done(format!(
-            "{node} has left. Its HAProxy goes on; started again, its agent joins anew."
+            "{node} has left the fleet. Its HAProxy keeps running, and its agent rejoins if restarted."
         )))
     }
 
@@ -199,7 +199,7 @@ impl Session {
             .collect();
         if servers.is_empty() {
             return Err(Refused::from(
-                "no server was chosen: tick some first".to_owned(),
+                "no server is selected; select at least one".to_owned(),
             ));
         }
         let way = fields.text("do");
@@ -208,12 +208,12 @@ impl Session {
             "maint" => Some(ServerState::Maint),
             "ready" => Some(ServerState::Ready),
             "weight" => None,
-            _ => return Err(Refused::from("choose what to do".to_owned())),
+            _ => return Err(Refused::from("select an action".to_owned())),
         };
         let weight = fields.text("weight");
         let weight: Option<u32> = match (state, weight.parse()) {
             (None, Err(_)) => {
-                let words = format!("{weight:?} is no weight: 0 to 256 are");
+                let words = format!("invalid weight {weight:?}; use 0 to 256");
                 return Err(Refused::from(words));
             }
             (_, weight) => weight.ok(),
@@ -232,7 +232,7 @@ impl Session {
                 Err(refused) if at == 0 => return Err(refused),
                 Err(refused) => {
                     let done = words::names(servers.iter().copied().take(at));
-                    let words = format!("{done} changed, and {server} did not: {}", refused.words);
+                    let words = format!("Changed {done}, but not {server}: {}", refused.words);
                     return Ok(Notice::refused(words));
                 }
             }
@@ -319,7 +319,7 @@ impl Session {
             admin.rollback_spec(request).await
         };
         let written = self.fleet.ask(roll).await?;
-        let words = format!("The spec is as it was in {}.", fields.text("revision"));
+        let words = format!("Rolled back to {}.", fields.text("revision"));
         Ok(of_spec(written, &words))
     }
 
@@ -335,7 +335,7 @@ impl Session {
         };
         let done = self.fleet.ask(confirm).await?;
         let gone = words::names(done.gone.iter().map(String::as_str));
-        Ok(Notice::done(format!("{gone}: gone from {backend}.")))
+        Ok(Notice::done(format!("Removed {gone} from {backend}.")))
     }
 }
 
@@ -345,11 +345,11 @@ pub(crate) fn of_spec(written: v1::WriteSpecResponse, words: &str) -> Notice {
     if let Some(rollout) = &written.rollout {
         let names = running(rollout);
         return Notice::done(format!(
-            "{names} it first, and the others follow.{warnings}"
+            "{names} the new spec first, and the other nodes follow.{warnings}"
         ));
     }
     let words = match written.unchanged {
-        true => "The spec is so already.".to_owned(),
+        true => "The spec is unchanged.".to_owned(),
         false => format!("{words}{warnings}"),
     };
     Notice {

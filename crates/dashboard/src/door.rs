@@ -34,7 +34,7 @@ const ENTER: &str = "/enter/";
 /// The beginning of the paths of a browser that was let in; its own place follows, and then the page.
 const INSIDE: &str = "/in/";
 /// What somebody is told first who cannot come in.
-const CLOSED: &str = "You cannot come in";
+const CLOSED: &str = "Access denied";
 /// What a page for those without pages needs, and everybody may have.
 const FREE: [&str; 2] = ["/style.css", "/door.js"];
 
@@ -152,8 +152,8 @@ impl Door {
         let Some(session) = entered else {
             let advice = self.host.advice();
             return refused(
-                "This link is not good, or not any more",
-                &format!("To come in, {advice}."),
+                "This login link is invalid or has expired",
+                &format!("To sign in, {advice}."),
             );
         };
         match session.fleet.ended() {
@@ -171,8 +171,8 @@ impl Door {
         let (headers, path) = (request.headers(), request.uri().path());
         if !self.is_tls && !is_for_loopback(headers) {
             return refuse(
-                "These pages are for their own machine",
-                "There is no TLS here: open the address as it was printed.",
+                "This dashboard only accepts local connections",
+                "TLS is not enabled. Open the URL exactly as it was printed.",
             );
         }
         if FREE.contains(&path) {
@@ -180,7 +180,7 @@ impl Door {
         }
         let is_change = !request.method().is_safe();
         if is_change && !self.is_from_here(headers) {
-            return refuse("Nothing was done", "The request comes from another site.");
+            return refuse("Request rejected", "Cross-site requests are not allowed. Nothing was changed.");
         }
         if let Some(secret) = path.strip_prefix(ENTER) {
             return Err(Box::new(self.enter(secret, request.extensions().get())));
@@ -196,12 +196,13 @@ impl Door {
             let advice = self.host.advice();
             return match place {
                 Some(_) => refuse(
-                    "You have to come in again",
+                    "Please sign in again",
                     &format!(
-                        "That is so after 12 hours, after signing out, and when hafleet was started anew here. To come back, {advice}."
+                        "Sessions end after 12 hours, when you sign out, and when hafleet restarts \
+                         on this host. To sign in, {advice}."
                     ),
                 ),
-                None => refuse(CLOSED, &format!("To see the fleet, {advice}.")),
+                None => refuse(CLOSED, &format!("To view the fleet, {advice}.")),
             };
         };
         if let Some(why) = visit.session.fleet.ended() {
@@ -209,7 +210,7 @@ impl Door {
         }
         if is_change && page == Some("sign-out") && visit.can_end() {
             visit.end();
-            let words = format!("To come back, {}.", self.host.advice());
+            let words = format!("To sign in again, {}.", self.host.advice());
             let answer = outside(StatusCode::OK, "You are signed out", &words);
             return Err(Box::new(answer));
         }

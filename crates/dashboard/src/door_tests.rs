@@ -43,11 +43,11 @@ impl Host for One {
     }
 
     fn advice(&self) -> &'static str {
-        "ask for a link"
+        "request a link"
     }
 
     fn silence(&self) -> &'static str {
-        "it is silent"
+        "the server is offline"
     }
 }
 
@@ -193,7 +193,7 @@ async fn a_visit_ends_by_a_button_or_in_time() {
         .ask(Method::GET, &fleet, &[("cookie", &*cookie)])
         .await;
     assert_eq!(late.status, 403);
-    let told = "You have to come in again";
+    let told = "Please sign in again";
     assert!(late.text.contains(told), "{}", late.text);
 }
 

@@ -73,7 +73,7 @@ pub(crate) fn none() -> Markup {
 fn shown(begun: &str, fits: &[Fit]) -> Markup {
     html! {
         section.panel #fits aria-labelledby="fits-title" hidden[fits.is_empty()] {
-            header { h2 #fits-title { "What fits here" } span.quiet { "Ctrl+Space leads to it, Escape back" } }
+            header { h2 #fits-title { "Suggestions" } span.quiet { "Ctrl+Space to select, Escape to return to the editor" } }
             ul {
                 @for fit in fits.iter().take(MOST) {
                     li { button.plain type="button" data-begun=(begun) value=(fit.text) { (fit.text.trim_end()) } " " (fit.help) }

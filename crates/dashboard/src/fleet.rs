@@ -221,5 +221,5 @@ impl Fleet {
 }
 
 fn no_answer() -> String {
-    format!("the agent did not answer within {} s", LIMIT.as_secs())
+    format!("the agent did not respond within {} s", LIMIT.as_secs())
 }

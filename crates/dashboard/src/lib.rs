@@ -82,7 +82,7 @@ async fn show(
     RawQuery(query): RawQuery,
 ) -> Response {
     let Some(tab) = Tab::read(&tab) else {
-        return (StatusCode::NOT_FOUND, "there is no such page").into_response();
+        return (StatusCode::NOT_FOUND, "page not found").into_response();
     };
     let query = Fields::read(query.unwrap_or_default().as_bytes());
     if tab == Tab::Backends

@@ -93,7 +93,7 @@ pub(crate) fn shown(notice: &Notice, seen: &Seen) -> Markup {
         let refused = live.iter().filter_map(|node| {
             let apply = node.apply.as_ref()?;
             let is_it = apply.revision == *revision && !apply.error.is_empty();
-            is_it.then(|| format!(" {} refused it: {}.", node.id, apply.error))
+            is_it.then(|| format!(" {} rejected it: {}.", node.id, apply.error))
         });
         let refused: String = refused.collect();
         format!(

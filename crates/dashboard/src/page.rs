@@ -126,7 +126,7 @@ impl Session {
         parts.live(
             "seen",
             html! {
-                p.seen #seen { "as " (status.node_id) " sees it, " (time) " UTC" }
+                p.seen #seen { "reported by " (status.node_id) " at " (time) " UTC" }
             },
         );
         let body = html! {
@@ -151,7 +151,7 @@ fn critical(seen: &Seen) -> usize {
 
 /// What pages say in place of what they cannot show.
 pub(crate) fn unanswered(refused: &Refused) -> String {
-    format!("No answer: {}", refused.words)
+    format!("Unavailable: {}", refused.words)
 }
 
 /// The whole page, or why there is none.
@@ -159,7 +159,7 @@ pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> Str
     let (title, body, parts, away) = match page {
         Ok(page) => (page.title, page.body, page.parts, None),
         Err(refused) => (
-            "No answer · hafleet".to_owned(),
+            "Unavailable · hafleet".to_owned(),
             html! {},
             Parts::default(),
             Some(unanswered(&refused)),
@@ -168,7 +168,7 @@ pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> Str
     let Person { fleet, name, role } = &visit.session.person;
     let seen = parts.0.get("seen").cloned().map(maud::PreEscaped);
     let body = html! {
-        a.skip href="#main" { "Skip to the page" }
+        a.skip href="#main" { "Skip to content" }
         header.top {
             a.fleet href="fleet" { (fleet) " " small { "hafleet" } }
             nav aria-label="Pages" {
@@ -176,7 +176,7 @@ pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> Str
                     a href=(path) aria-current=[(known == tab).then_some("page")] { (word) }
                 }
             }
-            @match seen { Some(seen) => (seen), None => p.seen #seen { "not seen" } }
+            @match seen { Some(seen) => (seen), None => p.seen #seen { "no data" } }
             p.who { (name) " (" (role.as_str()) ")" }
             @if visit.can_end() {
                 form method="post" action="sign-out" { button.plain { "Sign out" } }
@@ -186,7 +186,7 @@ pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> Str
             div.notice.is-bad #away role="alert" hidden[away.is_none()] {
                 p #silence hidden[away.is_some()] { (with_commands(visit.silence)) }
                 p #unanswered hidden[away.is_none()] { (away.as_deref().unwrap_or_default()) }
-                @if away.is_some() { a.button href="" { "Try now" } }
+                @if away.is_some() { a.button href="" { "Retry" } }
             }
             (body)
         }
@@ -267,7 +267,7 @@ impl Question {
                     p { (self.effect) }
                     @for (name, value) in &self.fields { input type="hidden" name=(name) value=(value); }
                     @if self.lasts { (lasting()) }
-                    label { "Comment " input name="comment" placeholder="why; others see it" autofocus; }
+                    label { "Comment " input name="comment" placeholder="Reason (visible to other users)" autofocus; }
                     p.steps {
                         button.do { (self.word) }
                         " "
@@ -282,9 +282,9 @@ impl Question {
 /// For how long something is.
 pub(crate) fn lasting() -> Markup {
     html! {
-        label { "For "
+        label { "Duration "
             select name="for" {
-                option value="" { "until somebody takes it back" }
+                option value="" { "indefinite" }
                 option value="600" { "10 minutes" }
                 option value="3600" { "1 hour" }
                 option value="86400" { "1 day" }

@@ -34,7 +34,7 @@ impl Session {
                 };
                 let pause = |mut admin: Admin| async move { admin.pause_rollout(request).await };
                 self.fleet.ask(pause).await?;
-                "It stays where it is, until it goes on or is taken back."
+                "Rollout paused until it is resumed or aborted."
             }
             "resume" => {
                 let request = v1::ResumeRolloutRequest {
@@ -43,7 +43,7 @@ impl Session {
                 };
                 let resume = |mut admin: Admin| async move { admin.resume_rollout(request).await };
                 self.fleet.ask(resume).await?;
-                "It goes on by itself."
+                "Rollout resumed."
             }
             "abort" => {
                 let request = v1::AbortRolloutRequest {
@@ -53,9 +53,9 @@ impl Session {
                 };
                 let abort = |mut admin: Admin| async move { admin.abort_rollout(request).await };
                 self.fleet.ask(abort).await?;
-                "Taken back: all load balancers run the fleet's spec."
+                "Rollout aborted: all load balancers run the fleet's spec."
             }
-            _ => return Err(Refused::from("choose what to do".to_owned())),
+            _ => return Err(Refused::from("select an action".to_owned())),
         };
         Ok(Notice::done(words))
     }
