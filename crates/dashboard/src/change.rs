@@ -1,4 +1,4 @@
-//! What forms have the fleet do.
+//! Handlers for the forms that change the fleet (`POST /do/{action}`).
 
 mod rollout;
 
@@ -19,31 +19,31 @@ use crate::fleet::Refused;
 use crate::notice::Notice;
 use crate::words;
 
-/// How often an agent is asked whether it has heard of a change, and the time between.
+/// How many times to poll an agent until it has received a write.
 const LOOKS: usize = 50;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Does what a form asks for, and leads back to the page that it is about.
+/// Performs a form's action, and redirects to the relevant page with a notice of the result.
 pub(crate) async fn carry_out(
     Extension(session): Extension<Arc<Session>>,
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {
     let fields = Fields::read(&body);
-    let backend = format!("backends?name={}&", encoded(fields.text("backend")));
-    let (page, done) = match action.as_str() {
+    let backend_page = format!("backends?name={}&", encoded(fields.text("backend")));
+    let (page, result) = match action.as_str() {
         "drain-node" => ("fleet?", session.drain_node(&fields).await),
         "undrain-node" => ("fleet?", session.undrain_node(&fields).await),
         "forget-node" => ("members?", session.forget_node(&fields).await),
         "leave-fleet" => ("members?", session.leave_fleet(&fields).await),
-        "servers" => (backend.as_str(), session.change_servers(&fields).await),
+        "servers" => (backend_page.as_str(), session.change_servers(&fields).await),
         "rollback" => ("spec?", session.roll_back(&fields).await),
         "rollout" => ("fleet?", session.lead_rollout(&fields).await),
         "confirm" => ("sources?", session.confirm(&fields).await),
         _ => return (StatusCode::NOT_FOUND, "unknown action").into_response(),
     };
     session.fleet.look_again().await;
-    let id = session.notices.put(done.unwrap_or_else(Notice::from));
+    let id = session.notices.put(result.unwrap_or_else(Notice::from));
     Redirect::to(&format!("../{page}done={id}")).into_response()
 }
 
@@ -52,13 +52,13 @@ fn lasting(fields: &Fields) -> Option<pbjson_types::Duration> {
     Some(Duration::from_secs(seconds).into())
 }
 
-fn revision(written: &v1::WriteOverrideResponse) -> Option<Revision> {
-    written.revision.as_ref()?.revision.parse().ok()
+fn revision(response: &v1::WriteOverrideResponse) -> Option<Revision> {
+    response.revision.as_ref()?.revision.parse().ok()
 }
 
-fn changed_since(what: &str) -> Refused {
+fn changed_since(subject: &str) -> Refused {
     Refused::from(format!(
-        "another user has changed {what} since this page loaded; the current state is shown below"
+        "another user has changed {subject} since this page loaded; the current state is shown below"
     ))
 }
 
@@ -66,9 +66,10 @@ fn one(name: &str, value: &str) -> (String, String) {
     (name.to_owned(), value.to_owned())
 }
 
-/// Since when somebody asks for something, as forms have it; empty where nobody does.
-pub(crate) fn since(by: Option<&v1::Provenance>) -> String {
-    let since = by.and_then(|by| by.since.as_ref());
+/// Encodes an override's creation time for a form, which uses it to detect concurrent changes. Empty if there is no
+/// override.
+pub(crate) fn since(provenance: Option<&v1::Provenance>) -> String {
+    let since = provenance.and_then(|provenance| provenance.since.as_ref());
     since.map_or_else(String::new, |at| format!("{}.{}", at.seconds, at.nanos))
 }
 
@@ -84,26 +85,26 @@ impl Session {
         let drain = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.drain_node(request).await
         };
-        let written = revision(&self.fleet.ask(drain).await?);
-        let words = format!("{node} is drained: it is removed from DNS, and its health endpoint reports the drain.");
-        let since = self.drained_since(node, written).await.unwrap_or_default();
-        let back = vec![one("node", node), one("since", &since)];
-        Ok(Notice::done(words).with_undo("undrain-node", back))
+        let min_revision = revision(&self.fleet.ask(drain).await?);
+        let message = format!("{node} is drained: it is removed from DNS, and its health endpoint reports the drain.");
+        let since = self.drained_since(node, min_revision).await.unwrap_or_default();
+        let undo_fields = vec![one("node", node), one("since", &since)];
+        Ok(Notice::done(message).with_undo("undrain-node", undo_fields))
     }
 
     async fn drained_since(
         &self,
         node: &str,
-        written: Option<Revision>,
+        min_revision: Option<Revision>,
     ) -> Result<String, Refused> {
-        let nodes = self.overrides(written).await?.nodes;
+        let nodes = self.overrides(min_revision).await?.nodes;
         let drained = nodes.iter().find(|item| item.node_id == node);
         Ok(since(
             drained.and_then(|drained| drained.provenance.as_ref()),
         ))
     }
 
-    /// Takes back what the form shows, and nothing that somebody has asked for since.
+    /// Undrains a node, unless its drain has changed since the form was rendered.
     async fn undrain_node(&self, fields: &Fields) -> Result<Notice, Refused> {
         let node = fields.text("node");
         if self.drained_since(node, None).await? != fields.text("since") {
@@ -153,44 +154,44 @@ impl Session {
         )))
     }
 
-    /// What people ask for, at the revision `written` or later: the agent that answers may be about to hear of that.
+    /// Lists the overrides, waiting briefly for the agent to receive `min_revision`, which it may not have yet.
     async fn overrides(
         &self,
-        written: Option<Revision>,
+        min_revision: Option<Revision>,
     ) -> Result<v1::ListOverridesResponse, Refused> {
-        let mut looks = 0..LOOKS;
+        let mut polls = 0..LOOKS;
         loop {
             let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
                 admin.list_overrides(v1::ListOverridesRequest {}).await
             };
-            let listed = self.fleet.ask(list).await?;
-            let held = listed.revision.as_ref();
-            let held = held.and_then(|held| held.revision.parse().ok());
-            if held >= written || looks.next().is_none() {
-                return Ok(listed);
+            let response = self.fleet.ask(list).await?;
+            let current = response.revision.as_ref();
+            let current = current.and_then(|current| current.revision.parse().ok());
+            if current >= min_revision || polls.next().is_none() {
+                return Ok(response);
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// Since when people ask something of each of `servers`.
+    /// Returns the [`override_version`] of each of `servers`.
     async fn asked_since(
         &self,
         backend: &str,
         servers: &[&str],
-        written: Option<Revision>,
+        min_revision: Option<Revision>,
     ) -> Result<Vec<String>, Refused> {
-        let all = self.overrides(written).await?.servers;
-        let asked = servers.iter().map(|server| {
-            let mut all = all.iter();
-            let asked = all.find(|item| item.backend == backend && item.server == *server);
-            since(asked.and_then(|asked| asked.provenance.as_ref()))
+        let overrides = self.overrides(min_revision).await?.servers;
+        let versions = servers.iter().map(|server| {
+            let mut candidates = overrides.iter();
+            let entry = candidates.find(|item| item.backend == backend && item.server == *server);
+            since(entry.and_then(|entry| entry.provenance.as_ref()))
         });
-        Ok(asked.collect())
+        Ok(versions.collect())
     }
 
-    /// Changes the servers that were chosen, one after the other; what was done before one is refused stays. A form that undoes
-    /// what it names says since when that is so, and is refused where somebody has asked something else since.
+    /// Changes the selected servers one at a time. If one change is rejected, the earlier ones remain. An undo form
+    /// includes the versions of the overrides, and is rejected if they have changed since.
     async fn change_servers(&self, fields: &Fields) -> Result<Notice, Refused> {
         let backend = fields.text("backend");
         let servers: Vec<_> = fields
@@ -202,8 +203,8 @@ impl Session {
                 "no server is selected; select at least one".to_owned(),
             ));
         }
-        let way = fields.text("do");
-        let state = match way {
+        let action = fields.text("do");
+        let state = match action {
             "drain" => Some(ServerState::Drain),
             "maint" => Some(ServerState::Maint),
             "ready" => Some(ServerState::Ready),
@@ -213,33 +214,33 @@ impl Session {
         let weight = fields.text("weight");
         let weight: Option<u32> = match (state, weight.parse()) {
             (None, Err(_)) => {
-                let words = format!("invalid weight {weight:?}; use 0 to 256");
-                return Err(Refused::from(words));
+                let message = format!("invalid weight {weight:?}; use 0 to 256");
+                return Err(Refused::from(message));
             }
             (_, weight) => weight.ok(),
         };
-        let before = self.asked_since(backend, &servers, None).await?;
-        let undone: Vec<_> = fields.all("since").collect();
-        if !undone.is_empty() && undone != before {
+        let previous_versions = self.asked_since(backend, &servers, None).await?;
+        let expected_versions: Vec<_> = fields.all("since").collect();
+        if !expected_versions.is_empty() && expected_versions != previous_versions {
             return Err(changed_since(&words::names(servers.iter().copied())));
         }
         let comment = fields.text("comment");
-        let mut written = None;
-        for (at, server) in servers.iter().enumerate() {
+        let mut last_revision = None;
+        for (index, server) in servers.iter().enumerate() {
             let change = (state, weight, lasting(fields));
             match self.change_server(backend, server, change, comment).await {
-                Ok(revision) => written = revision,
-                Err(refused) if at == 0 => return Err(refused),
-                Err(refused) => {
-                    let done = words::names(servers.iter().copied().take(at));
-                    let words = format!("Changed {done}, but not {server}: {}", refused.words);
-                    return Ok(Notice::refused(words));
+                Ok(revision) => last_revision = revision,
+                Err(error) if index == 0 => return Err(error),
+                Err(error) => {
+                    let changed = words::names(servers.iter().copied().take(index));
+                    let message = format!("Changed {changed}, but not {server}: {}", error.words);
+                    return Ok(Notice::refused(message));
                 }
             }
         }
         let names = words::names(servers.iter().copied());
         let verb = if servers.len() == 1 { "is" } else { "are" };
-        let what = match state {
+        let message = match state {
             Some(ServerState::Drain) => format!("{names} {verb} drained on all load balancers."),
             Some(ServerState::Maint) => {
                 format!("{names} {verb} in maintenance on all load balancers.")
@@ -250,24 +251,24 @@ impl Session {
                 return Ok(Notice::done(format!("{names}: weight {weight}.")));
             }
         };
-        if before.iter().any(|since| !since.is_empty()) {
-            // Ready is not what they were.
-            return Ok(Notice::done(what));
+        if previous_versions.iter().any(|since| !since.is_empty()) {
+            // Undo sets servers to ready, which would not restore their earlier overrides.
+            return Ok(Notice::done(message));
         }
-        let mut back = vec![one("backend", backend), one("do", "ready")];
-        back.extend(servers.iter().map(|server| one("server", server)));
-        let now = self.asked_since(backend, &servers, written).await;
-        let now = now.unwrap_or_default();
-        back.extend(now.iter().map(|since| one("since", since)));
-        Ok(Notice::done(what).with_undo("servers", back))
+        let mut undo_fields = vec![one("backend", backend), one("do", "ready")];
+        undo_fields.extend(servers.iter().map(|server| one("server", server)));
+        let new_versions = self.asked_since(backend, &servers, last_revision).await;
+        let new_versions = new_versions.unwrap_or_default();
+        undo_fields.extend(new_versions.iter().map(|since| one("since", since)));
+        Ok(Notice::done(message).with_undo("servers", undo_fields))
     }
 
-    /// Asks one server for a state, or else for a weight. The revision that says so.
+    /// Sets a server's state, or its weight if `state` is `None`. Returns the new revision of the overrides.
     async fn change_server(
         &self,
         backend: &str,
         server: &str,
-        (state, weight, lasting): (
+        (state, weight, duration): (
             Option<ServerState>,
             Option<u32>,
             Option<pbjson_types::Duration>,
@@ -275,13 +276,13 @@ impl Session {
         comment: &str,
     ) -> Result<Option<Revision>, Refused> {
         let [backend, server, comment] = [backend, server, comment].map(str::to_owned);
-        let written = match state {
+        let response = match state {
             Some(state) => {
                 let request = v1::SetServerStateRequest {
                     backend,
                     server,
                     state: state.into(),
-                    lasting,
+                    lasting: duration,
                     comment,
                     ..Default::default()
                 };
@@ -295,7 +296,7 @@ impl Session {
                     backend,
                     server,
                     weight,
-                    lasting,
+                    lasting: duration,
                     comment,
                     ..Default::default()
                 };
@@ -305,7 +306,7 @@ impl Session {
                 self.fleet.ask(set).await?
             }
         };
-        Ok(revision(&written))
+        Ok(revision(&response))
     }
 
     async fn roll_back(&self, fields: &Fields) -> Result<Notice, Refused> {
@@ -315,60 +316,60 @@ impl Session {
             comment: fields.text("comment").to_owned(),
             ..Default::default()
         };
-        let roll = |mut admin: v1::admin_client::AdminClient<_>| async move {
+        let rollback = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.rollback_spec(request).await
         };
-        let written = self.fleet.ask(roll).await?;
-        let words = format!("Rolled back to {}.", fields.text("revision"));
-        Ok(of_spec(written, &words))
+        let response = self.fleet.ask(rollback).await?;
+        let message = format!("Rolled back to {}.", fields.text("revision"));
+        Ok(of_spec(response, &message))
     }
 
     async fn confirm(&self, fields: &Fields) -> Result<Notice, Refused> {
         let backend = fields.text("backend");
-        let going = fields.text("going").split(',').map(str::to_owned);
+        let expected = fields.text("going").split(',').map(str::to_owned);
         let request = v1::ConfirmEndpointsRequest {
             backend: backend.to_owned(),
-            expected: going.collect(),
+            expected: expected.collect(),
         };
         let confirm = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.confirm_endpoints(request).await
         };
-        let done = self.fleet.ask(confirm).await?;
-        let gone = words::names(done.gone.iter().map(String::as_str));
-        Ok(Notice::done(format!("Removed {gone} from {backend}.")))
+        let response = self.fleet.ask(confirm).await?;
+        let removed = words::names(response.gone.iter().map(String::as_str));
+        Ok(Notice::done(format!("Removed {removed} from {backend}.")))
     }
 }
 
-/// What came of a new spec.
-pub(crate) fn of_spec(written: v1::WriteSpecResponse, words: &str) -> Notice {
-    let warnings = told(&written.warnings);
-    if let Some(rollout) = &written.rollout {
-        let names = running(rollout);
+/// Builds the notice for a spec write, which may have started a rollout.
+pub(crate) fn of_spec(response: v1::WriteSpecResponse, message: &str) -> Notice {
+    let warnings = told(&response.warnings);
+    if let Some(rollout) = &response.rollout {
+        let canaries = running(rollout);
         return Notice::done(format!(
-            "{names} the new spec first, and the other nodes follow.{warnings}"
+            "{canaries} the new spec first, and the other nodes follow.{warnings}"
         ));
     }
-    let words = match written.unchanged {
+    let message = match response.unchanged {
         true => "The spec is unchanged.".to_owned(),
-        false => format!("{words}{warnings}"),
+        false => format!("{message}{warnings}"),
     };
     Notice {
-        words,
-        revision: Some(written.revision.unwrap_or_default().revision),
+        words: message,
+        revision: Some(response.revision.unwrap_or_default().revision),
         ..Notice::default()
     }
 }
 
-/// Warnings as more sentences.
+/// Formats warnings as sentences to append to a notice.
 pub(crate) fn told(warnings: &[v1::Finding]) -> String {
-    let told = warnings.iter().map(|warning| match warning.path.as_str() {
+    let sentences = warnings.iter().map(|warning| match warning.path.as_str() {
         "" => format!(" {}.", warning.message),
         path => format!(" {path}: {}.", warning.message),
     });
-    told.collect()
+    sentences.collect()
 }
 
-/// `lb1 runs`, `lb1, lb2 run`.
+/// Returns the canaries as the start of a sentence: `lb1 runs` or `lb1, lb2 run`.
 pub(crate) fn running(rollout: &v1::Rollout) -> String {
     let names = words::names(rollout.nodes.iter().map(|node| node.node_id.as_str()));
     let verb = if rollout.nodes.len() == 1 {

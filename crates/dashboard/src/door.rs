@@ -1,6 +1,8 @@
-//! Who may come in. Every site that a browser shows can send it here, on loopback every program of the machine can call, and whatever
-//! listens on another port of this host gets its cookies. So a browser has to show a certificate, or to come by a link: then its pages
-//! are below a path that nobody else knows, with a cookie that it sends only there. Neither is of use without the other.
+//! Browser authentication and protection against cross-site requests.
+//!
+//! Any website can make a browser send requests here, any local program can connect on loopback, and cookies are shared
+//! with every other port on the host. A browser must therefore present a client certificate or use a login link. A link
+//! grants a secret path prefix and a cookie scoped to that prefix, and each request needs both.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,24 +23,23 @@ use crate::page::{document, with_commands};
 use crate::session::Session;
 use crate::visit::Visit;
 
-/// What pages may load and where forms may lead: nothing but what is here.
+/// The Content Security Policy, which limits resources and form targets to this origin.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// How long a browser is let in for one link.
+/// The lifetime of a session started by a login link.
 const STAY: Duration = Duration::from_secs(12 * 3600);
-/// How many browsers are known at once; the one that came first has to come in anew.
+/// Maximum number of signed-in browsers. Beyond it, the oldest is signed out.
 const MAX_BROWSERS: usize = 1_000;
 
-/// The beginning of the path that lets a browser in; a secret follows.
+/// The path prefix of login links, which is followed by the link's secret.
 const ENTER: &str = "/enter/";
-/// The beginning of the paths of a browser that was let in; its own place follows, and then the page.
+/// The path prefix of signed-in browsers, which is followed by the browser's path secret and the page.
 const INSIDE: &str = "/in/";
-/// What somebody is told first who cannot come in.
 const CLOSED: &str = "Access denied";
-/// What a page for those without pages needs, and everybody may have.
+/// The assets of the sign-in and error pages, which need no authentication.
 const FREE: [&str; 2] = ["/style.css", "/door.js"];
 
-/// What opens pages: known to whoever has it, of which only the digest is kept.
+/// Generates a random 256-bit secret and its digest. The server stores only the digest.
 pub fn new_secret() -> (String, Digest) {
     let parts: [u128; 2] = rand::random();
     let secret = parts.map(|part| format!("{part:032x}")).concat();
@@ -46,40 +47,39 @@ pub fn new_secret() -> (String, Digest) {
     (secret, digest)
 }
 
-/// The path of a link that lets a browser in by `secret`.
+/// Returns the path of the login link for `secret`.
 pub fn link(secret: &str) -> String {
     format!("{ENTER}{secret}")
 }
 
-/// Whose pages a browser gets.
+/// Maps credentials to sessions. Implemented by the program that serves the dashboard.
 pub trait Host: Send + Sync + 'static {
-    /// Those that the link with a secret of this digest opens, which is good once.
-    fn enter(&self, secret: Digest, visitor: &Visitor) -> Option<Arc<Session>>;
+    /// Consumes the single-use login link whose secret has this digest, and returns its session.
+    fn enter(&self, secret: Digest, peer: &Visitor) -> Option<Arc<Session>>;
 
-    /// Those that the visitor's certificate opens.
-    fn know(&self, visitor: &Visitor) -> Option<Arc<Session>>;
+    /// Returns the session for the peer's client certificate, if it presented one.
+    fn know(&self, peer: &Visitor) -> Option<Arc<Session>>;
 
-    /// What to do for whoever is not let in, with commands in backquotes.
+    /// Returns instructions for signing in, as a sentence fragment with commands in backquotes.
     fn advice(&self) -> &'static str;
 
-    /// What it means that nobody answers at the address of the pages, and what to do.
+    /// Returns the cause and remedy to show when the dashboard's server stops responding.
     fn silence(&self) -> &'static str;
 }
 
-/// Lets browsers in, and knows them again.
+/// Signs browsers in and authenticates their requests.
 pub struct Door {
     host: Arc<dyn Host>,
-    /// Whether pages are served over TLS. Without it they are for this machine alone.
+    /// Whether the dashboard is served over TLS. Without TLS, only loopback hostnames are accepted.
     is_tls: bool,
-    /// By the digest over place and cookie.
+    /// The signed-in browsers, oldest first, keyed by [`session_key`].
     browsers: Mutex<VecDeque<(Digest, Arc<Visit>)>>,
 }
 
 impl Door {
-    /// The door to the pages of `host`.
-    pub fn new(host: Arc<dyn Host>, is_tls: bool) -> Self {
+    pub fn new(provider: Arc<dyn Host>, is_tls: bool) -> Self {
         Self {
-            host,
+            host: provider,
             is_tls,
             browsers: Mutex::default(),
         }
@@ -87,7 +87,7 @@ impl Door {
 
     fn browsers(&self) -> MutexGuard<'_, VecDeque<(Digest, Arc<Visit>)>> {
         let mut browsers = self.browsers.lock();
-        browsers.retain(|(_, visit)| !visit.is_over());
+        browsers.retain(|(_, browser)| !browser.is_over());
         browsers
     }
 
@@ -99,78 +99,79 @@ impl Door {
         }
     }
 
-    /// The browser at `place` that shows `headers`.
-    fn known(&self, place: &str, headers: &HeaderMap) -> Option<Arc<Visit>> {
+    /// Returns the login that matches `path_secret` and one of the request's cookies.
+    fn known(&self, path_secret: &str, headers: &HeaderMap) -> Option<Arc<Visit>> {
         let cookies = headers.get_all(header::COOKIE).iter();
         let cookies = cookies.filter_map(|value| value.to_str().ok());
         let mut cookies = cookies
             .flat_map(|value| value.split(';'))
             .filter_map(|cookie| cookie.trim().split_once('='));
         cookies.find_map(|(name, value)| {
-            // Digests are compared, so that how long it takes says nothing about the secret.
-            let secret = (name == self.cookie()).then(|| both(place, value))?;
+            // Compare digests, so that timing reveals nothing about the secret.
+            let key = (name == self.cookie()).then(|| both(path_secret, value))?;
             let browsers = self.browsers();
             let mut browsers = browsers.iter();
-            let known = browsers.find(|(known, _)| *known == secret);
-            known.map(|(_, visit)| Arc::clone(visit))
+            let stored = browsers.find(|(stored, _)| *stored == key);
+            stored.map(|(_, browser)| Arc::clone(browser))
         })
     }
 
-    /// Lets a browser in: gives it a place and a cookie for that.
+    /// Starts a browser session, and redirects to its path prefix with a new cookie.
     fn welcome(&self, session: Arc<Session>) -> Response {
-        let ((place, _), (value, _)) = (new_secret(), new_secret());
-        let until = Instant::now() + STAY;
-        let visit = Visit::new(session, Some(until), self.host.silence());
+        let ((path_secret, _), (value, _)) = (new_secret(), new_secret());
+        let expires_at = Instant::now() + STAY;
+        let browser = Visit::new(session, Some(expires_at), self.host.silence());
         let mut browsers = self.browsers();
-        browsers.push_back((both(&place, &value), Arc::new(visit)));
+        browsers.push_back((both(&path_secret, &value), Arc::new(browser)));
         if browsers.len() > MAX_BROWSERS
-            && let Some((_, first)) = browsers.pop_front()
+            && let Some((_, oldest)) = browsers.pop_front()
         {
-            first.end();
+            oldest.end();
         }
         drop(browsers);
         let secure = if self.is_tls { "; Secure" } else { "" };
-        // Lax, for links to a page from elsewhere. What changes something has to come from a page of ours anyway.
+        // `SameSite=Lax` lets links from other sites work. Requests that make changes are checked by their origin
+        // anyway.
         let cookie = format!(
-            "{}={value}; Path={INSIDE}{place}/; HttpOnly; SameSite=Lax{secure}",
+            "{}={value}; Path={INSIDE}{path_secret}/; HttpOnly; SameSite=Lax{secure}",
             self.cookie()
         );
-        let mut response = Redirect::to(&format!("{INSIDE}{place}/fleet")).into_response();
+        let mut response = Redirect::to(&format!("{INSIDE}{path_secret}/fleet")).into_response();
         if let Ok(cookie) = HeaderValue::from_str(&cookie) {
             response.headers_mut().insert(header::SET_COOKIE, cookie);
         }
         response
     }
 
-    /// Answers who comes by the link with `secret`.
-    fn enter(&self, secret: &str, visitor: Option<&Visitor>) -> Response {
+    /// Handles a request for the login link with `secret`.
+    fn enter(&self, secret: &str, peer: Option<&Visitor>) -> Response {
         let secret = Digest::of(secret.as_bytes());
-        let entered = visitor.and_then(|visitor| {
-            let by_link = self.host.enter(secret, visitor);
-            by_link.or_else(|| self.host.know(visitor))
+        let session = peer.and_then(|peer| {
+            let by_link = self.host.enter(secret, peer);
+            by_link.or_else(|| self.host.know(peer))
         });
-        let Some(session) = entered else {
-            let advice = self.host.advice();
+        let Some(session) = session else {
+            let hint = self.host.advice();
             return refused(
                 "This login link is invalid or has expired",
-                &format!("To sign in, {advice}."),
+                &format!("To sign in, {hint}."),
             );
         };
         match session.fleet.ended() {
-            Some(why) => refused(CLOSED, &why),
+            Some(reason) => refused(CLOSED, &reason),
             None => self.welcome(session),
         }
     }
 
-    /// Lets `request` through to the page that it is for, and says in it whose pages it may have.
+    /// Authenticates `request`, strips the session prefix from its path, and adds the session to its extensions.
     ///
     /// # Errors
-    /// The answer, where it goes no further.
+    /// Returns the response to send instead of a page: a rejection, a login redirect or the sign-out confirmation.
     fn admit(&self, request: &mut Request) -> Result<(), Box<Response>> {
-        let refuse = |title: &str, words: &str| Err(Box::new(refused(title, words)));
+        let deny = |title: &str, message: &str| Err(Box::new(refused(title, message)));
         let (headers, path) = (request.headers(), request.uri().path());
         if !self.is_tls && !is_for_loopback(headers) {
-            return refuse(
+            return deny(
                 "This dashboard only accepts local connections",
                 "TLS is not enabled. Open the URL exactly as it was printed.",
             );
@@ -180,51 +181,51 @@ impl Door {
         }
         let is_change = !request.method().is_safe();
         if is_change && !self.is_from_here(headers) {
-            return refuse("Request rejected", "Cross-site requests are not allowed. Nothing was changed.");
+            return deny("Request rejected", "Cross-site requests are not allowed. Nothing was changed.");
         }
         if let Some(secret) = path.strip_prefix(ENTER) {
             return Err(Box::new(self.enter(secret, request.extensions().get())));
         }
-        let inside = path.strip_prefix(INSIDE);
-        let (place, page) = inside.and_then(|path| path.split_once('/')).unzip();
+        let rest = path.strip_prefix(INSIDE);
+        let (path_secret, page) = rest.and_then(|path| path.split_once('/')).unzip();
         let by_certificate = || {
             let session = self.host.know(request.extensions().get()?)?;
             Some(Arc::new(Visit::new(session, None, self.host.silence())))
         };
-        let visit = place.and_then(|place| self.known(place, headers));
-        let Some(visit) = visit.or_else(by_certificate) else {
-            let advice = self.host.advice();
-            return match place {
-                Some(_) => refuse(
+        let browser = path_secret.and_then(|path_secret| self.known(path_secret, headers));
+        let Some(browser) = browser.or_else(by_certificate) else {
+            let hint = self.host.advice();
+            return match path_secret {
+                Some(_) => deny(
                     "Please sign in again",
                     &format!(
                         "Sessions end after 12 hours, when you sign out, and when hafleet restarts \
-                         on this host. To sign in, {advice}."
+                         on this host. To sign in, {hint}."
                     ),
                 ),
-                None => refuse(CLOSED, &format!("To view the fleet, {advice}.")),
+                None => deny(CLOSED, &format!("To view the fleet, {hint}.")),
             };
         };
-        if let Some(why) = visit.session.fleet.ended() {
-            return refuse(CLOSED, &why);
+        if let Some(reason) = browser.session.fleet.ended() {
+            return deny(CLOSED, &reason);
         }
-        if is_change && page == Some("sign-out") && visit.can_end() {
-            visit.end();
-            let words = format!("To sign in again, {}.", self.host.advice());
-            let answer = outside(StatusCode::OK, "You are signed out", &words);
-            return Err(Box::new(answer));
+        if is_change && page == Some("sign-out") && browser.can_end() {
+            browser.end();
+            let message = format!("To sign in again, {}.", self.host.advice());
+            let response = outside(StatusCode::OK, "You are signed out", &message);
+            return Err(Box::new(response));
         }
         let query = request.uri().query().unwrap_or_default();
         let page = page.and_then(|page| format!("/{page}?{query}").parse().ok());
         if let Some(page) = page {
             *request.uri_mut() = page;
         }
-        request.extensions_mut().insert(Arc::clone(&visit.session));
-        request.extensions_mut().insert(visit);
+        request.extensions_mut().insert(Arc::clone(&browser.session));
+        request.extensions_mut().insert(browser);
         Ok(())
     }
 
-    /// Whether a page from here sent the request.
+    /// Returns whether the request's `Origin` matches its `Host`.
     fn is_from_here(&self, headers: &HeaderMap) -> bool {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let scheme = if self.is_tls { "https://" } else { "http://" };
@@ -233,38 +234,38 @@ impl Door {
     }
 }
 
-/// What a browser has to know to be known.
-fn both(place: &str, cookie: &str) -> Digest {
-    Digest::of(format!("{place}/{cookie}").as_bytes())
+/// Returns the digest that identifies a browser session. It covers both secrets.
+fn both(path_secret: &str, cookie: &str) -> Digest {
+    Digest::of(format!("{path_secret}/{cookie}").as_bytes())
 }
 
-fn refused(title: &str, words: &str) -> Response {
-    outside(StatusCode::FORBIDDEN, title, words)
+fn refused(title: &str, message: &str) -> Response {
+    outside(StatusCode::FORBIDDEN, title, message)
 }
 
-/// A page for whoever has no pages here: `words`, with commands in backquotes.
-fn outside(status: StatusCode, title: &str, words: &str) -> Response {
+/// Renders a page for a browser that is not signed in. `message` may contain commands in backquotes.
+fn outside(status: StatusCode, title: &str, message: &str) -> Response {
     let body = html! {
-        main { h1 { (title) } p { (with_commands(words)) } }
+        main { h1 { (title) } p { (with_commands(message)) } }
     };
     (status, Html(document("hafleet", "/", "door.js", &body))).into_response()
 }
 
-/// Lets a request through that one of the pages made.
+/// Middleware that authenticates each request and adds security headers to the response.
 pub(crate) async fn guard(
-    State(door): State<Arc<Door>>,
+    State(authenticator): State<Arc<Door>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let mut response = match door.admit(&mut request) {
+    let mut response = match authenticator.admit(&mut request) {
         Ok(()) => next.run(request).await,
-        Err(other) => *other,
+        Err(response) => *response,
     };
     let headers = response.headers_mut();
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // Forms say from where they are sent only if this allows it.
+        // Browsers send `Origin` with a form only if the referrer policy allows it.
         (header::REFERRER_POLICY, "same-origin"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));

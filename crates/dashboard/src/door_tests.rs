@@ -11,7 +11,7 @@ use super::*;
 use crate::router;
 use crate::session::{Connect, Connection, Person};
 
-/// No fleet answers; the certificate counts until it is revoked.
+/// A connector that never reaches an agent, for a user whose certificate can be revoked.
 #[derive(Default)]
 struct Nowhere {
     is_revoked: AtomicBool,
@@ -29,12 +29,12 @@ impl Connect for Nowhere {
     }
 }
 
-/// Lets in by one link, once.
+/// A provider with a single login link.
 struct One(Mutex<Option<Digest>>, Arc<Session>);
 
 impl Host for One {
     fn enter(&self, secret: Digest, _: &Visitor) -> Option<Arc<Session>> {
-        self.0.lock().take_if(|good| *good == secret)?;
+        self.0.lock().take_if(|expected| *expected == secret)?;
         Some(Arc::clone(&self.1))
     }
 
@@ -51,16 +51,16 @@ impl Host for One {
     }
 }
 
-/// A browser in front of pages that speak for ada.
+/// A simulated browser for the dashboard of the user ada.
 struct Browser {
     pages: Router,
     way: Arc<Nowhere>,
     origin: &'static str,
-    /// The path of the link that lets it in.
+    /// The path of the login link.
     link: String,
 }
 
-/// A page, as far as tests look at it.
+/// The parts of a response that the tests inspect.
 struct Page {
     status: u16,
     text: String,
@@ -70,19 +70,19 @@ struct Page {
 
 impl Browser {
     fn at(origin: &'static str) -> Self {
-        let person = Person {
+        let user = Person {
             fleet: "shop".to_owned(),
             name: "ada".to_owned(),
             role: Role::Viewer,
         };
-        let way = Arc::new(Nowhere::default());
-        let session = Session::new(person, Arc::clone(&way) as _, Arc::default());
+        let connector = Arc::new(Nowhere::default());
+        let session = Session::new(user, Arc::clone(&connector) as _, Arc::default());
         let (secret, digest) = new_secret();
-        let one = One(Mutex::new(Some(digest)), session);
-        let door = Door::new(Arc::new(one), origin.starts_with("https"));
+        let provider = One(Mutex::new(Some(digest)), session);
+        let authenticator = Door::new(Arc::new(provider), origin.starts_with("https"));
         Self {
-            pages: router(Arc::new(door)),
-            way,
+            pages: router(Arc::new(authenticator)),
+            way: connector,
             origin,
             link: link(&secret),
         }
@@ -91,16 +91,16 @@ impl Browser {
     async fn ask(&self, method: Method, path: &str, headers: &[(&'static str, &str)]) -> Page {
         let (_, host) = self.origin.split_once("//").unwrap();
         let mut request = Request::builder().uri(path).method(method);
-        let told = request.headers_mut().unwrap();
+        let request_headers = request.headers_mut().unwrap();
         for (name, value) in [("host", host)].iter().chain(headers) {
-            told.insert(*name, value.parse().unwrap());
+            request_headers.insert(*name, value.parse().unwrap());
         }
-        let visitor = Visitor {
+        let peer = Visitor {
             user: None,
             remote: "127.0.0.1:40000".parse().unwrap(),
             caller: None,
         };
-        let request = request.extension(visitor).body(Body::empty()).unwrap();
+        let request = request.extension(peer).body(Body::empty()).unwrap();
         let response = self.pages.clone().oneshot(request).await.unwrap();
         let header = |name| {
             let value = response.headers().get(name);
@@ -124,18 +124,18 @@ impl Browser {
         self.ask(Method::POST, path, &headers).await
     }
 
-    /// Opens the link: the path of its pages, and the cookie for them.
+    /// Opens the login link, and returns the session's path prefix and cookie.
     async fn enter(&self) -> (String, String) {
-        let entered = self.ask(Method::GET, &self.link, &[]).await;
-        assert_eq!(entered.status, 303, "{}", entered.text);
-        let place = entered.location.strip_suffix("fleet").unwrap().to_owned();
+        let response = self.ask(Method::GET, &self.link, &[]).await;
+        assert_eq!(response.status, 303, "{}", response.text);
+        let prefix = response.location.strip_suffix("fleet").unwrap().to_owned();
         assert!(
-            entered
+            response
                 .cookie
-                .contains(&format!("; Path={place}; HttpOnly"))
+                .contains(&format!("; Path={prefix}; HttpOnly"))
         );
-        let (cookie, _) = entered.cookie.split_once(';').unwrap();
-        (place, cookie.to_owned())
+        let (cookie, _) = response.cookie.split_once(';').unwrap();
+        (prefix, cookie.to_owned())
     }
 }
 
@@ -145,18 +145,18 @@ async fn text(response: Response) -> String {
 }
 
 #[tokio::test]
-async fn only_browsers_that_were_let_in_and_their_own_pages_are_answered() {
+async fn requests_need_session_and_same_origin() {
     let browser = Browser::at("http://127.0.0.1:80");
     assert_eq!(browser.get("/fleet", "").await, 403);
     assert_eq!(browser.get("/enter/0123", "").await, 403);
-    let (place, cookie) = browser.enter().await;
+    let (prefix, cookie) = browser.enter().await;
     assert_eq!(browser.get(&browser.link, &cookie).await, 403);
 
-    let fleet = format!("{place}fleet?done=1");
+    let fleet = format!("{prefix}fleet?done=1");
     assert_eq!(browser.get(&fleet, &format!("a=b; {cookie}")).await, 200);
     let rebound = [("cookie", &*cookie), ("host", "evil.example:80")];
     assert_eq!(browser.ask(Method::GET, &fleet, &rebound).await.status, 403);
-    // The cookie is nothing without the place, nor the place without the cookie.
+    // The path secret and the cookie are both required.
     for (path, cookie) in [
         ("/fleet", &*cookie),
         ("/in/0123/fleet", &cookie),
@@ -165,7 +165,7 @@ async fn only_browsers_that_were_let_in_and_their_own_pages_are_answered() {
     ] {
         assert_eq!(browser.get(path, cookie).await, 403, "{path} {cookie}");
     }
-    let change = format!("{place}do/nothing");
+    let change = format!("{prefix}do/nothing");
     let change = |origin| browser.post(&change, &cookie, origin);
     assert_eq!(change(browser.origin).await.status, 404);
     for origin in ["http://127.0.0.1:81", "http://evil.example", "null"] {
@@ -174,46 +174,46 @@ async fn only_browsers_that_were_let_in_and_their_own_pages_are_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_visit_ends_by_a_button_or_in_time() {
+async fn session_ends_on_sign_out_or_expiry() {
     let browser = Browser::at("https://lb1.example:7443");
-    let (place, cookie) = browser.enter().await;
+    let (prefix, cookie) = browser.enter().await;
     assert!(cookie.starts_with("__Secure-hafleet="));
-    let fleet = format!("{place}fleet");
+    let fleet = format!("{prefix}fleet");
     assert_eq!(browser.get(&fleet, &cookie).await, 200);
-    let out = format!("{place}sign-out");
-    let out = browser.post(&out, &cookie, browser.origin).await;
-    assert!(out.text.contains("You are signed out"), "{}", out.text);
+    let sign_out = format!("{prefix}sign-out");
+    let sign_out = browser.post(&sign_out, &cookie, browser.origin).await;
+    assert!(sign_out.text.contains("You are signed out"), "{}", sign_out.text);
     assert_eq!(browser.get(&fleet, &cookie).await, 403);
 
     let browser = Browser::at("https://lb1.example:7443");
-    let (place, cookie) = browser.enter().await;
+    let (prefix, cookie) = browser.enter().await;
     tokio::time::advance(STAY).await;
-    let fleet = format!("{place}fleet");
-    let late = browser
+    let fleet = format!("{prefix}fleet");
+    let expired = browser
         .ask(Method::GET, &fleet, &[("cookie", &*cookie)])
         .await;
-    assert_eq!(late.status, 403);
-    let told = "Please sign in again";
-    assert!(late.text.contains(told), "{}", late.text);
+    assert_eq!(expired.status, 403);
+    let expected = "Please sign in again";
+    assert!(expired.text.contains(expected), "{}", expired.text);
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_the_certificate_ends_all_that_it_opened() {
+async fn revocation_ends_streams_sessions_and_links() {
     let browser = Browser::at("https://lb1.example:7443");
-    let (place, cookie) = browser.enter().await;
-    let live = format!("{place}live/fleet");
+    let (prefix, cookie) = browser.enter().await;
+    let live = format!("{prefix}live/fleet");
     let headers = [("cookie", &*cookie)];
-    let open = browser.ask(Method::GET, &live, &headers);
+    let stream = browser.ask(Method::GET, &live, &headers);
     let revoke = async {
         tokio::time::sleep(Duration::from_secs(5)).await;
         browser.way.is_revoked.store(true, Ordering::Relaxed);
     };
-    let (open, ()) = tokio::join!(open, revoke);
-    assert!(open.text.contains("there is no fleet"), "{}", open.text);
-    assert_eq!(browser.get(&format!("{place}fleet"), &cookie).await, 403);
+    let (stream, ()) = tokio::join!(stream, revoke);
+    assert!(stream.text.contains("there is no fleet"), "{}", stream.text);
+    assert_eq!(browser.get(&format!("{prefix}fleet"), &cookie).await, 403);
 
-    let late = Browser::at("https://lb1.example:7443");
-    late.way.is_revoked.store(true, Ordering::Relaxed);
-    let refused = late.ask(Method::GET, &late.link, &[]).await;
-    assert!(refused.text.contains("revoked") && refused.cookie.is_empty());
+    let revoked_browser = Browser::at("https://lb1.example:7443");
+    revoked_browser.way.is_revoked.store(true, Ordering::Relaxed);
+    let response = revoked_browser.ask(Method::GET, &revoked_browser.link, &[]).await;
+    assert!(response.text.contains("revoked") && response.cookie.is_empty());
 }

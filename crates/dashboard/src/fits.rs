@@ -1,4 +1,4 @@
-//! What the spec may say where somebody writes: fields and values, by its schema.
+//! Autocompletion of fields and values in the spec editor, based on the spec's JSON Schema.
 
 use std::sync::Arc;
 
@@ -15,135 +15,134 @@ use serde_json::Value;
 use crate::fields::Fields;
 use crate::session::Session;
 
-/// How many are listed.
+/// Maximum number of suggestions shown.
 const MOST: usize = 40;
-/// Longer texts are not read at each key that is pressed, in bytes.
+/// Maximum size of a text that is parsed on each keystroke, in bytes.
 const MAX_LEN: usize = 200_000;
-/// Nor are those with more values, however they are written.
+/// Maximum number of values in such a text, after YAML aliases are expanded.
 const MAX_VALUES: usize = 50_000;
-/// Stands in a text where somebody writes.
+/// The marker that is inserted at the cursor position before parsing.
 const CARET: char = '\u{2038}';
 
-/// A step from the whole spec to a part of it.
+/// One segment of a path into the spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
     Key(String),
     Item,
 }
 
-/// Where somebody writes.
+/// The cursor's position in the structure of the spec.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Place {
-    /// The object that a field is written in, or whatever a value is written for.
+    /// The path to the object whose field name is being typed, or to the value being typed.
     path: Vec<Step>,
     is_value: bool,
-    /// What is written already of the field's name, or of the value.
+    /// The part of the field name or value that has already been typed.
     begun: String,
-    /// The object's fields above.
+    /// The fields that the object already has.
     known: Vec<String>,
 }
 
-/// Something that fits.
 #[derive(Debug, PartialEq, Eq)]
 struct Fit {
     text: String,
     help: String,
 }
 
-/// Lists what fits at the end of the text that a form has.
+/// Handles `POST /spec/fits`, which returns the suggestions for the end of the posted text.
 pub(crate) async fn list(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let fields = Fields::read(&body);
     let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.get_spec_schema(v1::GetSpecSchemaRequest {}).await
     };
     let schema = session.fleet.ask(get).await.ok();
-    let schema = schema.and_then(|answer| serde_json::from_str(&answer.json_schema).ok());
+    let schema = schema.and_then(|response| serde_json::from_str(&response.json_schema).ok());
     let Some(schema) = schema else {
         return StatusCode::BAD_GATEWAY.into_response();
     };
-    let (begun, fits) = fitting(fields.text("before"), &schema);
-    Json([("fits", shown(&begun, &fits).into_string())]).into_response()
+    let (prefix, suggestions) = fitting(fields.text("before"), &schema);
+    Json([("fits", shown(&prefix, &suggestions).into_string())]).into_response()
 }
 
-/// The list before anything is known of the place.
+/// Renders the initial, hidden suggestion panel.
 pub(crate) fn none() -> Markup {
     shown("", &[])
 }
 
-fn shown(begun: &str, fits: &[Fit]) -> Markup {
+fn shown(prefix: &str, suggestions: &[Fit]) -> Markup {
     html! {
-        section.panel #fits aria-labelledby="fits-title" hidden[fits.is_empty()] {
+        section.panel #fits aria-labelledby="fits-title" hidden[suggestions.is_empty()] {
             header { h2 #fits-title { "Suggestions" } span.quiet { "Ctrl+Space to select, Escape to return to the editor" } }
             ul {
-                @for fit in fits.iter().take(MOST) {
-                    li { button.plain type="button" data-begun=(begun) value=(fit.text) { (fit.text.trim_end()) } " " (fit.help) }
+                @for fit in suggestions.iter().take(MOST) {
+                    li { button.plain type="button" data-begun=(prefix) value=(fit.text) { (fit.text.trim_end()) } " " (fit.help) }
                 }
             }
         }
     }
 }
 
-/// What is begun at the end of `text`, and what it can become.
+/// Returns the partial word at the end of `text`, and its possible completions.
 fn fitting(text: &str, schema: &Value) -> (String, Vec<Fit>) {
     if text.len() > MAX_LEN {
         return (String::new(), Vec::new());
     }
     let closing = closing(text.lines().last().unwrap_or_default());
-    // A field's name, or else a value.
-    for after in [":", ""] {
-        let whole = format!("{text}{CARET}{after}{closing}");
-        let read = spec::read(&whole, MAX_VALUES).ok();
-        let place = read.and_then(|read| find(&read, &mut Vec::new()));
-        if let Some(place) = place {
-            let fits = place.fits(schema);
-            if !fits.is_empty() {
-                return (place.begun, fits);
+    // Try to parse the partial word as a field name first, then as a value.
+    for suffix in [":", ""] {
+        let completed = format!("{text}{CARET}{suffix}{closing}");
+        let document = spec::read(&completed, MAX_VALUES).ok();
+        let context = document.and_then(|document| find(&document, &mut Vec::new()));
+        if let Some(context) = context {
+            let suggestions = context.fits(schema);
+            if !suggestions.is_empty() {
+                return (context.begun, suggestions);
             }
         }
     }
     (String::new(), Vec::new())
 }
 
-/// What closes the braces and brackets that `line` leaves open.
+/// Returns the delimiters that close the open braces and brackets of `line`.
 fn closing(line: &str) -> String {
     let mut open = Vec::new();
     let mut quote = None;
-    for letter in line.chars() {
-        match (letter, quote) {
-            (letter, Some(end)) if letter == end => quote = None,
+    for c in line.chars() {
+        match (c, quote) {
+            (c, Some(end)) if c == end => quote = None,
             (_, Some(_)) => {}
-            ('"' | '\'', None) => quote = Some(letter),
+            ('"' | '\'', None) => quote = Some(c),
             ('{', None) => open.push('}'),
             ('[', None) => open.push(']'),
             ('}' | ']', None) => drop(open.pop()),
             _ => {}
         }
     }
-    // Apart from what is written last, which would be one name with it.
+    // The spaces keep the delimiters from becoming part of the last word.
     open.iter().rev().flat_map(|end| [' ', *end]).collect()
 }
 
-/// Where the caret stands in `part`, to which `path` leads.
-fn find(part: &Value, path: &mut Vec<Step>) -> Option<Place> {
-    let begun = |text: &str| text.strip_suffix(CARET).map(str::to_owned);
-    match part {
+/// Searches `node`, which is at `path`, for the cursor marker.
+fn find(node: &Value, path: &mut Vec<Step>) -> Option<Place> {
+    let strip_caret = |text: &str| text.strip_suffix(CARET).map(str::to_owned);
+    match node {
         Value::String(text) => Some(Place {
-            begun: begun(text)?,
+            begun: strip_caret(text)?,
             path: path.clone(),
             is_value: true,
             known: Vec::new(),
         }),
         Value::Array(items) => {
             path.push(Step::Item);
-            let found = items.iter().find_map(|item| find(item, path));
+            let context = items.iter().find_map(|item| find(item, path));
             path.pop();
-            found
+            context
         }
         Value::Object(fields) => {
             let names = || fields.keys().map(String::as_str);
-            if let Some(begun) = names().find_map(begun) {
+            if let Some(prefix) = names().find_map(strip_caret) {
                 return Some(Place {
-                    begun,
+                    begun: prefix,
                     path: path.clone(),
                     is_value: false,
                     known: names().map(str::to_owned).collect(),
@@ -151,9 +150,9 @@ fn find(part: &Value, path: &mut Vec<Step>) -> Option<Place> {
             }
             fields.iter().find_map(|(name, value)| {
                 path.push(Step::Key(name.clone()));
-                let found = find(value, path);
+                let context = find(value, path);
                 path.pop();
-                found
+                context
             })
         }
         _ => None,
@@ -162,87 +161,87 @@ fn find(part: &Value, path: &mut Vec<Step>) -> Option<Place> {
 
 impl Place {
     fn fits(&self, schema: &Value) -> Vec<Fit> {
-        let mut here = alternatives(schema, schema);
-        for step in &self.path {
-            let next = here.into_iter().filter_map(|part| match step {
-                Step::Item => part.get("items"),
+        let mut schemas = alternatives(schema, schema);
+        for segment in &self.path {
+            let next = schemas.into_iter().filter_map(|subschema| match segment {
+                Step::Item => subschema.get("items"),
                 Step::Key(name) => {
-                    let field = part.get("properties").and_then(|fields| fields.get(name));
-                    field.or_else(|| part.get("additionalProperties"))
+                    let field = subschema.get("properties").and_then(|fields| fields.get(name));
+                    field.or_else(|| subschema.get("additionalProperties"))
                 }
             });
-            here = next.flat_map(|part| alternatives(schema, part)).collect();
+            schemas = next.flat_map(|subschema| alternatives(schema, subschema)).collect();
         }
-        let all = here.into_iter().flat_map(|part| match self.is_value {
-            true => values(part),
-            false => fields(schema, part),
+        let candidates = schemas.into_iter().flat_map(|subschema| match self.is_value {
+            true => values(subschema),
+            false => fields(schema, subschema),
         });
-        let is_new = |fit: &Fit| {
-            let name = fit.text.trim_end_matches([' ', ':']);
-            name.starts_with(&self.begun) && !self.known.iter().any(|known| known == name)
+        let is_applicable = |suggestion: &Fit| {
+            let name = suggestion.text.trim_end_matches([' ', ':']);
+            name.starts_with(&self.begun) && !self.known.iter().any(|existing| existing == name)
         };
-        all.filter(is_new).collect()
+        candidates.filter(is_applicable).collect()
     }
 }
 
-/// What `part` of the schema stands for: itself, what it refers to, and each of the forms that it may have.
-fn alternatives<'a>(schema: &'a Value, part: &'a Value) -> Vec<&'a Value> {
-    let referred = part.get("$ref").and_then(Value::as_str);
-    let referred = referred.and_then(|path| schema.pointer(path.strip_prefix('#')?));
-    let forms = ["anyOf", "oneOf", "allOf"].into_iter();
-    let forms = forms
-        .filter_map(|kind| part.get(kind)?.as_array())
+/// Returns `subschema` together with its `$ref` target and its `anyOf`, `oneOf` and `allOf` branches, recursively.
+fn alternatives<'a>(schema: &'a Value, subschema: &'a Value) -> Vec<&'a Value> {
+    let referenced = subschema.get("$ref").and_then(Value::as_str);
+    let referenced = referenced.and_then(|path| schema.pointer(path.strip_prefix('#')?));
+    let branches = ["anyOf", "oneOf", "allOf"].into_iter();
+    let branches = branches
+        .filter_map(|kind| subschema.get(kind)?.as_array())
         .flatten();
-    let others = referred.into_iter().chain(forms);
-    let mut all = vec![part];
+    let others = referenced.into_iter().chain(branches);
+    let mut all = vec![subschema];
     all.extend(others.flat_map(|other| alternatives(schema, other)));
     all
 }
 
-fn fields(schema: &Value, part: &Value) -> Vec<Fit> {
-    let fields = part.get("properties").and_then(Value::as_object);
+fn fields(schema: &Value, subschema: &Value) -> Vec<Fit> {
+    let fields = subschema.get("properties").and_then(Value::as_object);
     let fields = fields.into_iter().flatten();
-    let fits = fields.map(|(name, field)| {
-        let forms = alternatives(schema, field);
-        let is_long =
-            |form: &&Value| form.get("properties").is_some() || form.get("items").is_some();
-        let space = if forms.iter().any(is_long) { "" } else { " " };
+    let suggestions = fields.map(|(name, field)| {
+        let branches = alternatives(schema, field);
+        let is_nested =
+            |branch: &&Value| branch.get("properties").is_some() || branch.get("items").is_some();
+        let space = if branches.iter().any(is_nested) { "" } else { " " };
         Fit {
             text: format!("{name}:{space}"),
-            help: help(&forms),
+            help: help(&branches),
         }
     });
-    fits.collect()
+    suggestions.collect()
 }
 
-fn values(part: &Value) -> Vec<Fit> {
-    let listed = part
+fn values(subschema: &Value) -> Vec<Fit> {
+    let variants = subschema
         .get("enum")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    let truth = [Value::Bool(true), Value::Bool(false)];
-    let is_truth = part.get("type").is_some_and(|kind| kind == "boolean");
-    let truth = truth.iter().filter(|_| is_truth);
-    let fits = listed
-        .chain(part.get("const"))
-        .chain(truth)
+    let booleans = [Value::Bool(true), Value::Bool(false)];
+    let is_boolean = subschema.get("type").is_some_and(|kind| kind == "boolean");
+    let booleans = booleans.iter().filter(|_| is_boolean);
+    let suggestions = variants
+        .chain(subschema.get("const"))
+        .chain(booleans)
         .map(|value| Fit {
             text: value
                 .as_str()
                 .map_or_else(|| value.to_string(), str::to_owned),
-            help: help(&[part]),
+            help: help(&[subschema]),
         });
-    fits.collect()
+    suggestions.collect()
 }
 
-/// The first sentence that is said of it.
-fn help(forms: &[&Value]) -> String {
-    let mut said = forms
+/// Returns the first sentence of the first description in `branches`.
+fn help(branches: &[&Value]) -> String {
+    let mut descriptions = branches
         .iter()
-        .filter_map(|form| form.get("description")?.as_str());
-    let said = said.next().unwrap_or_default().replace('\n', " ");
-    said.split_inclusive(". ")
+        .filter_map(|branch| branch.get("description")?.as_str());
+    let description = descriptions.next().unwrap_or_default().replace('\n', " ");
+    description.split_inclusive(". ")
         .next()
         .unwrap_or_default()
         .trim()
@@ -256,16 +255,16 @@ mod tests {
     use super::*;
 
     fn texts(before: &str) -> Vec<String> {
-        let (_, fits) = fitting(before, &Spec::json_schema());
-        fits.into_iter().map(|fit| fit.text).collect()
+        let (_, suggestions) = fitting(before, &Spec::json_schema());
+        suggestions.into_iter().map(|suggestion| suggestion.text).collect()
     }
 
     fn has(before: &str, text: &str) -> bool {
-        texts(before).iter().any(|known| known == text)
+        texts(before).iter().any(|suggestion| suggestion == text)
     }
 
     #[test]
-    fn fields_and_values_fit_where_the_schema_has_them() {
+    fn suggests_fields_and_values_from_schema() {
         assert!(has("version: 1\n", "backends:"));
         assert!(!has("version: 1\n", "version: "));
         let frontend = "version: 1\nfrontends:\n  - name: web\n    ";
@@ -278,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_is_known_nothing_is_said() {
+    fn no_suggestions_for_unparsable_or_oversized_text() {
         for text in [
             "version: 1\n# back",
             "a: [b\nc: ",
@@ -288,14 +287,14 @@ mod tests {
             assert_eq!(texts(text), [""; 0], "{text}");
         }
         assert_eq!(texts(&" ".repeat(MAX_LEN + 1)), [""; 0]);
-        // A million values in a few lines.
-        let again = |name: &str| format!("[{}]", vec![name; 100].join(","));
-        let grown = format!(
+        // YAML aliases that expand to a million values.
+        let repeat = |name: &str| format!("[{}]", vec![name; 100].join(","));
+        let alias_bomb = format!(
             "x: &a {}\ny: &b {}\nz: {}\nfro",
-            again("0"),
-            again("*a"),
-            again("*b")
+            repeat("0"),
+            repeat("*a"),
+            repeat("*b")
         );
-        assert_eq!(texts(&grown), [""; 0]);
+        assert_eq!(texts(&alias_bomb), [""; 0]);
     }
 }

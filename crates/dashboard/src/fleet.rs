@@ -1,4 +1,4 @@
-//! What is asked of the agents: any of them, over one connection while it is good.
+//! The gRPC client of a session. It uses one connection to any agent, and reconnects after a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,32 +17,32 @@ use tonic::{Code, Response, Status};
 
 use crate::session::{Connect, Connection};
 
-/// How long a call may take.
 const LIMIT: Duration = Duration::from_secs(20);
-/// How long a node may take to tell its figures; one that takes longer is shown as silent.
+/// How long a node may take to report its metrics before it is shown as unreachable.
 const NODE_LIMIT: Duration = Duration::from_secs(3);
-/// So old may be what is shown, however many pages are open.
+/// How long a snapshot is cached, regardless of the number of open pages.
 const FRESH: Duration = Duration::from_secs(3);
-/// And so much older for each server of each node, since all of them have to tell: with 50 nodes of 200 servers it is 10 s.
+/// Additional cache time per server and node, because large fleets are expensive to query. With 50 nodes of 200
+/// servers, the total is about 10 s.
 const FRESH_PER_SERVER: Duration = Duration::from_micros(750);
 
-/// So old may curves be.
+/// How long chart data is cached.
 const LATELY: Duration = Duration::from_secs(5);
 
-/// Why something was not done.
+/// A failed call or a rejected form.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Refused {
     pub(crate) words: String,
-    /// What is wrong with a spec.
+    /// The validation errors, if a spec was rejected.
     pub(crate) findings: Vec<Finding>,
-    /// The spec's revision, where another one was expected.
+    /// The current spec revision, if the request expected a different one.
     pub(crate) newest: Option<Revision>,
 }
 
 impl From<String> for Refused {
-    fn from(words: String) -> Self {
+    fn from(message: String) -> Self {
         Self {
-            words,
+            words: message,
             ..Self::default()
         }
     }
@@ -58,7 +58,7 @@ impl From<Status> for Refused {
     }
 }
 
-/// A fleet at one moment.
+/// The fleet's status and statistics at one point in time.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) status: v1::FleetStatus,
@@ -74,80 +74,80 @@ impl Seen {
     }
 }
 
-/// What was last seen of a fleet. All who have pages may see it, so it is asked once for all of them.
+/// The latest snapshot and chart data of a fleet. Every role may read them, so sessions can share one cache.
 #[derive(Debug, Default)]
 pub struct Cache {
     seen: Mutex<Option<Arc<Seen>>>,
     activity: Mutex<(Option<Instant>, Arc<Activities>)>,
 }
 
-/// The fleet behind one person's pages.
+/// A client that calls the fleet on behalf of one user.
 pub(crate) struct Fleet {
     way: Arc<dyn Connect>,
     connection: Mutex<Option<Connection>>,
     cache: Arc<Cache>,
 }
 
-/// What each node did in the last ten minutes, by their ids.
+/// Each node's traffic samples of the last ten minutes, keyed by node ID.
 pub(crate) type Activities = BTreeMap<String, Vec<v1::Activity>>;
 
 impl Fleet {
-    pub(crate) fn new(way: Arc<dyn Connect>, cache: Arc<Cache>) -> Self {
+    pub(crate) fn new(connector: Arc<dyn Connect>, cache: Arc<Cache>) -> Self {
         Self {
-            way,
+            way: connector,
             connection: Mutex::default(),
             cache,
         }
     }
 
-    /// Why the person may ask no more.
+    /// Returns the reason that the user has lost access, if any.
     pub(crate) fn ended(&self) -> Option<String> {
         self.way.ended()
     }
 
-    /// What all pages show, from a moment ago at most.
+    /// Returns the cached snapshot, or fetches a new one if it has expired.
     pub(crate) async fn seen(&self) -> Result<Arc<Seen>, Refused> {
-        if let Some(why) = self.ended() {
-            return Err(why.into());
+        if let Some(reason) = self.ended() {
+            return Err(reason.into());
         }
-        // Whoever waits here gets what whoever is first has asked.
-        let mut last = self.cache.seen.lock().await;
-        if let Some(seen) = last.as_ref().filter(|seen| seen.is_fresh()) {
-            return Ok(Arc::clone(seen));
+        // The lock is held during the fetch, so that concurrent callers share its result.
+        let mut cached = self.cache.seen.lock().await;
+        if let Some(snapshot) = cached.as_ref().filter(|snapshot| snapshot.is_fresh()) {
+            return Ok(Arc::clone(snapshot));
         }
         let status =
             self.ask(|mut admin| async move { admin.get_status(v1::GetStatusRequest {}).await });
         let (status, overview) = tokio::join!(status, self.overview());
         let overview = overview.unwrap_or_default();
-        let at = Instant::now();
+        let fetched_at = Instant::now();
         let mut status = status?;
         if self.way.is_for_all() {
             let problems = &mut status.problems;
             problems.retain(|problem| problem.id != Problem::OF_CALLER);
         }
-        let seen = Arc::new(Seen {
+        let snapshot = Arc::new(Seen {
             status,
             overview,
-            at,
+            at: fetched_at,
         });
-        *last = Some(Arc::clone(&seen));
-        Ok(seen)
+        *cached = Some(Arc::clone(&snapshot));
+        Ok(snapshot)
     }
 
-    /// Has the next look be a new one.
+    /// Discards the cached snapshot, so that the next page shows the effect of a change.
     pub(crate) async fn look_again(&self) {
         self.cache.seen.lock().await.take();
     }
 
-    /// What the live nodes of `seen` did lately. One that does not tell is left out.
-    pub(crate) async fn activity(&self, seen: &Seen) -> Arc<Activities> {
-        let mut last = self.cache.activity.lock().await;
-        if last.0.is_some_and(|at| at.elapsed() < LATELY) {
-            return Arc::clone(&last.1);
+    /// Returns the recent traffic of the live nodes in `snapshot`, omitting nodes that do not respond.
+    pub(crate) async fn activity(&self, snapshot: &Seen) -> Arc<Activities> {
+        let mut cached = self.cache.activity.lock().await;
+        if cached.0.is_some_and(|at| at.elapsed() < LATELY) {
+            return Arc::clone(&cached.1);
         }
-        let nodes = seen.status.nodes.iter();
+        let nodes = snapshot.status.nodes.iter();
         let live = nodes.filter(|node| node.liveness() == Liveness::Live);
-        let asked = live.map(|node| async move {
+        let requests = live.map(|node| async move {
             let node_id = node.id.clone();
             let get = |mut admin: AdminClient<Connection>| async move {
                 admin.get_node(v1::GetNodeRequest { node_id }).await
@@ -155,36 +155,36 @@ impl Fleet {
             let detail = self.ask(get).await.ok()?;
             Some((node.id.clone(), detail.activity))
         });
-        let found = join_all(asked).await.into_iter().flatten().collect();
-        *last = (Some(Instant::now()), Arc::new(found));
-        Arc::clone(&last.1)
+        let activities = join_all(requests).await.into_iter().flatten().collect();
+        *cached = (Some(Instant::now()), Arc::new(activities));
+        Arc::clone(&cached.1)
     }
 
     async fn overview(&self) -> Result<Overview, Refused> {
-        let question = Overview::question().map_err(|error| Refused::from(error.to_string()))?;
-        Overview::of(self.evaluate(&question).await?).map_err(Refused::from)
+        let expression = Overview::question().map_err(|error| Refused::from(error.to_string()))?;
+        Overview::of(self.evaluate(&expression).await?).map_err(Refused::from)
     }
 
-    /// Has all load balancers answer `question`.
-    pub(crate) async fn evaluate(&self, question: &Expression) -> Result<Evaluation, Refused> {
-        let terms = Terms {
-            // Who does not answer is shown so.
+    /// Evaluates `expression` across all load balancers.
+    pub(crate) async fn evaluate(&self, expression: &Expression) -> Result<Evaluation, Refused> {
+        let options = Terms {
+            // Unreachable nodes are displayed as such, and do not fail the query.
             allow_missing: u32::MAX,
             node_timeout: NODE_LIMIT,
             ..Terms::default()
         };
         let request = v1::EvaluateRequest {
-            expression: question.source().to_owned(),
-            terms: Some(terms.into()),
+            expression: expression.source().to_owned(),
+            terms: Some(options.into()),
         };
         let mut client: QueryClient<Connection> = query::client(self.connection().await?);
-        let answer = timeout(LIMIT, client.evaluate(request)).await;
-        let answer = answer.map_err(|_| Refused::from(no_answer()))??;
-        let evaluation = Evaluation::try_from(answer.into_inner());
+        let response = timeout(LIMIT, client.evaluate(request)).await;
+        let response = response.map_err(|_| Refused::from(no_answer()))??;
+        let evaluation = Evaluation::try_from(response.into_inner());
         evaluation.map_err(|error| Refused::from(error.to_string()))
     }
 
-    /// Makes a call.
+    /// Makes an admin call with a timeout.
     pub(crate) async fn ask<T, F>(
         &self,
         call: impl FnOnce(AdminClient<Connection>) -> F,
@@ -193,30 +193,30 @@ impl Fleet {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let admin = hafleet_api::client(self.connection().await?);
-        let answered = timeout(LIMIT, call(admin)).await;
-        let is_lost = match &answered {
+        let result = timeout(LIMIT, call(admin)).await;
+        let is_disconnected = match &result {
             Ok(Err(status)) => status.code() == Code::Unavailable,
             Ok(Ok(_)) => false,
             Err(_) => true,
         };
-        if is_lost {
-            // The next call finds an agent that answers.
+        if is_disconnected {
+            // Make the next call connect to a reachable agent.
             self.connection.lock().await.take();
         }
-        let answered = answered.map_err(|_| Refused::from(no_answer()))?;
-        Ok(answered?.into_inner())
+        let result = result.map_err(|_| Refused::from(no_answer()))?;
+        Ok(result?.into_inner())
     }
 
     async fn connection(&self) -> Result<Connection, Refused> {
-        if let Some(why) = self.ended() {
-            return Err(why.into());
+        if let Some(reason) = self.ended() {
+            return Err(reason.into());
         }
         let mut connection = self.connection.lock().await;
         if let Some(connection) = connection.as_ref() {
             return Ok(connection.clone());
         }
-        let found = self.way.connect().await?;
-        Ok(connection.insert(found).clone())
+        let new_connection = self.way.connect().await?;
+        Ok(connection.insert(new_connection).clone())
     }
 }
 

@@ -1,11 +1,15 @@
-//! The fleet on pages in a browser. They say what `hafleet status` says and do what its commands do, by the same calls, in the name
-//! of whoever opened them.
+//! The web dashboard: server-rendered pages that show and change the fleet through the same gRPC calls as the CLI, with
+//! the signed-in user's permissions.
 //!
-//! - `door`: who may come in: a browser that was let in, and no other site. `visit`: until when. `session`: in whose name it asks.
-//! - `fleet`: what is asked of the agents. `change`: what forms have them do. `notice`: what came of it.
-//! - `pages`: one for each subject. `fits`: what the spec may say at a place.
-//!   `page`: what they have in common. `words`: figures and times.
-//! - `live`: parts of a page, sent anew when they change.
+//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`]. Each implements [`Host`], which maps login
+//! links and client certificates to a [`Session`], and [`Connect`], which connects a session to an agent.
+//!
+//! - `auth` and `browser_session` sign browsers in and reject cross-site requests.
+//! - `client` calls the agents and caches the fleet's state.
+//! - `pages` renders each tab, using the layout in `page` and the helpers in `formatting`.
+//! - `change` handles forms, and `notice` shows their results.
+//! - `live` streams page updates as server-sent events.
+//! - `completion` suggests fields and values in the spec editor.
 
 mod change;
 mod door;
@@ -38,8 +42,8 @@ use fields::Fields;
 use page::{Tab, frame};
 use visit::Visit;
 
-/// The pages behind `door`.
-pub fn router(door: Arc<Door>) -> Router {
+/// Returns the dashboard's routes, protected by `authenticator`.
+pub fn router(authenticator: Arc<Door>) -> Router {
     let pages = Router::new()
         .route("/", get(|| async { Redirect::to("fleet") }))
         .route("/{tab}", get(show))
@@ -60,24 +64,24 @@ pub fn router(door: Arc<Door>) -> Router {
             "/door.js",
             get(|| async { asset("text/javascript", include_str!("../assets/door.js")) }),
         );
-    Router::new().fallback_service(from_fn_with_state(door, door::guard).layer(pages))
+    Router::new().fallback_service(from_fn_with_state(authenticator, door::guard).layer(pages))
 }
 
-fn asset(kind: &'static str, text: &'static str) -> Response {
+fn asset(content_type: &'static str, text: &'static str) -> Response {
     let headers = [
-        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_TYPE, content_type),
         (header::CACHE_CONTROL, "no-cache"),
     ];
     (headers, text).into_response()
 }
 
-/// The same for the page that takes forms, too.
-async fn show_spec(visit: Extension<Arc<Visit>>, query: RawQuery) -> Response {
-    show(visit, Path("spec".to_owned()), query).await
+/// Serves `GET /spec`, which needs its own route because that path also accepts `POST`.
+async fn show_spec(browser: Extension<Arc<Visit>>, query: RawQuery) -> Response {
+    show(browser, Path("spec".to_owned()), query).await
 }
 
 async fn show(
-    Extension(visit): Extension<Arc<Visit>>,
+    Extension(browser): Extension<Arc<Visit>>,
     Path(tab): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
@@ -86,11 +90,11 @@ async fn show(
     };
     let query = Fields::read(query.unwrap_or_default().as_bytes());
     if tab == Tab::Backends
-        && let Ok(seen) = visit.session.fleet.seen().await
-        && let Some(address) = pages::backends::lead_on(&seen, &query)
+        && let Ok(snapshot) = browser.session.fleet.seen().await
+        && let Some(location) = pages::backends::lead_on(&snapshot, &query)
     {
-        return Redirect::to(&address).into_response();
+        return Redirect::to(&location).into_response();
     }
-    let page = visit.session.page(tab, &query).await;
-    Html(frame(&visit, tab, page)).into_response()
+    let page = browser.session.page(tab, &query).await;
+    Html(frame(&browser, tab, page)).into_response()
 }

@@ -1,4 +1,4 @@
-//! Parts of an open page, sent when they differ from what the browser has.
+//! Live updates, which send the changed parts of an open page as server-sent events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -18,34 +18,33 @@ use crate::fleet::{Refused, Seen};
 use crate::page::{Tab, unanswered};
 use crate::visit::Visit;
 
-/// Between two looks.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// One browser's view.
+/// The state of one browser's event stream.
 struct Follower {
     visit: Arc<Visit>,
     tab: Tab,
     query: Fields,
-    /// What the browser has.
+    /// The HTML last sent for each element ID.
     sent: BTreeMap<String, String>,
     ready: VecDeque<Event>,
     is_first: bool,
-    /// What the browser's parts were made of.
+    /// The snapshot from which the parts were last rendered.
     of: Option<Arc<Seen>>,
 }
 
-/// Sends the parts of the page `tab`: all at first, since they may be older than a browser that slept thinks, and then those
-/// that change.
+/// Streams the live parts of the page `tab`. All parts are sent first, because a browser that was suspended may have
+/// stale ones. After that, only changed parts are sent.
 pub(crate) async fn follow(
-    Extension(visit): Extension<Arc<Visit>>,
+    Extension(browser): Extension<Arc<Visit>>,
     Path(tab): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let Some(tab) = Tab::read(&tab) else {
         return StatusCode::NOT_FOUND.into_response();
     };
-    let follower = Follower {
-        visit,
+    let state = Follower {
+        visit: browser,
         tab,
         query: Fields::read(query.unwrap_or_default().as_bytes()),
         sent: BTreeMap::new(),
@@ -53,50 +52,50 @@ pub(crate) async fn follow(
         is_first: true,
         of: None,
     };
-    let events = stream::unfold(follower, |mut follower| async move {
-        while follower.ready.is_empty() {
-            if !std::mem::take(&mut follower.is_first) {
+    let events = stream::unfold(state, |mut state| async move {
+        while state.ready.is_empty() {
+            if !std::mem::take(&mut state.is_first) {
                 sleep(PAUSE).await;
             }
-            if !follower.visit.goes_on() {
-                // The browser asks once more, and is refused.
+            if !state.visit.goes_on() {
+                // The browser reconnects once and is then rejected.
                 return None;
             }
-            follower.look().await;
+            state.look().await;
         }
-        let event = follower.ready.pop_front()?;
-        Some((Ok::<_, Infallible>(event), follower))
+        let event = state.ready.pop_front()?;
+        Some((Ok::<_, Infallible>(event), state))
     });
     Sse::new(events).into_response()
 }
 
 impl Follower {
-    fn away(&mut self, refused: &Refused) {
-        // What was shown is old by the time that somebody answers.
+    fn away(&mut self, error: &Refused) {
+        // Render the page again once an agent responds, because the displayed data is stale by then.
         self.of = None;
-        let words = serde_json::Value::from(unanswered(refused)).to_string();
+        let message = serde_json::Value::from(unanswered(error)).to_string();
         self.ready
-            .push_back(Event::default().event("away").data(words));
+            .push_back(Event::default().event("away").data(message));
     }
 
     async fn look(&mut self) {
         let event = |name: &str, data: serde_json::Value| {
             Event::default().event(name).data(data.to_string())
         };
-        let seen = match self.visit.session.fleet.seen().await {
-            Ok(seen) => seen,
-            Err(refused) => return self.away(&refused),
+        let snapshot = match self.visit.session.fleet.seen().await {
+            Ok(snapshot) => snapshot,
+            Err(error) => return self.away(&error),
         };
-        let is_same = self.of.as_ref().is_some_and(|of| Arc::ptr_eq(of, &seen));
-        self.of = Some(seen);
-        // Each look at the audit log is a line of it.
-        if is_same || self.tab == Tab::Audit {
+        let is_unchanged = self.of.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot));
+        self.of = Some(snapshot);
+        // The audit page is not refreshed, because each read of the audit log adds an entry to it.
+        if is_unchanged || self.tab == Tab::Audit {
             self.ready.push_back(event("seen", json!(true)));
             return;
         }
         let page = match self.visit.session.page(self.tab, &self.query).await {
             Ok(page) => page,
-            Err(refused) => return self.away(&refused),
+            Err(error) => return self.away(&error),
         };
         for (id, html) in page.parts.0 {
             if self.sent.get(&id) != Some(&html) {

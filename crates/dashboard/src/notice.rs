@@ -1,4 +1,4 @@
-//! What came of a change, as the next page says it.
+//! Flash messages, which show the result of a form on the page after the redirect.
 
 use std::collections::VecDeque;
 
@@ -8,33 +8,33 @@ use parking_lot::Mutex;
 
 use crate::fleet::{Refused, Seen};
 
-/// How many outcomes are kept for pages that were not seen yet.
+/// Maximum number of notices stored per session.
 const MAX_NOTICES: usize = 100;
 
-/// What came of a change.
+/// The result of a change.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Notice {
     pub(crate) is_refused: bool,
     pub(crate) words: String,
-    /// The spec's revision that it made, which nodes follow.
+    /// The new spec revision, whose progress across the nodes is shown.
     pub(crate) revision: Option<String>,
-    /// What takes it back: the action, and its fields.
+    /// The action and form fields that undo the change.
     pub(crate) undo: Option<(&'static str, Vec<(String, String)>)>,
 }
 
 impl Notice {
-    pub(crate) fn done(words: impl Into<String>) -> Self {
+    pub(crate) fn done(message: impl Into<String>) -> Self {
         Self {
-            words: words.into(),
+            words: message.into(),
             ..Self::default()
         }
     }
 
-    /// Something was not done, or not all of it.
-    pub(crate) fn refused(words: impl Into<String>) -> Self {
+    /// Creates the notice for a change that failed entirely or in part.
+    pub(crate) fn refused(message: impl Into<String>) -> Self {
         Self {
             is_refused: true,
-            ..Self::done(words)
+            ..Self::done(message)
         }
     }
 
@@ -47,64 +47,64 @@ impl Notice {
 }
 
 impl From<Refused> for Notice {
-    fn from(refused: Refused) -> Self {
-        let findings = refused.findings.iter().map(ToString::to_string);
-        let words = [refused.words].into_iter().chain(findings);
-        let words = words.collect::<Vec<_>>().join("; ");
-        Self::refused(format!("Nothing was changed: {words}"))
+    fn from(error: Refused) -> Self {
+        let diagnostics = error.findings.iter().map(ToString::to_string);
+        let message = [error.words].into_iter().chain(diagnostics);
+        let message = message.collect::<Vec<_>>().join("; ");
+        Self::refused(format!("Nothing was changed: {message}"))
     }
 }
 
-/// The last outcomes, by a number that pages have in their address.
+/// The most recent notices, keyed by the ID in a page's `done` query parameter.
 #[derive(Debug, Default)]
 pub(crate) struct Notices(Mutex<(u64, VecDeque<(u64, Notice)>)>);
 
 impl Notices {
     pub(crate) fn put(&self, notice: Notice) -> u64 {
-        let mut kept = self.0.lock();
-        kept.0 += 1;
-        let id = kept.0;
-        kept.1.push_back((id, notice));
-        if kept.1.len() > MAX_NOTICES {
-            kept.1.pop_front();
+        let mut state = self.0.lock();
+        state.0 += 1;
+        let id = state.0;
+        state.1.push_back((id, notice));
+        if state.1.len() > MAX_NOTICES {
+            state.1.pop_front();
         }
         id
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<Notice> {
-        let kept = self.0.lock();
-        let found = kept.1.iter().find(|(known, _)| *known == id);
-        found.map(|(_, notice)| notice.clone())
+        let state = self.0.lock();
+        let entry = state.1.iter().find(|(stored_id, _)| *stored_id == id);
+        entry.map(|(_, notice)| notice.clone())
     }
 }
 
-/// A notice as it stands on a page. Of a new spec it says how far the nodes are.
-pub(crate) fn shown(notice: &Notice, seen: &Seen) -> Markup {
-    let following = notice.revision.as_ref().map(|revision| {
-        let nodes = seen.status.nodes.iter().filter(|node| !node.witness);
+/// Renders a notice. For a new spec, it includes how many nodes run that revision.
+pub(crate) fn shown(notice: &Notice, snapshot: &Seen) -> Markup {
+    let progress = notice.revision.as_ref().map(|revision| {
+        let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);
         let live: Vec<_> = nodes
             .filter(|node| node.liveness() == Liveness::Live)
             .collect();
-        let runs = |node: &&&v1::NodeStatus| {
+        let runs_revision = |node: &&&v1::NodeStatus| {
             let apply = node.apply.as_ref();
             apply.is_some_and(|apply| apply.running_revision == *revision)
         };
-        let running = live.iter().filter(runs).count();
-        let refused = live.iter().filter_map(|node| {
+        let running = live.iter().filter(runs_revision).count();
+        let rejections = live.iter().filter_map(|node| {
             let apply = node.apply.as_ref()?;
-            let is_it = apply.revision == *revision && !apply.error.is_empty();
-            is_it.then(|| format!(" {} rejected it: {}.", node.id, apply.error))
+            let has_rejected = apply.revision == *revision && !apply.error.is_empty();
+            has_rejected.then(|| format!(" {} rejected it: {}.", node.id, apply.error))
         });
-        let refused: String = refused.collect();
+        let rejections: String = rejections.collect();
         format!(
-            " {revision} runs on {running} of {} live nodes.{refused}",
+            " {revision} runs on {running} of {} live nodes.{rejections}",
             live.len()
         )
     });
     html! {
         div.notice.is-warn[notice.is_refused] #notice role="status" {
             p {
-                (notice.words) (following.unwrap_or_default())
+                (notice.words) (progress.unwrap_or_default())
             }
             @if let Some((action, fields)) = &notice.undo {
                 form method="post" action={ "do/" (action) } {

@@ -1,4 +1,4 @@
-//! What all pages have in common: the head, the order of parts, and that a part may be sent anew.
+//! The layout shared by all pages: navigation, live-updated parts and confirmation dialogs.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::fleet::{Refused, Seen};
 use crate::visit::Visit;
 use crate::{Person, Session, notice, pages};
 
-/// The pages.
+/// A page in the navigation bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     Fleet,
@@ -38,34 +38,33 @@ impl Tab {
         (Self::Audit, "audit", "Audit"),
     ];
 
-    /// The page at a path.
     pub(crate) fn read(path: &str) -> Option<Self> {
-        let mut all = Self::ALL.into_iter();
-        all.find(|(_, known, _)| *known == path)
+        let mut tabs = Self::ALL.into_iter();
+        tabs.find(|(_, tab_path, _)| *tab_path == path)
             .map(|(tab, ..)| tab)
     }
 }
 
-/// The parts of a page that are sent anew when they change, by the ids of their elements.
+/// The HTML of a page's live-updated elements, keyed by element ID.
 #[derive(Debug, Default)]
 pub(crate) struct Parts(pub(crate) BTreeMap<String, String>);
 
 impl Parts {
-    /// Keeps `part`, an element whose id is `id`, and gives it back.
+    /// Registers `part`, whose element ID must be `id`, for live updates, and returns it.
     pub(crate) fn live(&mut self, id: &str, part: Markup) -> Markup {
         self.0.insert(id.to_owned(), inert(&part.0));
         part
     }
 }
 
-/// A page without its head.
+/// A page's content, without the surrounding layout.
 pub(crate) struct Page {
     pub(crate) title: String,
     pub(crate) body: Markup,
     pub(crate) parts: Parts,
 }
 
-/// What a page is made of.
+/// The inputs for rendering a page.
 pub(crate) struct View<'a> {
     pub(crate) session: &'a Session,
     pub(crate) seen: &'a Seen,
@@ -73,53 +72,53 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
-    /// Whether to show buttons for `role`.
+    /// Returns whether the user has at least `role`, which determines the controls to show.
     pub(crate) fn may(&self, role: Role) -> bool {
         self.session.person.role >= role
     }
 }
 
 impl Session {
-    /// The page `tab` as it is now. Where no agent answers, it says so.
+    /// Renders the current content of `tab`. Fails if no agent responds.
     pub(crate) async fn page(&self, tab: Tab, query: &Fields) -> Result<Page, Refused> {
-        let seen = self.fleet.seen().await?;
-        let view = View {
+        let snapshot = self.fleet.seen().await?;
+        let context = View {
             session: self,
-            seen: &seen,
+            seen: &snapshot,
             query,
         };
         let mut parts = Parts::default();
         let (title, content) = match tab {
-            Tab::Fleet => pages::fleet::page(&view, &mut parts).await?,
-            Tab::Backends => pages::backends::page(&view, &mut parts).await?,
-            Tab::Spec => pages::spec::page(&view, &mut parts).await?,
-            Tab::Blocks => pages::blocks::page(&view, &mut parts).await?,
-            Tab::Sources => pages::sources::page(&view, &mut parts).await?,
-            Tab::Dns => pages::dns::page(&view, &mut parts).await?,
-            Tab::Certificates => pages::certificates::page(&view, &mut parts).await?,
-            Tab::Members => pages::members::page(&view, &mut parts).await,
-            Tab::Audit => pages::audit::page(&view, &mut parts).await?,
+            Tab::Fleet => pages::fleet::page(&context, &mut parts).await?,
+            Tab::Backends => pages::backends::page(&context, &mut parts).await?,
+            Tab::Spec => pages::spec::page(&context, &mut parts).await?,
+            Tab::Blocks => pages::blocks::page(&context, &mut parts).await?,
+            Tab::Sources => pages::sources::page(&context, &mut parts).await?,
+            Tab::Dns => pages::dns::page(&context, &mut parts).await?,
+            Tab::Certificates => pages::certificates::page(&context, &mut parts).await?,
+            Tab::Members => pages::members::page(&context, &mut parts).await,
+            Tab::Audit => pages::audit::page(&context, &mut parts).await?,
         };
-        Ok(self.assemble(&view, parts, &title, &content))
+        Ok(self.assemble(&context, parts, &title, &content))
     }
 
-    /// Puts what all pages have around `content`.
+    /// Adds the notice, the timestamp and the document title to `content`.
     pub(crate) fn assemble(
         &self,
-        view: &View<'_>,
+        context: &View<'_>,
         mut parts: Parts,
         title: &str,
         content: &Markup,
     ) -> Page {
-        let done = view.query.text("done").parse().ok();
-        let notice = done.and_then(|id| self.notices.get(id));
-        let critical = critical(view.seen);
-        let mark = if critical > 0 {
+        let notice_id = context.query.text("done").parse().ok();
+        let notice = notice_id.and_then(|id| self.notices.get(id));
+        let critical = critical(context.seen);
+        let badge = if critical > 0 {
             format!("▼{critical} ")
         } else {
             String::new()
         };
-        let status = &view.seen.status;
+        let status = &context.seen.status;
         let time = status.at.as_ref().map(|at| at.seconds);
         let time = time.and_then(|at| jiff::Timestamp::from_second(at).ok());
         let time = time.unwrap_or_default().strftime("%H:%M:%S").to_string();
@@ -130,43 +129,43 @@ impl Session {
             },
         );
         let body = html! {
-            @if let Some(notice) = notice { (parts.live("notice", notice::shown(&notice, view.seen))) }
+            @if let Some(notice) = notice { (parts.live("notice", notice::shown(&notice, context.seen))) }
             (content)
         };
         Page {
-            title: format!("{mark}{title} · {} · hafleet", status.fleet),
+            title: format!("{badge}{title} · {} · hafleet", status.fleet),
             body,
             parts,
         }
     }
 }
 
-/// How many problems clients notice.
-fn critical(seen: &Seen) -> usize {
-    let problems = seen.status.problems.iter();
+/// Counts the critical problems, which are those that affect clients.
+fn critical(snapshot: &Seen) -> usize {
+    let problems = snapshot.status.problems.iter();
     problems
         .filter(|problem| problem.level() == Level::Critical)
         .count()
 }
 
-/// What pages say in place of what they cannot show.
-pub(crate) fn unanswered(refused: &Refused) -> String {
-    format!("Unavailable: {}", refused.words)
+/// Returns the message that replaces a page that could not be rendered.
+pub(crate) fn unanswered(error: &Refused) -> String {
+    format!("Unavailable: {}", error.words)
 }
 
-/// The whole page, or why there is none.
-pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> String {
-    let (title, body, parts, away) = match page {
+/// Renders the complete document for `page`, or an error banner if it failed.
+pub(crate) fn frame(browser: &Visit, tab: Tab, page: Result<Page, Refused>) -> String {
+    let (title, body, parts, error_message) = match page {
         Ok(page) => (page.title, page.body, page.parts, None),
-        Err(refused) => (
+        Err(error) => (
             "Unavailable · hafleet".to_owned(),
             html! {},
             Parts::default(),
-            Some(unanswered(&refused)),
+            Some(unanswered(&error)),
         ),
     };
-    let Person { fleet, name, role } = &visit.session.person;
-    let seen = parts.0.get("seen").cloned().map(maud::PreEscaped);
+    let Person { fleet, name, role } = &browser.session.person;
+    let timestamp = parts.0.get("seen").cloned().map(maud::PreEscaped);
     let body = html! {
         a.skip href="#main" { "Skip to content" }
         header.top {
@@ -176,17 +175,17 @@ pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> Str
                     a href=(path) aria-current=[(known == tab).then_some("page")] { (word) }
                 }
             }
-            @match seen { Some(seen) => (seen), None => p.seen #seen { "no data" } }
+            @match timestamp { Some(timestamp) => (timestamp), None => p.seen #seen { "no data" } }
             p.who { (name) " (" (role.as_str()) ")" }
-            @if visit.can_end() {
+            @if browser.can_end() {
                 form method="post" action="sign-out" { button.plain { "Sign out" } }
             }
         }
         main #main {
-            div.notice.is-bad #away role="alert" hidden[away.is_none()] {
-                p #silence hidden[away.is_some()] { (with_commands(visit.silence)) }
-                p #unanswered hidden[away.is_none()] { (away.as_deref().unwrap_or_default()) }
-                @if away.is_some() { a.button href="" { "Retry" } }
+            div.notice.is-bad #away role="alert" hidden[error_message.is_none()] {
+                p #silence hidden[error_message.is_some()] { (with_commands(browser.silence)) }
+                p #unanswered hidden[error_message.is_none()] { (error_message.as_deref().unwrap_or_default()) }
+                @if error_message.is_some() { a.button href="" { "Retry" } }
             }
             (body)
         }
@@ -194,16 +193,16 @@ pub(crate) fn frame(visit: &Visit, tab: Tab, page: Result<Page, Refused>) -> Str
     document(&title, "", "live.js", &body)
 }
 
-/// `words`, in which commands stand in backquotes.
-pub(crate) fn with_commands(words: &str) -> Markup {
+/// Renders `message`, formatting text in backquotes as commands.
+pub(crate) fn with_commands(message: &str) -> Markup {
     html! {
-        @for (at, part) in words.split('`').enumerate() {
+        @for (at, part) in message.split('`').enumerate() {
             @if at % 2 == 0 { (part) } @else { code.command { (part) } }
         }
     }
 }
 
-/// A document with `body`. `root` leads from its address to the style sheet and `script`.
+/// Renders an HTML document. `root` is the URL prefix of the style sheet and `script`.
 pub(crate) fn document(title: &str, root: &str, script: &str, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)
@@ -226,30 +225,30 @@ fn inert(html: &str) -> String {
     hafleet_kit::words::visible(html, &['\n', '\r', '\t']).into_owned()
 }
 
-/// Questions that the buttons of a page open. They come anew with what they speak of, but for one that is open.
+/// Renders a page's confirmation dialogs. They are live-updated with their subjects, except while one is open.
 pub(crate) fn dialogs<'q>(
     parts: &mut Parts,
-    questions: impl IntoIterator<Item = &'q Question>,
+    confirmations: impl IntoIterator<Item = &'q Question>,
 ) -> Markup {
     let dialogs = html! {
-        div #questions { @for question in questions { (question.dialog()) } }
+        div #questions { @for question in confirmations { (question.dialog()) } }
     };
     parts.live("questions", dialogs)
 }
 
-/// A question before something is done: a button that opens it, and the form in it.
+/// A confirmation dialog for an action, and the button that opens it.
 pub(crate) struct Question {
-    /// The id of its element.
+    /// The dialog's element ID.
     pub(crate) id: String,
-    /// What the button says. The one that does it says the same.
+    /// The label of both the opening button and the submit button.
     pub(crate) word: String,
-    /// Which of the actions.
+    /// The action in the form's URL, `do/{action}`.
     pub(crate) action: &'static str,
-    /// What goes with it.
+    /// The form's hidden fields.
     pub(crate) fields: Vec<(&'static str, String)>,
-    /// What will come of it.
+    /// A description of the action's consequences.
     pub(crate) effect: Markup,
-    /// Whether it can be for a while.
+    /// Whether the dialog offers a duration.
     pub(crate) lasts: bool,
 }
 
@@ -279,7 +278,7 @@ impl Question {
     }
 }
 
-/// For how long something is.
+/// Renders the selector for the duration of an override.
 pub(crate) fn lasting() -> Markup {
     html! {
         label { "Duration "

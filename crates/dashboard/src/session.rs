@@ -1,4 +1,4 @@
-//! Whose pages they are, and the way to the fleet in that person's name.
+//! A user's session, and the connection to the fleet on that user's behalf.
 
 use std::sync::Arc;
 
@@ -14,53 +14,52 @@ use tower::{Service, ServiceExt as _};
 use crate::fleet::{Cache, Fleet};
 use crate::notice::Notices;
 
-/// The services of an agent, over a network or not.
+/// A gRPC channel to an agent, either remote or in-process.
 pub type Connection = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 
-/// `services` as a connection.
+/// Wraps a gRPC service as a [`Connection`].
 pub fn connection<S>(services: S) -> Connection
 where
     S: Service<Request<Body>, Response = Response<Body>, Error: Into<StdError>>,
     S: Clone + Send + Sync + 'static,
     S::Future: Send,
 {
-    let lost = |error: S::Error| Status::from_error(error.into());
-    Connection::new(services.map_err(lost))
+    let to_status = |error: S::Error| Status::from_error(error.into());
+    Connection::new(services.map_err(to_status))
 }
 
-/// The way to a fleet in somebody's name.
+/// Connects to the fleet on behalf of one user.
 #[async_trait]
 pub trait Connect: Send + Sync + 'static {
-    /// A connection to any agent that answers.
+    /// Connects to any reachable agent.
     ///
     /// # Errors
-    /// Why there is none, in words.
+    /// Returns a message for the user if no connection can be made.
     async fn connect(&self) -> Result<Connection, String>;
 
-    /// Whether what the agents answer to this person is shown to others, too.
+    /// Returns whether responses to this user go into a [`Cache`] that other users share.
     fn is_for_all(&self) -> bool {
         false
     }
 
-    /// Why the person may ask no more, such as that their certificate was revoked.
+    /// Returns the reason that the user has lost access, such as a revoked certificate.
     fn ended(&self) -> Option<String> {
         None
     }
 }
 
-/// In whose name pages ask.
+/// The user on whose behalf the dashboard makes calls.
 #[derive(Debug, Clone)]
 pub struct Person {
-    /// The fleet that they are of.
+    /// The name of the user's fleet.
     pub fleet: String,
-    /// Their name.
     pub name: String,
-    /// What they may do. Agents decide; pages leave out what would be denied.
+    /// The user's role. Agents enforce it; pages only hide the controls that would be denied.
     pub role: Role,
 }
 
 impl Person {
-    /// The one of whom a certificate says `identity`; none where that is a node.
+    /// Returns the user that `identity` describes, or `None` if it describes a node.
     pub fn of(identity: &Identity) -> Option<Self> {
         let Principal::Person { name, role } = &identity.principal else {
             return None;
@@ -73,7 +72,7 @@ impl Person {
     }
 }
 
-/// One person's pages.
+/// One user's dashboard state, shared by all of that user's browsers.
 pub struct Session {
     pub(crate) person: Person,
     pub(crate) fleet: Fleet,
@@ -81,11 +80,11 @@ pub struct Session {
 }
 
 impl Session {
-    /// The pages of `person`, who asks by `way`. What all may see is asked once for all that have the same `cache`.
-    pub fn new(person: Person, way: Arc<dyn Connect>, cache: Arc<Cache>) -> Arc<Self> {
+    /// Creates a session. Sessions that share `cache` also share the queries for data that every role may read.
+    pub fn new(user: Person, connector: Arc<dyn Connect>, cache: Arc<Cache>) -> Arc<Self> {
         Arc::new(Self {
-            person,
-            fleet: Fleet::new(way, cache),
+            person: user,
+            fleet: Fleet::new(connector, cache),
             notices: Notices::default(),
         })
     }

@@ -1,4 +1,4 @@
-//! One browser's way in, and its end.
+//! The lifetime of one browser's login.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,42 +7,44 @@ use tokio::time::Instant;
 
 use crate::session::Session;
 
-/// Somebody at a browser: let in by a link for a while, or for as long as it shows a certificate.
+/// A browser's login, which lasts for a fixed time after a login link, or for as long as the browser presents a client
+/// certificate.
 pub(crate) struct Visit {
     pub(crate) session: Arc<Session>,
-    /// None where a certificate opens the pages.
+    /// The expiry time, or `None` for a login by client certificate.
     until: Option<Instant>,
     is_over: AtomicBool,
-    /// What it means when nobody answers at the address of these pages.
+    /// The message to show when the dashboard's server stops responding.
     pub(crate) silence: &'static str,
 }
 
 impl Visit {
     pub(crate) fn new(
         session: Arc<Session>,
-        until: Option<Instant>,
-        silence: &'static str,
+        expires_at: Option<Instant>,
+        offline_message: &'static str,
     ) -> Self {
         Self {
             session,
-            until,
+            until: expires_at,
             is_over: AtomicBool::new(false),
-            silence,
+            silence: offline_message,
         }
     }
 
-    /// Whether its time has come, or it was ended.
+    /// Returns whether the login has expired or been closed.
     pub(crate) fn is_over(&self) -> bool {
-        let is_late = self.until.is_some_and(|until| until <= Instant::now());
-        is_late || self.is_over.load(Ordering::Relaxed)
+        let is_expired = self.until.is_some_and(|expiry| expiry <= Instant::now());
+        is_expired || self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Whether open pages may go on: also the person's certificate has to count.
+    /// Returns whether open pages may keep updating, which also requires a valid user certificate.
     pub(crate) fn goes_on(&self) -> bool {
         !self.is_over() && self.session.fleet.ended().is_none()
     }
 
-    /// Whether one can sign out. A browser shows its certificate again and again.
+    /// Returns whether signing out is possible. It is not with a client certificate, which the browser presents on
+    /// every request.
     pub(crate) fn can_end(&self) -> bool {
         self.until.is_some()
     }

@@ -1,10 +1,10 @@
-//! Figures and times as pages write them.
+//! Formatting of numbers, lists and times for display.
 
 pub(crate) use hafleet_kit::words::span;
 use jiff::Timestamp;
 use pbjson_types::Timestamp as Stamp;
 
-/// `1,204`.
+/// Formats an integer with thousands separators: `1,204`.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -17,66 +17,66 @@ pub(crate) fn count(number: u64) -> String {
     text
 }
 
-/// `0`, `2.5`, `1,204`: one decimal below 10.
+/// Formats a number with at most one decimal place below 10, and none otherwise: `0`, `2.5`, `1,204`.
 pub(crate) fn figure(number: f64) -> String {
     match number {
         number if number < 10.0 => format!("{number:.1}").trim_end_matches(".0").to_owned(),
         number => {
-            let whole = format!("{number:.0}");
-            whole.parse().map_or(whole, count)
+            let rounded = format!("{number:.0}");
+            rounded.parse().map_or(rounded, count)
         }
     }
 }
 
-/// `1 server`, `4 servers`.
+/// Formats a count with a noun: `1 server`, `4 servers`.
 pub(crate) fn some(number: usize, noun: &str) -> String {
-    let end = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{end}")
+    let suffix = if number == 1 { "" } else { "s" };
+    format!("{number} {noun}{suffix}")
 }
 
-/// `1 name is`, `4 names are`.
+/// Formats a count with a noun and a verb: `1 name is`, `4 names are`.
 pub(crate) fn some_are(number: usize, noun: &str) -> String {
     let verb = if number == 1 { "is" } else { "are" };
     format!("{} {verb}", some(number, noun))
 }
 
-/// `lb1, lb2, lb3, lb4 and 6 more`.
-pub(crate) fn names<'n>(all: impl Iterator<Item = &'n str>) -> String {
+/// Formats a list, abbreviating it if it is long: `lb1, lb2, lb3, lb4 and 6 more`.
+pub(crate) fn names<'n>(items: impl Iterator<Item = &'n str>) -> String {
     const MOST: usize = 4;
-    let all: Vec<_> = all.collect();
-    match all.get(MOST..) {
-        Some(more) if more.len() > 1 => {
-            let first = all.get(..MOST).unwrap_or_default();
-            format!("{} and {} more", first.join(", "), more.len())
+    let items: Vec<_> = items.collect();
+    match items.get(MOST..) {
+        Some(rest) if rest.len() > 1 => {
+            let first = items.get(..MOST).unwrap_or_default();
+            format!("{} and {} more", first.join(", "), rest.len())
         }
-        _ => all.join(", "),
+        _ => items.join(", "),
     }
 }
 
-/// How long ago `at` was.
+/// Formats the time elapsed since `at`.
 pub(crate) fn ago(at: Option<&Stamp>) -> Option<String> {
     let seconds = Timestamp::now().as_second().saturating_sub(at?.seconds);
     Some(span(seconds.max(0).unsigned_abs()))
 }
 
-/// Seconds around now in which nobody needs to be told the year.
+/// The year is omitted for times in the current year that are within this many seconds of now.
 const NEAR: i64 = 120 * 86_400;
 
-/// `14:24`, or `19 Nov 16:02` on another day, with the year where that is another one, or could be; UTC.
+/// Formats a UTC time: `14:24` for today, or `19 Nov 16:02` for another day, with the year if it would be ambiguous.
 pub(crate) fn time(at: Option<&Stamp>) -> String {
     let at = at.and_then(|at| Timestamp::from_second(at.seconds).ok());
     at.map_or_else(|| "–".to_owned(), |at| dated(at, Timestamp::now()))
 }
 
 fn dated(at: Timestamp, now: Timestamp) -> String {
-    let is_same = |form: &str| at.strftime(form).to_string() == now.strftime(form).to_string();
+    let is_same = |pattern: &str| at.strftime(pattern).to_string() == now.strftime(pattern).to_string();
     let is_near = (at.as_second() - now.as_second()).abs() < NEAR;
-    let form = match () {
+    let pattern = match () {
         () if is_same("%F") => "%H:%M",
         () if is_same("%Y") && is_near => "%-d %b %H:%M",
         () => "%-d %b %Y %H:%M",
     };
-    at.strftime(form).to_string()
+    at.strftime(pattern).to_string()
 }
 
 #[cfg(test)]
@@ -84,16 +84,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_has_the_year_that_nobody_can_tell() {
-        let told = |at: &str| dated(at.parse().unwrap(), "2026-12-22T10:00:00Z".parse().unwrap());
-        assert_eq!(told("2026-12-22T09:05:00Z"), "09:05");
-        assert_eq!(told("2026-11-19T16:02:00Z"), "19 Nov 16:02");
-        assert_eq!(told("2026-03-01T16:02:00Z"), "1 Mar 2026 16:02");
-        assert_eq!(told("2027-01-03T16:02:00Z"), "3 Jan 2027 16:02");
+    fn year_is_shown_only_when_ambiguous() {
+        let formatted = |at: &str| dated(at.parse().unwrap(), "2026-12-22T10:00:00Z".parse().unwrap());
+        assert_eq!(formatted("2026-12-22T09:05:00Z"), "09:05");
+        assert_eq!(formatted("2026-11-19T16:02:00Z"), "19 Nov 16:02");
+        assert_eq!(formatted("2026-03-01T16:02:00Z"), "1 Mar 2026 16:02");
+        assert_eq!(formatted("2027-01-03T16:02:00Z"), "3 Jan 2027 16:02");
     }
 
     #[test]
-    fn figures_are_short_and_have_no_more_than_four_names() {
+    fn formats_numbers_plurals_and_lists() {
         assert_eq!([0.0, 2.54, 1204.4].map(figure), ["0", "2.5", "1,204"]);
         assert_eq!(
             ["0", "999", "1,204", "1,234,567"].map(str::to_owned),

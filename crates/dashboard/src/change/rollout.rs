@@ -1,4 +1,4 @@
-//! A spec that some load balancers run before the others: on to the next, to all, or back.
+//! The form that promotes, pauses, resumes or aborts a rollout.
 
 use hafleet_api::v1;
 
@@ -11,17 +11,17 @@ use crate::notice::Notice;
 type Admin = v1::admin_client::AdminClient<crate::Connection>;
 
 impl Session {
-    /// Does what the form says with the spec that it shows, and nothing with another one.
+    /// Performs the form's action. The form's digest ensures that only the displayed rollout is affected.
     pub(super) async fn lead_rollout(&self, fields: &Fields) -> Result<Notice, Refused> {
         let expected_digest = fields.text("digest").to_owned();
         let comment = fields.text("comment").to_owned();
-        let way = fields.text("do");
-        let words = match way {
+        let action = fields.text("do");
+        let message = match action {
             "next" | "all" => {
                 let request = v1::PromoteRolloutRequest {
                     expected_digest,
                     comment,
-                    all: way == "all",
+                    all: action == "all",
                 };
                 let promote =
                     |mut admin: Admin| async move { admin.promote_rollout(request).await };
@@ -57,6 +57,6 @@ impl Session {
             }
             _ => return Err(Refused::from("select an action".to_owned())),
         };
-        Ok(Notice::done(words))
+        Ok(Notice::done(message))
     }
 }
