@@ -12,7 +12,7 @@ const MOST: u32 = 200;
 
 pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
     if !view.may(Role::Operator) {
-        let title = super::title("Operators and administrators see who changed what", &[]);
+        let title = super::title("The audit log requires the operator or admin role", &[]);
         return Ok(("Audit".to_owned(), parts.live("summary", title)));
     }
     let request = v1::ListAuditRequest {
@@ -29,11 +29,11 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         .filter(|record| record.outcome() == Outcome::Denied)
         .count();
     let words = match denied {
-        0 => "No call was denied".to_owned(),
+        0 => "No denied calls".to_owned(),
         denied => format!("{} denied", words::some(denied, "call")),
     };
     let missing = words::names(listed.missing.iter().map(String::as_str));
-    let facts = [html! { @if !missing.is_empty() { "without " (missing) } }];
+    let facts = [html! { @if !missing.is_empty() { "records missing from " (missing) } }];
     let rows = html! {
         tbody #records {
             @for record in &listed.records {
@@ -42,7 +42,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     th scope="row" { (record.caller) }
                     td { (record.method) " " (record.subject) }
                     td { @match record.outcome() {
-                        Outcome::Done => "done",
+                        Outcome::Done => "succeeded",
                         Outcome::Denied => { span.state.is-warn { "denied" } " " (record.message) }
                         _ => { span.state.is-warn { "failed" } " " (record.message) }
                     } }
@@ -54,12 +54,12 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         }
     };
     let heads = [
-        ("At", ""),
-        ("Who", ""),
-        ("What", ""),
+        ("Time", ""),
+        ("Caller", ""),
+        ("Action", ""),
         ("Outcome", ""),
         ("Revision", "less"),
-        ("From", "minor"),
+        ("Address", "minor"),
         ("Node", "minor"),
     ];
     let body = html! {

@@ -28,11 +28,11 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     if name.is_empty() {
         let (words, hint) = match backends.is_empty() {
             true => (
-                "No load balancer that answers has a backend",
-                html! { a href="spec" { "Write a spec" } " with some" },
+                "No reachable load balancer has a backend",
+                html! { a href="spec" { "Write a spec" } " that defines backends" },
             ),
             false => (
-                "There are backends now",
+                "Backends are now available",
                 html! { a href="backends" { "Show them" } },
             ),
         };
@@ -56,7 +56,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         .collect();
     let verdict = match backends.contains_key(&name) {
         true => verdict(&name, &matrix),
-        false => format!("No load balancer that answers has a backend {name}"),
+        false => format!("No reachable load balancer has the backend {name}"),
     };
     let find = view.query.all("find").next();
     let body = html! {
@@ -67,7 +67,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         (parts.live("summary", super::title(&verdict, &[])))
         form.panel.servers method="post" action="do/servers" {
             input type="hidden" name="backend" value=(name);
-            section.scroll tabindex="0" aria-label="Servers by load balancers" {
+            section.scroll tabindex="0" aria-label="Servers by load balancer" {
                 table.matrix {
                     (parts.live("heads", heads(&matrix)))
                     (parts.live("rows", rows(&matrix, &by_hand, view.may(Role::Operator))))
@@ -160,7 +160,7 @@ fn finder(name: &str, find: Option<&str>, all: usize) -> Markup {
     html! {
         form.fields role="search" action="backends" {
             input type="hidden" name="name" value=(name);
-            input type="search" name="find" value=(find.unwrap_or_default()) placeholder="part of a name" aria-label="Find a backend";
+            input type="search" name="find" value=(find.unwrap_or_default()) placeholder="Backend name" aria-label="Find a backend";
             button { "Find" }
             span.quiet { "of " (all) " backends" }
         }
@@ -180,7 +180,7 @@ fn picker(backends: &Backends, chosen: &str, find: Option<&str>) -> Markup {
     }
     html! {
         nav.picker #picker aria-label="Backends" {
-            @if shown.is_empty() { p.quiet { "No backend has that in its name." } }
+            @if shown.is_empty() { p.quiet { "No matching backends." } }
             @for (name, (least, most, total)) in shown {
                 a.is-bad[*least == 0 && *total > 0].is-warn[*least > 0 && least < total]
                     href={ "backends?name=" (encoded(name)) } aria-current=[(name == chosen).then_some("true")] {
@@ -215,19 +215,19 @@ fn verdict(name: &str, matrix: &Matrix) -> String {
             let answering = matrix.answering().count();
             let who = match matrix.lbs.len() == answering {
                 true => "and all load balancers agree".to_owned(),
-                false => format!("as {answering} of {} load balancers say", matrix.lbs.len()),
+                false => format!("according to {answering} of {} load balancers", matrix.lbs.len()),
             };
             format!("{name}: {up} of {servers} up, {who}")
         }
         [(at, count)] => {
             let lb = matrix.lbs.get(**at).map(String::as_str).unwrap_or_default();
             format!(
-                "{name}: {lb} alone sees {} DOWN",
+                "{name}: only {lb} reports {} DOWN",
                 words::some(**count, "server")
             )
         }
         some => format!(
-            "{name}: {} see servers DOWN that others see UP",
+            "{name}: {} report servers DOWN that are UP elsewhere",
             words::some(some.len(), "load balancer")
         ),
     }
@@ -239,12 +239,12 @@ fn heads(matrix: &Matrix) -> Markup {
         thead #heads {
             tr {
                 th scope="col" { "Servers" }
-                @if matrix.is_folded { th.places scope="col" { (words::some(matrix.lbs.len(), "load balancer")) } th scope="col" { "In words" } }
+                @if matrix.is_folded { th.places scope="col" { (words::some(matrix.lbs.len(), "load balancer")) } th scope="col" { "Details" } }
                 @else {
                     @for (at, lb) in matrix.lbs.iter().enumerate() {
                         th.cell scope="col" {
                             (lb) br;
-                            @if answering.contains(&at) { b { (matrix.up_on(at)) } small { " up" } } @else { "silent" }
+                            @if answering.contains(&at) { b { (matrix.up_on(at)) } small { " up" } } @else { "unreachable" }
                         }
                     }
                 }
@@ -275,7 +275,7 @@ fn rows(matrix: &Matrix, by_hand: &ByHand, may_change: bool) -> Markup {
                 }
             }
             @if let Some(more) = matrix.rows.get(MAX_ROWS..).filter(|more| !more.is_empty()) {
-                tr { th colspan="99" { (more.len()) " more differ" } }
+                tr { th colspan="99" { (more.len()) " more rows" } }
             }
         }
     }
@@ -362,19 +362,19 @@ fn in_words(matrix: &Matrix, row: &Row) -> Markup {
 fn change(matrix: &Matrix) -> Markup {
     html! {
         fieldset.change {
-            legend.skip { "Change the chosen servers" }
+            legend.skip { "Change selected servers" }
             div.ways {
-                label { input type="radio" name="do" value="drain" checked; " Drain " small { "gets nothing new but what sticks to it" } }
-                label { input type="radio" name="do" value="maint"; " Maintenance " small { "gets nothing, and is not checked" } }
+                label { input type="radio" name="do" value="drain" checked; " Drain " small { "No new connections, except sticky sessions" } }
+                label { input type="radio" name="do" value="maint"; " Maintenance " small { "No traffic and no health checks" } }
                 div { label { input type="radio" name="do" value="weight"; " Weight" } " "
                     input type="number" name="weight" min="0" max="256" value="100" aria-label="Weight, 0 to 256"; }
-                label { input type="radio" name="do" value="ready"; " Ready " small { "takes back drain and maintenance" } }
+                label { input type="radio" name="do" value="ready"; " Ready " small { "Ends drain or maintenance" } }
             }
             div.fields {
                 (lasting())
-                label.grow { "Comment " input name="comment" placeholder="why; others see it"; }
-                @if !matrix.is_folded { span.remains { b.left {} " of " (matrix.servers) " servers would be left up" } }
-                button.do { "Change the chosen servers" }
+                label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
+                @if !matrix.is_folded { span.remains { b.left {} " of " (matrix.servers) " servers would remain up" } }
+                button.do { "Change selected servers" }
             }
         }
     }

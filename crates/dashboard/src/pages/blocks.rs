@@ -13,15 +13,15 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     };
     let listed = view.session.fleet.ask(list).await?;
     let words = match listed.networks.len() {
-        0 => "Nobody is blocked".to_owned(),
+        0 => "No clients are blocked".to_owned(),
         all => format!("{} blocked", words::some_are(all, "network")),
     };
     let without = listed.nodes.iter().filter(|node| !node.problem.is_empty());
     let mut facts: Vec<_> = without
-        .map(|node| html! { "not on " b { (node.node_id) } ": " (with_commands(&node.problem)) })
+        .map(|node| html! { "not applied on " b { (node.node_id) } ": " (with_commands(&node.problem)) })
         .collect();
     facts.push(with_commands(
-        "`hafleet block` adds one, and `hafleet unblock` removes it",
+        "manage blocks with `hafleet block add` and `hafleet block remove`",
     ));
     let rows = html! {
         tbody #blocks {
@@ -32,7 +32,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     td.num { (words::count(blocked.refused)) }
                     td { (by.author) }
                     td.less { (words::time(by.since.as_ref())) }
-                    td { @if by.until.is_some() { (words::time(by.until.as_ref())) } @else { "unblocked by hand" } }
+                    td { @if by.until.is_some() { (words::time(by.until.as_ref())) } @else { "never" } }
                     td.less { (by.comment) }
                 }
             }
@@ -40,10 +40,10 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     };
     let heads = [
         ("Network", ""),
-        ("Refused", "num"),
-        ("By", ""),
+        ("Rejected", "num"),
+        ("Author", ""),
         ("Since", "less"),
-        ("Until", ""),
+        ("Expires", ""),
         ("Comment", "less"),
     ];
     let body = html! {

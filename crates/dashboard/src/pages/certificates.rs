@@ -59,9 +59,9 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         .map(|problem| problem.sentence.as_str())
         .collect();
     let words = match (all.len(), problems.as_slice()) {
-        (0, []) => "There are no certificates".to_owned(),
+        (0, []) => "No certificates".to_owned(),
         (some, []) => format!(
-            "{}, and clients are shown none that ends soon",
+            "{}; none in use expires soon",
             words::some(some, "certificate")
         ),
         (_, problems) => problems.join(". "),
@@ -76,7 +76,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     td {
                         @if !item.error.is_empty() { span.state.is-warn { "unreadable" } " " (item.error) }
                         @match Left::of(item, now) {
-                            Some(Left::Nothing) => { span.state.is-bad { "ended" } }
+                            Some(Left::Nothing) => { span.state.is-bad { "expired" } }
                             Some(Left::Short(left)) => { span.state.is-warn { "in " (words::span(left)) } }
                             Some(Left::Long(left)) => { "in " (words::span(left)) }
                             None => {}
@@ -84,8 +84,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                         " " (words::time(certificate.not_after.as_ref()))
                     }
                     td.less {
-                        @if *is_file { "HAProxy on " (status.node_id) span.quiet { ", from a file there" } }
-                        @else if item.used_by.is_empty() { span.quiet { "nobody" } }
+                        @if *is_file { "HAProxy on " (status.node_id) span.quiet { ", from a local file" } }
+                        @else if item.used_by.is_empty() { span.quiet { "unused" } }
                         @else { (words::names(item.used_by.iter().map(String::as_str))) }
                     }
                     td.minor { code { (certificate.sha256.chars().take(16).collect::<String>()) } }
@@ -95,12 +95,12 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     };
     let heads = [
         ("Name", ""),
-        ("For", "less"),
-        ("Ends", ""),
+        ("Domains", "less"),
+        ("Expires", ""),
         ("Used by", "less"),
         ("SHA-256", "minor"),
     ];
-    let hint = html! { "your own are replaced by " code { "hafleet certificate put FILE" } };
+    let hint = html! { "replace an uploaded certificate with " code { "hafleet certificate put FILE" } };
     let body = html! {
         (parts.live("summary", super::title(&words, &[hint])))
         (super::table("certificates", &heads, &parts.live("certificates", rows)))

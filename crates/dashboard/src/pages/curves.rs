@@ -74,10 +74,10 @@ pub(super) fn curves<'a>(
     let response = series(response);
     let last_response = response.iter().rev().find_map(|(_, value)| *value);
     html! {
-        section.columns.thirds #curves aria-label="The last ten minutes, all load balancers together" {
+        section.columns.thirds #curves aria-label="Traffic of all load balancers over the last ten minutes" {
             (curve("Requests", "/s", sum(|done| done.requests), &series(|point| Some(point.requests)), false))
             (curve("Errors", "/s", sum(|done| done.errors), &series(|point| Some(point.errors)), true))
-            (curve("Response time, mean", " ms", last_response, &response, false))
+            (curve("Mean response time", " ms", last_response, &response, false))
         }
     }
 }
@@ -115,7 +115,7 @@ fn curve(
     html! {
         figure.panel.curve.bad[is_bad && most > 0.0] {
             figcaption { (name) " " b { (shown) small { (unit) } } }
-            svg role="img" aria-label={ (name) ": now " (shown) (unit) ", at most " (words::figure(most)) } {
+            svg role="img" aria-label={ (name) ": now " (shown) (unit) ", maximum " (words::figure(most)) } {
                 line.grid x2="100%" y1="13" y2="13" {}
                 text y="9" { (words::figure(top)) }
                 svg viewBox={ "0 0 " (LONG) " 100" } preserveAspectRatio="none" y="13" height="74" {

@@ -18,15 +18,15 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         .filter(|name| !name.held_back.is_empty())
         .count();
     let words = match (listed.names.len(), held) {
-        (0, _) => "The fleet publishes no names".to_owned(),
-        (all, 0) => format!("{} as wanted", words::some_are(all, "name")),
+        (0, _) => "The fleet publishes no DNS records".to_owned(),
+        (all, 0) => format!("{} up to date", words::some_are(all, "name")),
         (_, held) => format!("{} held back", words::some_are(held, "name")),
     };
     let out = listed
         .nodes
         .iter()
         .filter(|node| node.standing() != Standing::InService);
-    let out = out.map(|node| html! { b { (node.id) } " is out: " (node.reason) });
+    let out = out.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
     let facts: Vec<_> = out.collect();
     let rows = html! {
         tbody #names {
@@ -38,7 +38,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     td.less { (words::names(values)) }
                     td.less { (words::time(name.read_at.as_ref())) }
                     td.less { (words::time(name.changed_at.as_ref())) }
-                    td { @if name.held_back.is_empty() { "as wanted" } @else { span.state.is-warn { "held back" } " " (name.held_back.join("; ")) } }
+                    td { @if name.held_back.is_empty() { "up to date" } @else { span.state.is-warn { "held back" } " " (name.held_back.join("; ")) } }
                 }
             }
         }
@@ -47,8 +47,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         ("Name", ""),
         ("Zone", "minor"),
         ("Published", "less"),
-        ("Read", "less"),
-        ("Changed", "less"),
+        ("Last read", "less"),
+        ("Last changed", "less"),
         ("State", ""),
     ];
     let body = html! {

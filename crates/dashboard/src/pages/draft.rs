@@ -90,7 +90,7 @@ impl Draft {
         let started = session.fleet.ask(start).await?;
         let names = running(&started.rollout.unwrap_or_default());
         let warnings = told(&started.warnings);
-        let words = format!("{names} it; the others keep the fleet's spec.{warnings}");
+        let words = format!("{names} the canary spec; the other nodes keep the current spec.{warnings}");
         Ok(Notice::done(words))
     }
 }

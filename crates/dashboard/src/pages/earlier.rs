@@ -39,9 +39,9 @@ pub(super) async fn compared(
     };
     Ok(Some(html! {
         section.panel #compared aria-labelledby="compared-title" {
-            header { h2 #compared-title { "What changed since " (info.revision) } }
+            header { h2 #compared-title { "Changes since " (info.revision) } }
             @if let Some(back) = back { (back) }
-            @if diff.diff.is_empty() { p.quiet { "Nothing: the texts are the same." } } @else { (super::spec::marked(&diff.diff)) }
+            @if diff.diff.is_empty() { p.quiet { "The revisions are identical." } } @else { (super::spec::marked(&diff.diff)) }
         }
     }))
 }
@@ -51,15 +51,15 @@ fn back(info: &v1::RevisionInfo, newest: &v1::RevisionInfo, losses: &Markup) -> 
     html! {
         form.back method="post" action="do/rollback" {
             p {
-                b { "Go back to " (info.revision) "?" } " It was written by " (info.author) " at " (words::time(info.written_at.as_ref()))
+                b { "Roll back to " (info.revision) "?" } " It was written by " (info.author) " at " (words::time(info.written_at.as_ref()))
                 @if !info.comment.is_empty() { ": " (info.comment) }
-                ". The changes below are taken back, and all revisions stay in the history."
+                ". The changes below will be reverted. All revisions stay in the history."
             }
             (losses)
             input type="hidden" name="revision" value=(info.revision);
             input type="hidden" name="expect" value=(newest.revision);
             p.fields {
-                label.grow { "Comment " input name="comment" placeholder="why; others see it"; }
+                label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
                 button.do { "Roll back to " (info.revision) }
             }
         }
@@ -68,7 +68,7 @@ fn back(info: &v1::RevisionInfo, newest: &v1::RevisionInfo, losses: &Markup) -> 
 
 fn said(lost: &[String]) -> Markup {
     html! {
-        p.notice.is-bad #losses hidden[lost.is_empty()] { "Clients lose " (words::names(lost.iter().map(String::as_str))) "." }
+        p.notice.is-bad #losses hidden[lost.is_empty()] { "Clients will lose " (words::names(lost.iter().map(String::as_str))) "." }
     }
 }
 
@@ -103,7 +103,7 @@ async fn lost(session: &Session, newest: &v1::RevisionInfo, after: String) -> Ve
 async fn read(text: String) -> Option<Spec> {
     #[expect(
         clippy::disallowed_methods,
-        reason = "a spec has a greatest size, and is read in less than a second"
+        reason = "specs have a size limit and load in less than a second"
     )]
     let read = tokio::task::spawn_blocking(move || spec::load(&text).ok());
     Some(read.await.ok()??.spec)

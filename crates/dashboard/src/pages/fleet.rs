@@ -33,7 +33,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         div.columns.wide-left {
             (parts.live("problems", problems(seen, view.may(Role::Admin))))
             section.panel aria-labelledby="events-title" {
-                header { h2 #events-title { "What changed" } " " a href="audit" { "All" } }
+                header { h2 #events-title { "Recent changes" } " " a href="audit" { "View all" } }
                 (parts.live("events", events(&recent)))
             }
         }
@@ -48,7 +48,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                         th scope="col" class="less" { "HAProxy" }
                         th scope="col" class="num less" { "Connections" } th scope="col" class="num" { "Requests" }
                         th scope="col" class="num" { "Errors" }
-                        th scope="col" { span.skip { "Next step" } }
+                        th scope="col" { span.skip { "Actions" } }
                     } }
                     (parts.live("nodes", nodes(seen, &activity, may_drain)))
                 }
@@ -70,11 +70,11 @@ fn summary(seen: &Seen) -> Markup {
     };
     let (critical, warnings) = (of(Level::Critical), of(Level::Warning));
     let words = match (critical, warnings) {
-        (0, 0) => "All is well".to_owned(),
-        (0, more) => format!("Clients notice nothing; {} a look", needing(more)),
-        (some, 0) => format!("Clients notice {}", words::some(some, "problem")),
+        (0, 0) => "No problems".to_owned(),
+        (0, more) => format!("{}, no client impact", needing(more)),
+        (some, 0) => format!("{} with client impact", words::some(some, "problem")),
         (some, more) => format!(
-            "Clients notice {}; {more} more need a look",
+            "{} with client impact, {more} more without",
             words::some(some, "problem")
         ),
     };
@@ -100,16 +100,16 @@ fn summary(seen: &Seen) -> Markup {
     super::title(
         &words,
         &[
-            html! { b { (live) " of " (counted().count()) } " nodes live, a write needs " (status.majority) },
+            html! { b { (live) " of " (counted().count()) } " nodes live, quorum is " (status.majority) },
             match leadership.leader.as_str() {
-                "" => html! { "nobody leads " (leadership.reason) },
+                "" => html! { "no leader " (leadership.reason) },
                 leader => html! { "leader " b { (leader) } ", term " (leadership.term) },
             },
             match runs {
                 Some((revision, on, all)) => {
                     html! { "spec " b { (revision) } " runs on " (on) " of " (all) }
                 }
-                None => html! { "no spec yet: " a href="spec" { "write the first one" } },
+                None => html! { "no spec yet: " a href="spec" { "create one" } },
             },
         ],
     )
@@ -117,8 +117,8 @@ fn summary(seen: &Seen) -> Markup {
 
 fn needing(number: usize) -> String {
     match number {
-        1 => "1 problem needs".to_owned(),
-        more => format!("{more} problems need"),
+        1 => "1 warning".to_owned(),
+        more => format!("{more} warnings"),
     }
 }
 
@@ -129,7 +129,7 @@ fn problems(seen: &Seen, may_go_back: bool) -> Markup {
         .collect();
     all.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
     html! {
-        ol.panel #problems aria-label="What is wrong" hidden[all.is_empty()] {
+        ol.panel #problems aria-label="Problems" hidden[all.is_empty()] {
             @for problem in all.iter().take(IN_FULL) {
                 @let is_bad = problem.level() == Level::Critical;
                 li.problem {
@@ -165,7 +165,7 @@ fn step(problem: &v1::Problem, may_go_back: bool) -> Markup {
                 let revision = rest.split(' ').next().unwrap_or_default();
                 let words = match may_go_back {
                     true => format!("Roll back to {revision}…"),
-                    false => format!("Show what changed since {revision}"),
+                    false => format!("Show changes since {revision}"),
                 };
                 (format!("spec?from={}", encoded(revision)), words)
             }
@@ -217,11 +217,11 @@ async fn changes(view: &View<'_>) -> Result<Vec<(Timestamp, String)>, Refused> {
         let state = match (item.state(), item.weight) {
             (ServerState::Drain, _) => "drained".to_owned(),
             (ServerState::Maint, _) => "in maintenance".to_owned(),
-            (_, Some(weight)) => format!("has weight {weight}"),
+            (_, Some(weight)) => format!("set to weight {weight}"),
             _ => "ready".to_owned(),
         };
         let by = item.provenance?;
-        let what = format!("{} of {} {state}", item.server, item.backend);
+        let what = format!("{} in {} {state}", item.server, item.backend);
         Some((by.since?, told(&what, &by.author, &by.comment)))
     });
     let mut all: Vec<_> = specs.chain(nodes).chain(servers).collect();
@@ -249,14 +249,14 @@ fn events(changes: &[(Timestamp, String)]) -> Markup {
 fn addresses(all: &[v1::AddressStatus]) -> Markup {
     html! {
         section.panel #addresses hidden[all.is_empty()] {
-            header { h2 { "Addresses" } }
+            header { h2 { "Floating IPs" } }
             ul.events {
                 @for one in all { li {
                     b { (one.address) } " "
                     @for holder in &one.holders {
                         span { (holder.node_id) " since " time { (words::time(holder.since.as_ref())) } " " (holder.cause) " " }
                     }
-                    @if one.holders.is_empty() { span.state.is-bad { "at no live load balancer" } }
+                    @if one.holders.is_empty() { span.state.is-bad { "not held by any live node" } }
                 } }
             }
         }
@@ -288,8 +288,8 @@ fn nodes(seen: &Seen, activity: &Activities, may_drain: bool) -> Markup {
                     }
                     td {
                         (apply.running_revision)
-                        @if !node.tries.is_empty() { span.state.is-hand { "tries another" } }
-                        @if !apply.error.is_empty() { " " span.state.is-bad { "refused " (apply.revision) } " " (apply.error) }
+                        @if !node.tries.is_empty() { span.state.is-hand { "canary" } }
+                        @if !apply.error.is_empty() { " " span.state.is-bad { "rejected " (apply.revision) } " " (apply.error) }
                     }
                     td.less { (node.haproxy.as_ref().map(|haproxy| haproxy.version.as_str()).unwrap_or_default()) }
                     @match views.get(node.id.as_str()) {

@@ -16,7 +16,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup)
     let nodes = &status.nodes;
     let live = nodes.iter().filter(|node| is_live(node)).count();
     let words = format!(
-        "{live} of {} members are live, a write needs {}",
+        "{live} of {} members are live, quorum is {}",
         nodes.len(),
         status.majority
     );
@@ -40,7 +40,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup)
                     td.less { (node.zone) }
                     td.minor { (node.version) }
                     td.minor { @match &node.certificate {
-                        Some(certificate) => { "ends " (words::time(certificate.not_after.as_ref())) }
+                        Some(certificate) => { "expires " (words::time(certificate.not_after.as_ref())) }
                         None => "?",
                     } }
                     td.num {
@@ -57,7 +57,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup)
         ("Address", "less"),
         ("Zone", "less"),
         ("Agent", "minor"),
-        ("Its certificate", "minor"),
+        ("Certificate", "minor"),
         ("", ""),
     ];
     let body = html! {
@@ -82,12 +82,13 @@ fn questions<'a>(view: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Questio
     if is_live(node) && may_operate {
         questions.push(Question {
             id: format!("leave-{id}"),
-            word: format!("Have {id} leave"),
+            word: format!("Decommission {id}"),
             action: "leave-fleet",
             fields: vec![("node", id.to_owned())],
             effect: html! {
-                "Its agent ends, and it counts for no majority any more. Its HAProxy goes on with what it has."
-                @if node.drained.is_none() && !node.witness { " " b { "It is not drained: " } "clients may still find it in DNS." }
+                "The agent exits and no longer counts toward the quorum. HAProxy keeps running with \
+                 its current configuration."
+                @if node.drained.is_none() && !node.witness { " " b { "The node is not drained: " } "clients may still find it in DNS." }
             },
             lasts: false,
         });
@@ -98,7 +99,8 @@ fn questions<'a>(view: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Questio
             word: format!("Remove {id}"),
             action: "forget-node",
             fields: vec![("node", id.to_owned())],
-            effect: html! { "It counts for no majority any more. Do this where the machine is gone for good. An agent that comes back is taken in as a new one." },
+            effect: html! { "The node no longer counts toward the quorum. Do this only if the machine is \
+                 permanently gone. If its agent returns, it joins as a new member." },
             lasts: false,
         });
     }

@@ -43,7 +43,7 @@ fn table(name: &str, heads: &[(&str, &str)], rows: &Markup) -> Markup {
                     thead { tr {
                         @for (head, class) in heads {
                             th scope="col" class=[(!class.is_empty()).then_some(class)] {
-                                @if head.is_empty() { span.skip { "Next step" } } @else { (head) }
+                                @if head.is_empty() { span.skip { "Actions" } } @else { (head) }
                             }
                         }
                     } }
@@ -59,7 +59,7 @@ fn drain_question(node: &v1::NodeStatus, seen: &Seen) -> Question {
     let view = seen.overview.nodes.iter().find(|view| view.id == node.id);
     let connections = view.map(|view| {
         format!(
-            " It has {} connections now.",
+            " It currently has {} connections.",
             words::count(view.traffic.sessions)
         )
     });
@@ -69,7 +69,8 @@ fn drain_question(node: &v1::NodeStatus, seen: &Seen) -> Question {
         action: "drain-node",
         fields: vec![("node", node.id.clone())],
         effect: html! {
-            "It leaves the names that the fleet publishes, and its health page says so. Its HAProxy goes on serving."
+            "The node is removed from the fleet's DNS records, and its health endpoint reports the \
+             drain. Its HAProxy keeps serving."
             (connections.unwrap_or_default())
         },
         lasts: true,

@@ -58,7 +58,7 @@ impl Tried {
         html! {
             section.panel #rollout aria-labelledby="rollout-title" hidden[self.answer.rollout.is_none()] {
                 header {
-                    h2 #rollout-title { (running(&rollout)) " another spec" }
+                    h2 #rollout-title { (running(&rollout)) " a canary spec" }
                     span.quiet {
                         "by " (by.author) @if !by.comment.is_empty() { ": " (by.comment) }
                         ", until " (words::time(by.until.as_ref()))
@@ -67,7 +67,7 @@ impl Tried {
                 }
                 table {
                     thead { tr {
-                        th scope="col" { "Clients had" } th.num scope="col" { (names) } th.num scope="col" { "The others" }
+                        th scope="col" { "Metric" } th.num scope="col" { (names) } th.num scope="col" { "Baseline" }
                     } }
                     tbody { @for (name, here, there) in rows(&comparison) {
                         tr { th scope="row" { (name) } td.num { (here) } td.num { (there) } }
@@ -91,36 +91,36 @@ fn questions(rollout: &v1::Rollout, view: &View<'_>) -> Vec<Question> {
             has_waves && rollout.paused,
             Role::Admin,
             "resume",
-            "Go on",
-            "The next load balancers get it by themselves again.",
+            "Resume",
+            "The rollout continues automatically.",
         ),
         (
             has_waves && !rollout.paused,
             Role::Operator,
             "pause",
             "Pause",
-            "No more load balancers get it, for a day at most. These keep it.",
+            "No further waves start, for up to one day. The current canaries keep the new spec.",
         ),
         (
             has_waves,
             Role::Admin,
             "next",
-            "Next wave now",
-            "The next load balancers get it at once.",
+            "Start next wave",
+            "The next wave starts immediately.",
         ),
         (
             true,
             Role::Admin,
             "all",
-            "Apply to all",
-            "All load balancers run it, and it becomes the fleet's spec.",
+            "Promote",
+            "The canary spec becomes the fleet's spec and is applied to all load balancers.",
         ),
         (
             true,
             Role::Operator,
             "abort",
-            "Take back",
-            "All load balancers go back to the fleet's spec.",
+            "Abort",
+            "All load balancers return to the fleet's spec.",
         ),
     ];
     let allowed = all
@@ -146,8 +146,8 @@ fn waves(rollout: &v1::Rollout) -> String {
     let waves = rollout.waves.join(", ");
     let next = match (rollout.waits.as_str(), &rollout.next) {
         ("", None) => String::new(),
-        ("", next) => format!(" The next one follows at {}.", words::time(next.as_ref())),
-        (why, _) => format!(" It waits: {why}."),
+        ("", next) => format!(" The next wave starts at {}.", words::time(next.as_ref())),
+        (why, _) => format!(" Waiting: {why}."),
     };
     format!("Wave {} of {all} ({waves}).{next}", rollout.wave)
 }
@@ -162,10 +162,10 @@ fn rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 
         (name, here, there)
     };
     [
-        row("requests", |of| (of.requests, 0)),
-        row("of them with status 5xx", |of| (of.errors, of.requests)),
-        row("of them with status 4xx", |of| (of.refused, of.requests)),
-        row("connections that failed", |of| {
+        row("Requests", |of| (of.requests, 0)),
+        row("5xx responses", |of| (of.errors, of.requests)),
+        row("4xx responses", |of| (of.refused, of.requests)),
+        row("Failed connections", |of| {
             (of.failed_connections, of.connections)
         }),
     ]
@@ -189,7 +189,7 @@ fn verdict(
         .iter()
         .find(|node| node.state() == State::Refused);
     if let Some(node) = refused {
-        return format!("{} refused it: {}", node.node_id, node.error);
+        return format!("{} rejected the spec: {}", node.node_id, node.error);
     }
     let lasted = comparison.lasted.as_ref();
     let lasted = words::span(lasted.map_or(0, |lasted| lasted.seconds.unsigned_abs()));
@@ -202,7 +202,7 @@ fn verdict(
         Some((Verdict::Failed, reason)) => format!("Failed: {reason}."),
         Some((Verdict::Inconclusive, reason)) => format!("Inconclusive: {reason}."),
         Some((Verdict::Unspecified, _)) | None => {
-            format!("Analysing traffic, for {lasted} so far.")
+            format!("Analysing traffic ({lasted} so far).")
         }
     }
 }

@@ -21,9 +21,9 @@ pub(super) async fn asked(view: &View<'_>) -> Markup {
     };
     html! {
         section.panel #route aria-labelledby="route-title" {
-            header { h2 #route-title { "Which way does a request take?" } }
+            header { h2 #route-title { "Trace a request" } }
             form method="get" action="spec#route" {
-                p.fields { label.grow { "URL " input type="url" name="url" value=(url) placeholder="https://shop.example.com/cart, then Enter"; } }
+                p.fields { label.grow { "URL " input type="url" name="url" value=(url) placeholder="https://shop.example.com/cart, then press Enter"; } }
             }
             @match route {
                 None => {}
@@ -52,13 +52,13 @@ fn answer(route: &v1::GetRouteResponse) -> Markup {
             b {
                 @if route.served { "backend " (route.backend) }
                 @else if route.status == 0 { "HAProxy closes the connection" }
-                @else { "HAProxy answers " (route.status) @if let Some(to) = route.headers.get("location") { " and sends to " (to) } }
+                @else { "HAProxy responds with " (route.status) @if let Some(to) = route.headers.get("location") { " and redirects to " (to) } }
             }
-            " by frontend " (route.frontend)
+            " via frontend " (route.frontend)
         }
         ul { @for rule in &route.rules { (place(rule)) } }
         @if !route.differences.is_empty() {
-            p.quiet { "Left out:" }
+            p.quiet { "Not simulated:" }
             ul { @for rule in &route.differences { (place(rule)) } }
         }
     }

@@ -24,10 +24,10 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         .filter_map(|backend| Some((backend, backend.held.as_ref()?)));
     let held: Vec<_> = held.collect();
     let words = match (listed.sources.len(), failing, held.len()) {
-        (0, ..) => "All servers stand in the spec".to_owned(),
-        (all, 0, 0) => format!("{} as found", words::some_are(all, "source")),
+        (0, ..) => "No discovery sources: all servers are listed in the spec".to_owned(),
+        (all, 0, 0) => format!("{} up to date", words::some_are(all, "source")),
         (_, failing, held) => format!(
-            "Of the sources {failing} fail, and {} held back",
+            "Failing sources: {failing}; {} held back",
             words::some_are(held, "backend")
         ),
     };
@@ -37,13 +37,13 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         .filter(|_| may_confirm)
         .map(|(backend, held)| Question {
             id: format!("confirm-{}", backend.backend),
-            word: format!("Remove {} of {}", words::some(held.going.len(), "server"), backend.backend),
+            word: format!("Remove {} from {}", words::some(held.going.len(), "server"), backend.backend),
             action: "confirm",
             fields: vec![
                 ("backend", backend.backend.clone()),
                 ("going", held.going.join(",")),
             ],
-            effect: html! { (words::names(held.going.iter().map(String::as_str))) " would go. " (held.reason) },
+            effect: html! { (words::names(held.going.iter().map(String::as_str))) " will be removed. " (held.reason) },
             lasts: false,
         })
         .collect();
@@ -63,7 +63,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     td.less { (words::names(source.backends.iter().map(String::as_str))) }
                     td.num { (source.found) }
                     td.less { (words::ago(source.answered_at.as_ref()).map(|span| format!("{span} ago")).unwrap_or_default()) }
-                    td { @if source.error.is_empty() { "as found" } @else { span.state.is-warn { "fails" } " " (source.error) } }
+                    td { @if source.error.is_empty() { "up to date" } @else { span.state.is-warn { "failing" } " " (source.error) } }
                     td {}
                 }
             }
@@ -72,8 +72,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     let heads = [
         ("Source", ""),
         ("Backends", "less"),
-        ("Found", "num"),
-        ("Answered", "less"),
+        ("Servers", "num"),
+        ("Last response", "less"),
         ("State", ""),
         ("", ""),
     ];

@@ -72,12 +72,12 @@ async fn whole(
         @if let Some(compared) = compared { (compared) }
         form.columns.halves method="post" action="spec" {
             section.panel aria-labelledby="text-title" {
-                header { h2 #text-title { "Its text" } " " @if may_write { button name="do" value="check" { "Check" } } }
+                header { h2 #text-title { "Editor" } " " @if may_write { button name="do" value="check" { "Check" } } }
                 (findings(draft))
                 div.editor { div {
                     (lines(draft))
                     textarea name="spec" rows=(draft.text.lines().count() + FREE) cols=(columns(&draft.text)) spellcheck="false" autocapitalize="off"
-                        aria-label="Text of the spec" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
+                        aria-label="Spec editor" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
                 } }
             }
             div.stack {
@@ -93,7 +93,7 @@ async fn whole(
             section.scroll tabindex="0" aria-label="Table of revisions" {
                 table {
                     thead { tr {
-                        th scope="col" { "Revision" } th scope="col" { "Written" } th.less scope="col" { "By" }
+                        th scope="col" { "Revision" } th scope="col" { "Time" } th.less scope="col" { "Author" }
                         th scope="col" { "Comment" } th scope="col" { span.skip { "Actions" } }
                     } }
                     (parts.live("revisions", revisions(&history, &newest.revision, may_write)))
@@ -119,7 +119,7 @@ fn revisions(history: &v1::ListSpecHistoryResponse, newest: &str, may_write: boo
                     td.less { (info.author) }
                     td { (info.comment) }
                     td.num {
-                        @if info.revision == newest { span.quiet { "the newest" } } @else if may_write { (roll_back(&info.revision)) }
+                        @if info.revision == newest { span.quiet { "current" } } @else if may_write { (roll_back(&info.revision)) }
                     }
                 }
             }
@@ -178,15 +178,15 @@ fn difference(draft: &Draft) -> Markup {
     };
     html! {
         section.panel #difference aria-labelledby="diff-title" {
-            header { h2 #diff-title { "Difference from " (base) } }
-            @if diff.is_empty() { p.quiet { "None." } } @else { (marked(diff)) }
+            header { h2 #diff-title { "Changes from " (base) } }
+            @if diff.is_empty() { p.quiet { "No changes." } } @else { (marked(diff)) }
         }
     }
 }
 
 pub(super) fn marked(diff: &str) -> Markup {
     html! {
-        pre.diff tabindex="0" role="region" aria-label="Lines that differ" {
+        pre.diff tabindex="0" role="region" aria-label="Diff" {
             @for line in diff.lines() {
                 @match line.as_bytes().first() {
                     Some(b'+') => { ins { (line) } }
@@ -217,17 +217,17 @@ fn plan(draft: &Draft) -> Markup {
     }
     html! {
         section.panel #plan aria-labelledby="plan-title" {
-            header { h2 #plan-title { "What each node would do" } }
-            @if alike.is_empty() { p.quiet { "Nothing: the text is as it was, or not checked yet." } }
+            header { h2 #plan-title { "Plan" } }
+            @if alike.is_empty() { p.quiet { "The spec is unchanged or has not been checked yet." } }
             @else {
                 table {
-                    thead { tr { th scope="col" { "Node" } th scope="col" { "Change" } th scope="col" { "Why" } } }
+                    thead { tr { th scope="col" { "Node" } th scope="col" { "Change" } th scope="col" { "Reason" } } }
                     tbody {
                         @for (plan, nodes) in &alike {
                             tr {
                                 th scope="row" { (words::names(nodes.iter().copied())) }
                                 td { @match (plan.error.is_empty(), plan.change.as_str()) {
-                                    (false, _) => span.state.is-bad { "refused" },
+                                    (false, _) => span.state.is-bad { "rejected" },
                                     (true, "reload") => span.state.is-warn { "reload" },
                                     (true, change) => (change),
                                 } }
@@ -251,9 +251,9 @@ fn apply(draft: &Draft) -> Markup {
         section.panel #apply aria-labelledby="apply-title" {
             header { h2 #apply-title { "Apply" } }
             p.fields {
-                label.grow { "Comment " input name="comment" value=(draft.comment) placeholder="why; others see it"; }
+                label.grow { "Comment " input name="comment" value=(draft.comment) placeholder="Reason (visible to other users)"; }
                 @if !draft.expect.is_empty() {
-                    button name="do" value="try" disabled[draft.is_wrong()] { "Try on one load balancer" }
+                    button name="do" value="try" disabled[draft.is_wrong()] { "Start canary" }
                 }
                 button.do name="do" value="apply" disabled[draft.is_wrong()] { "Apply to all nodes" }
                 input type="hidden" name="expect" value=(draft.expect);
@@ -295,7 +295,9 @@ pub(crate) async fn write(Extension(visit): Extension<Arc<Visit>>, body: Bytes) 
             Err(refused) => match refused.newest {
                 Some(newest) => {
                     let words = format!(
-                        "somebody applied {newest} while you were writing. The difference below is from that one now: see that it takes nothing back, and apply again."
+                        "another user applied {newest} while you were editing. The diff below is \
+                         now against that revision. Check that it does not revert their changes, \
+                         then apply again."
                     );
                     notice = Some(Notice::from(Refused::from(words)));
                     draft.expect = newest.to_string();
