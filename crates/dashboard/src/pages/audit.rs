@@ -1,4 +1,4 @@
-//! Who changed what, and who was denied.
+//! The Audit page, which lists changes and denied calls.
 
 use hafleet_api::v1::{self, audit_record::Outcome};
 use hafleet_identity::Role;
@@ -10,8 +10,8 @@ use crate::words;
 
 const MOST: u32 = 200;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
-    if !view.may(Role::Operator) {
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+    if !context.may(Role::Operator) {
         let title = super::title("The audit log requires the operator or admin role", &[]);
         return Ok(("Audit".to_owned(), parts.live("summary", title)));
     }
@@ -22,21 +22,21 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_audit(request).await
     };
-    let listed = view.session.fleet.ask(list).await?;
-    let denied = listed
+    let response = context.session.fleet.ask(list).await?;
+    let denied = response
         .records
         .iter()
         .filter(|record| record.outcome() == Outcome::Denied)
         .count();
-    let words = match denied {
+    let headline = match denied {
         0 => "No denied calls".to_owned(),
         denied => format!("{} denied", words::some(denied, "call")),
     };
-    let missing = words::names(listed.missing.iter().map(String::as_str));
+    let missing = words::names(response.missing.iter().map(String::as_str));
     let facts = [html! { @if !missing.is_empty() { "records missing from " (missing) } }];
     let rows = html! {
         tbody #records {
-            @for record in &listed.records {
+            @for record in &response.records {
                 tr {
                     td { (words::time(record.at.as_ref())) }
                     th scope="row" { (record.caller) }
@@ -53,7 +53,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
             }
         }
     };
-    let heads = [
+    let columns = [
         ("Time", ""),
         ("Caller", ""),
         ("Action", ""),
@@ -63,8 +63,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         ("Node", "minor"),
     ];
     let body = html! {
-        (parts.live("summary", super::title(&words, &facts)))
-        (super::table("calls", &heads, &parts.live("records", rows)))
+        (parts.live("summary", super::title(&headline, &facts)))
+        (super::table("calls", &columns, &parts.live("records", rows)))
     };
     Ok(("Audit".to_owned(), body))
 }

@@ -1,4 +1,4 @@
-//! One backend as every load balancer sees it, and what can be done to its servers.
+//! The Backends page, which shows one backend's servers on every load balancer, with a form to change them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,20 +13,20 @@ use crate::fleet::{Refused, Seen};
 use crate::page::{Parts, View, lasting};
 use crate::words;
 
-/// Most rows of a folded table.
+/// Maximum number of table rows. Only a folded table can reach it.
 const MAX_ROWS: usize = 60;
-/// So many backends stand beside each other; of more, those that need somebody do, and the others are found by their names.
+/// Maximum number of backends in the picker. With more, it shows the unhealthy ones and a search field.
 const FEW: usize = 12;
 
-/// Of each backend how many servers are up on the load balancer that has the fewest, and on that with the most, and all.
+/// Server counts by backend name: the minimum and the maximum number that are up on any load balancer, and the total.
 type Backends = BTreeMap<String, (usize, usize, usize)>;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
-    let seen = view.seen;
-    let backends = backends(seen);
-    let name = view.query.text("name").to_owned();
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+    let snapshot = context.seen;
+    let backends = backends(snapshot);
+    let name = context.query.text("name").to_owned();
     if name.is_empty() {
-        let (words, hint) = match backends.is_empty() {
+        let (headline, hint) = match backends.is_empty() {
             true => (
                 "No reachable load balancer has a backend",
                 html! { a href="spec" { "Write a spec" } " that defines backends" },
@@ -36,154 +36,155 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                 html! { a href="backends" { "Show them" } },
             ),
         };
-        let summary = parts.live("summary", super::title(words, &[hint]));
+        let summary = parts.live("summary", super::title(headline, &[hint]));
         return Ok(("Backends".to_owned(), summary));
     }
-    let lbs = seen.status.nodes.iter().filter(|node| !node.witness);
+    let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);
     let matrix = Matrix::new(
         &name,
-        lbs.map(|node| node.id.clone()).collect(),
-        &seen.overview,
+        nodes.map(|node| node.id.clone()).collect(),
+        &snapshot.overview,
     );
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
-    let by_hand = view.session.fleet.ask(list).await?.servers;
-    let by_hand: ByHand = by_hand
+    let overrides = context.session.fleet.ask(list).await?.servers;
+    let overrides: ByHand = overrides
         .into_iter()
         .filter(|item| item.backend == name)
         .filter_map(|item| Some((item.server.clone(), told(&item)?)))
         .collect();
-    let verdict = match backends.contains_key(&name) {
+    let headline = match backends.contains_key(&name) {
         true => verdict(&name, &matrix),
         false => format!("No reachable load balancer has the backend {name}"),
     };
-    let find = view.query.all("find").next();
+    let find = context.query.all("find").next();
     let body = html! {
         div.finder {
             @if backends.len() > FEW { (finder(&name, find, backends.len())) }
             (parts.live("picker", picker(&backends, &name, find)))
         }
-        (parts.live("summary", super::title(&verdict, &[])))
+        (parts.live("summary", super::title(&headline, &[])))
         form.panel.servers method="post" action="do/servers" {
             input type="hidden" name="backend" value=(name);
             section.scroll tabindex="0" aria-label="Servers by load balancer" {
                 table.matrix {
                     (parts.live("heads", heads(&matrix)))
-                    (parts.live("rows", rows(&matrix, &by_hand, view.may(Role::Operator))))
+                    (parts.live("rows", rows(&matrix, &overrides, context.may(Role::Operator))))
                 }
             }
-            @if view.may(Role::Operator) { (change(&matrix)) }
+            @if context.may(Role::Operator) { (change(&matrix)) }
         }
     };
     Ok((name, body))
 }
 
-/// What people asked of servers, by their names.
+/// Descriptions of overrides, keyed by server name.
 type ByHand = BTreeMap<String, String>;
 
-/// What somebody did to a server, until when and why.
+/// Describes an override with its author, expiry and comment.
 fn told(item: &v1::ServerOverride) -> Option<String> {
-    let by = item.provenance.as_ref()?;
-    let what = match (item.state(), item.weight) {
+    let provenance = item.provenance.as_ref()?;
+    let state = match (item.state(), item.weight) {
         (ServerState::Drain, _) => "drained".to_owned(),
         (ServerState::Maint, _) => "in maintenance".to_owned(),
         (_, Some(weight)) => format!("weight {weight}"),
         _ => return None,
     };
-    let until = by.until.as_ref();
+    let until = provenance.until.as_ref();
     let until = until.map(|until| format!(" until {}", words::time(Some(until))));
-    let comment = match by.comment.as_str() {
+    let comment = match provenance.comment.as_str() {
         "" => String::new(),
         comment => format!(": {comment}"),
     };
     Some(format!(
-        "{what} by {}{}{comment}",
-        by.author,
+        "{state} by {}{}{comment}",
+        provenance.author,
         until.unwrap_or_default()
     ))
 }
 
-/// What people asked of the row's server, or else what its checks said.
-fn said<'r>(row: &'r Row, by_hand: &'r ByHand) -> &'r str {
-    let asked = row.servers.first().and_then(|server| by_hand.get(server));
-    asked.unwrap_or(&row.words)
+/// Returns the description of the server's override, or else its last health check result.
+fn said<'r>(row: &'r Row, overrides: &'r ByHand) -> &'r str {
+    let description = row.servers.first().and_then(|server| overrides.get(server));
+    description.unwrap_or(&row.words)
 }
 
-fn backends(seen: &Seen) -> Backends {
-    let mut found = Backends::new();
-    for node in &seen.overview.nodes {
-        let mut own: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+fn backends(snapshot: &Seen) -> Backends {
+    let mut counts = Backends::new();
+    for node in &snapshot.overview.nodes {
+        let mut node_counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for backend in &node.backends {
-            own.entry(&backend.name).or_default();
+            node_counts.entry(&backend.name).or_default();
         }
         for server in &node.servers {
-            let (up, all) = own.entry(&server.backend).or_default();
+            let (up, total) = node_counts.entry(&server.backend).or_default();
             *up += usize::from(server.status == "UP" || server.status == "no check");
-            *all += 1;
+            *total += 1;
         }
-        for (name, (up, all)) in own {
-            let known = found.entry(name.to_owned()).or_insert((up, up, all));
-            *known = (known.0.min(up), known.1.max(up), known.2.max(all));
+        for (name, (up, total)) in node_counts {
+            let entry = counts.entry(name.to_owned()).or_insert((up, up, total));
+            *entry = (entry.0.min(up), entry.1.max(up), entry.2.max(total));
         }
     }
-    found
+    counts
 }
 
-/// The backends whose names have `part` in them, those first that need somebody most.
-fn found<'b>(backends: &'b Backends, part: &str) -> Vec<(&'b String, &'b (usize, usize, usize))> {
-    let found = backends.iter().filter(|(name, _)| name.contains(part));
-    let mut found: Vec<_> = found.collect();
-    found.sort_by_key(|(_, (least, _, total))| (least * 1000).checked_div(*total).unwrap_or(1000));
-    found
+/// Returns the backends whose names contain `substring`, least healthy first.
+fn found<'b>(backends: &'b Backends, substring: &str) -> Vec<(&'b String, &'b (usize, usize, usize))> {
+    let matching = backends.iter().filter(|(name, _)| name.contains(substring));
+    let mut matching: Vec<_> = matching.collect();
+    matching.sort_by_key(|(_, (min_up, _, total))| (min_up * 1000).checked_div(*total).unwrap_or(1000));
+    matching
 }
 
-/// Where a browser goes that asks for no backend, or for one by a part of its name. A page's address says which one it is about:
-/// what comes anew, and its forms, are about no other.
-pub(crate) fn lead_on(seen: &Seen, query: &Fields) -> Option<String> {
+/// Returns a redirect target if the query names no backend, or if a search has exactly one match. Putting the backend
+/// in the URL ensures that live updates and forms never switch to another one.
+pub(crate) fn lead_on(snapshot: &Seen, query: &Fields) -> Option<String> {
     let (name, find) = (query.text("name"), query.text("find"));
-    let backends = backends(seen);
-    let found = found(&backends, find);
-    if let ([(only, _)], false) = (found.as_slice(), find.is_empty()) {
+    let backends = backends(snapshot);
+    let matching = found(&backends, find);
+    if let ([(only, _)], false) = (matching.as_slice(), find.is_empty()) {
         return Some(format!("backends?name={}", encoded(only)));
     }
-    let (worst, _) = found.first().filter(|_| name.is_empty())?;
-    let others = ["find", "done"].into_iter().flat_map(|field| {
+    let (worst, _) = matching.first().filter(|_| name.is_empty())?;
+    let extra_params = ["find", "done"].into_iter().flat_map(|field| {
         let values = query.all(field);
         values.map(move |value| format!("&{field}={}", encoded(value)))
     });
-    let others: String = others.collect();
-    Some(format!("backends?name={}{others}", encoded(worst)))
+    let extra_params: String = extra_params.collect();
+    Some(format!("backends?name={}{extra_params}", encoded(worst)))
 }
 
-fn finder(name: &str, find: Option<&str>, all: usize) -> Markup {
+fn finder(name: &str, find: Option<&str>, total: usize) -> Markup {
     html! {
         form.fields role="search" action="backends" {
             input type="hidden" name="name" value=(name);
             input type="search" name="find" value=(find.unwrap_or_default()) placeholder="Backend name" aria-label="Find a backend";
             button { "Find" }
-            span.quiet { "of " (all) " backends" }
+            span.quiet { "of " (total) " backends" }
         }
     }
 }
 
-/// The backends to choose from: all, or those that `find` finds, or else `chosen` and those that need somebody.
-fn picker(backends: &Backends, chosen: &str, find: Option<&str>) -> Markup {
-    let mut shown = found(backends, find.unwrap_or_default());
-    if find.is_none() && shown.len() > FEW {
-        let (own, others): (Vec<_>, Vec<_>) =
-            shown.into_iter().partition(|(name, _)| *name == chosen);
-        let needing = others
+/// Renders the backend picker: all backends, the matches for `find`, or, if there are too many, `selected` and the
+/// unhealthy ones.
+fn picker(backends: &Backends, selected: &str, find: Option<&str>) -> Markup {
+    let mut listed = found(backends, find.unwrap_or_default());
+    if find.is_none() && listed.len() > FEW {
+        let (current, others): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|(name, _)| *name == selected);
+        let unhealthy = others
             .into_iter()
-            .filter(|(_, (least, _, total))| least < total);
-        shown = own.into_iter().chain(needing.take(FEW - 1)).collect();
+            .filter(|(_, (min_up, _, total))| min_up < total);
+        listed = current.into_iter().chain(unhealthy.take(FEW - 1)).collect();
     }
     html! {
         nav.picker #picker aria-label="Backends" {
-            @if shown.is_empty() { p.quiet { "No matching backends." } }
-            @for (name, (least, most, total)) in shown {
+            @if listed.is_empty() { p.quiet { "No matching backends." } }
+            @for (name, (least, most, total)) in listed {
                 a.is-bad[*least == 0 && *total > 0].is-warn[*least > 0 && least < total]
-                    href={ "backends?name=" (encoded(name)) } aria-current=[(name == chosen).then_some("true")] {
+                    href={ "backends?name=" (encoded(name)) } aria-current=[(name == selected).then_some("true")] {
                     (name) " " small { @if least == most { (least) } @else { (least) " to " (most) } " of " (total) }
                 }
             }
@@ -191,14 +192,14 @@ fn picker(backends: &Backends, chosen: &str, find: Option<&str>) -> Markup {
     }
 }
 
-/// The answer to what somebody wants to know first.
+/// Summarizes the backend's health, giving priority to disagreements between load balancers.
 fn verdict(name: &str, matrix: &Matrix) -> String {
-    let odd = matrix.rows.iter().filter(|row| row.is_odd());
+    let outliers = matrix.rows.iter().filter(|row| row.is_odd());
     let mut columns: BTreeMap<usize, usize> = BTreeMap::new();
-    for row in odd {
-        for (at, cell) in row.cells.iter().enumerate() {
+    for row in outliers {
+        for (column, cell) in row.cells.iter().enumerate() {
             if cell.state == State::Odd {
-                *columns.entry(at).or_default() += row.servers.len();
+                *columns.entry(column).or_default() += row.servers.len();
             }
         }
     }
@@ -212,29 +213,29 @@ fn verdict(name: &str, matrix: &Matrix) -> String {
         [] if matrix.servers == 0 => format!("{name} has no servers"),
         [] => {
             let servers = words::some(matrix.servers, "server");
-            let answering = matrix.answering().count();
-            let who = match matrix.lbs.len() == answering {
+            let reachable = matrix.answering().count();
+            let agreement = match matrix.lbs.len() == reachable {
                 true => "and all load balancers agree".to_owned(),
-                false => format!("according to {answering} of {} load balancers", matrix.lbs.len()),
+                false => format!("according to {reachable} of {} load balancers", matrix.lbs.len()),
             };
-            format!("{name}: {up} of {servers} up, {who}")
+            format!("{name}: {up} of {servers} up, {agreement}")
         }
-        [(at, count)] => {
-            let lb = matrix.lbs.get(**at).map(String::as_str).unwrap_or_default();
+        [(column, count)] => {
+            let lb = matrix.lbs.get(**column).map(String::as_str).unwrap_or_default();
             format!(
                 "{name}: only {lb} reports {} DOWN",
                 words::some(**count, "server")
             )
         }
-        some => format!(
+        several => format!(
             "{name}: {} report servers DOWN that are UP elsewhere",
-            words::some(some.len(), "load balancer")
+            words::some(several.len(), "load balancer")
         ),
     }
 }
 
 fn heads(matrix: &Matrix) -> Markup {
-    let answering: Vec<_> = matrix.answering().collect();
+    let reachable: Vec<_> = matrix.answering().collect();
     html! {
         thead #heads {
             tr {
@@ -244,7 +245,7 @@ fn heads(matrix: &Matrix) -> Markup {
                     @for (at, lb) in matrix.lbs.iter().enumerate() {
                         th.cell scope="col" {
                             (lb) br;
-                            @if answering.contains(&at) { b { (matrix.up_on(at)) } small { " up" } } @else { "unreachable" }
+                            @if reachable.contains(&at) { b { (matrix.up_on(at)) } small { " up" } } @else { "unreachable" }
                         }
                     }
                 }
@@ -255,13 +256,13 @@ fn heads(matrix: &Matrix) -> Markup {
     }
 }
 
-fn rows(matrix: &Matrix, by_hand: &ByHand, may_change: bool) -> Markup {
-    let least = matrix.least();
+fn rows(matrix: &Matrix, overrides: &ByHand, may_change: bool) -> Markup {
+    let weakest_column = matrix.least();
     html! {
         tbody #rows {
             @for row in matrix.rows.iter().take(MAX_ROWS) {
                 tr {
-                    th scope="row" { (chooser(row, least, may_change)) }
+                    th scope="row" { (chooser(row, weakest_column, may_change)) }
                     @if matrix.is_folded {
                         td.places { (strip(row)) }
                         td.words { (in_words(matrix, row)) }
@@ -271,7 +272,7 @@ fn rows(matrix: &Matrix, by_hand: &ByHand, may_change: bool) -> Markup {
                     td.num { (words::count(row.sessions)) }
                     td.num { @if row.queue > 0 { b { (words::count(row.queue)) } } @else { "0" } }
                     td.num { (row.weight) }
-                    @if !matrix.is_folded { td.words.quiet[row.group() == 3] { (said(row, by_hand)) } }
+                    @if !matrix.is_folded { td.words.quiet[row.group() == 3] { (said(row, overrides)) } }
                 }
             }
             @if let Some(more) = matrix.rows.get(MAX_ROWS..).filter(|more| !more.is_empty()) {
@@ -281,19 +282,20 @@ fn rows(matrix: &Matrix, by_hand: &ByHand, may_change: bool) -> Markup {
     }
 }
 
-/// The names of a row's servers, with a box that chooses all of them. The style sheet counts servers by the boxes.
-fn chooser(row: &Row, least: Option<usize>, may_change: bool) -> Markup {
+/// Renders a row's server names with one checkbox that selects them all. The style sheet counts servers by these
+/// checkboxes.
+fn chooser(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
     let names = words::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
-    let has_least = least.is_none_or(|at| {
+    let is_up_on_weakest = weakest_column.is_none_or(|column| {
         row.cells
-            .get(at)
+            .get(column)
             .is_some_and(|cell| cell.state == State::Up)
     });
     html! {
         @if may_change {
             label {
-                input.up[is_up].least[is_up && has_least] type="checkbox" name="server" value=(row.servers.join(","));
+                input.up[is_up].least[is_up && is_up_on_weakest] type="checkbox" name="server" value=(row.servers.join(","));
                 (names)
             }
         } @else { (names) }
@@ -311,18 +313,18 @@ fn drawn(cell: &Cell) -> Markup {
     }
 }
 
-/// A place for each load balancer: its height shows the state, and its colour repeats it.
+/// Renders a folded row as an SVG strip with one segment per load balancer. Both shape and colour show the state.
 fn strip(row: &Row) -> Markup {
-    let path = |wanted: State, shape: &str| {
+    let path = |state: State, shape: &str| {
         let mut path = String::new();
-        for (at, _) in row
+        for (column, _) in row
             .cells
             .iter()
             .enumerate()
-            .filter(|(_, cell)| cell.state == wanted)
+            .filter(|(_, cell)| cell.state == state)
         {
-            // Writing to memory does not fail.
-            let _ = write!(path, "M{at}.06 {shape}");
+            // Writing to a `String` cannot fail.
+            let _ = write!(path, "M{column}.06 {shape}");
         }
         path
     };
@@ -341,24 +343,25 @@ fn strip(row: &Row) -> Markup {
 }
 
 fn in_words(matrix: &Matrix, row: &Row) -> Markup {
-    let mut said: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut nodes_by_status: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (lb, cell) in matrix.lbs.iter().zip(&row.cells) {
         if ![State::Up, State::Away].contains(&cell.state) {
-            said.entry(&cell.word).or_default().push(lb);
+            nodes_by_status.entry(&cell.word).or_default().push(lb);
         }
     }
-    let answering = matrix.answering().count();
+    let reachable = matrix.answering().count();
     html! {
-        @if said.is_empty() { span.quiet { "UP on all" } }
-        @for (at, (word, lbs)) in said.iter().enumerate() {
+        @if nodes_by_status.is_empty() { span.quiet { "UP on all" } }
+        @for (at, (word, lbs)) in nodes_by_status.iter().enumerate() {
             @if at > 0 { ", " }
-            b { (word) " on " @if lbs.len() == answering { "all" } @else { (words::names(lbs.iter().copied())) } }
+            b { (word) " on " @if lbs.len() == reachable { "all" } @else { (words::names(lbs.iter().copied())) } }
         }
-        @if !row.words.is_empty() && !said.is_empty() { ": " (row.words) }
+        @if !row.words.is_empty() && !nodes_by_status.is_empty() { ": " (row.words) }
     }
 }
 
-/// The change asks once, here: what, for how long, why, and what would be left.
+/// Renders the form for the selected servers: action, duration, comment, and the number of servers that would remain
+/// up. There is no further confirmation.
 fn change(matrix: &Matrix) -> Markup {
     html! {
         fieldset.change {

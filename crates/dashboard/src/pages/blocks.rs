@@ -1,4 +1,4 @@
-//! Who is blocked, and how many requests that has refused.
+//! The Blocks page, which lists blocked networks and their rejected requests.
 
 use hafleet_api::v1;
 use maud::{Markup, html};
@@ -7,17 +7,17 @@ use crate::fleet::Refused;
 use crate::page::{Parts, View, with_commands};
 use crate::words;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_blocks(v1::ListBlocksRequest::default()).await
     };
-    let listed = view.session.fleet.ask(list).await?;
-    let words = match listed.networks.len() {
+    let response = context.session.fleet.ask(list).await?;
+    let headline = match response.networks.len() {
         0 => "No clients are blocked".to_owned(),
-        all => format!("{} blocked", words::some_are(all, "network")),
+        count => format!("{} blocked", words::some_are(count, "network")),
     };
-    let without = listed.nodes.iter().filter(|node| !node.problem.is_empty());
-    let mut facts: Vec<_> = without
+    let failing_nodes = response.nodes.iter().filter(|node| !node.problem.is_empty());
+    let mut facts: Vec<_> = failing_nodes
         .map(|node| html! { "not applied on " b { (node.node_id) } ": " (with_commands(&node.problem)) })
         .collect();
     facts.push(with_commands(
@@ -25,7 +25,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     ));
     let rows = html! {
         tbody #blocks {
-            @for blocked in &listed.networks {
+            @for blocked in &response.networks {
                 @let by = blocked.provenance.clone().unwrap_or_default();
                 tr {
                     th scope="row" { (blocked.network) }
@@ -38,7 +38,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
             }
         }
     };
-    let heads = [
+    let columns = [
         ("Network", ""),
         ("Rejected", "num"),
         ("Author", ""),
@@ -47,8 +47,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         ("Comment", "less"),
     ];
     let body = html! {
-        (parts.live("summary", super::title(&words, &facts)))
-        (super::table("blocked networks", &heads, &parts.live("blocks", rows)))
+        (parts.live("summary", super::title(&headline, &facts)))
+        (super::table("blocked networks", &columns, &parts.live("blocks", rows)))
     };
     Ok(("Blocks".to_owned(), body))
 }

@@ -1,4 +1,4 @@
-//! The certificates that clients see.
+//! The Certificates page, which lists the TLS certificates served to clients.
 
 use hafleet_api::v1;
 use hafleet_model::ending::is_near;
@@ -9,14 +9,12 @@ use crate::fleet::Refused;
 use crate::page::{Parts, View};
 use crate::words;
 
-/// How the ids of problems begin that are about certificates of the traffic.
+/// The ID prefix of problems that concern these certificates.
 const ABOUT: &str = "certificate-";
 
-/// How far a certificate is from its end.
+/// A certificate's expiry status, with the remaining time in seconds.
 enum Left {
-    /// So many seconds, and that is no worry.
     Long(u64),
-    /// So many seconds.
     Short(u64),
     Nothing,
 }
@@ -24,51 +22,51 @@ enum Left {
 impl Left {
     fn of(item: &v1::CertificateInfo, now: i64) -> Option<Self> {
         let certificate = item.certificate.as_ref()?;
-        let end = certificate.not_after.as_ref()?.seconds;
-        let begin = certificate
+        let not_after = certificate.not_after.as_ref()?.seconds;
+        let not_before = certificate
             .not_before
             .as_ref()
             .map_or(i64::MIN, |at| at.seconds);
-        let left = end.saturating_sub(now);
-        Some(match is_near(begin, end, now) {
-            _ if left <= 0 => Self::Nothing,
-            true => Self::Short(left.unsigned_abs()),
-            false => Self::Long(left.unsigned_abs()),
+        let remaining = not_after.saturating_sub(now);
+        Some(match is_near(not_before, not_after, now) {
+            _ if remaining <= 0 => Self::Nothing,
+            true => Self::Short(remaining.unsigned_abs()),
+            false => Self::Long(remaining.unsigned_abs()),
         })
     }
 }
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin
             .list_certificates(v1::ListCertificatesRequest {})
             .await
     };
-    let answer = view.session.fleet.ask(list).await?;
-    let status = &view.seen.status;
+    let response = context.session.fleet.ask(list).await?;
+    let status = &context.seen.status;
     let now = Timestamp::now().as_second();
-    let end = |item: &v1::CertificateInfo| item.certificate.as_ref()?.not_after;
-    let kept = answer.certificates.into_iter().map(|item| (item, false));
-    let files = answer.files.into_iter().map(|item| (item, true));
-    let mut all: Vec<_> = kept.chain(files).collect();
-    all.sort_by_key(|(item, _)| end(item).map(|end| end.seconds));
-    // The same judgement as everywhere: what clients are shown, on all load balancers.
+    let not_after = |item: &v1::CertificateInfo| item.certificate.as_ref()?.not_after;
+    let stored = response.certificates.into_iter().map(|item| (item, false));
+    let files = response.files.into_iter().map(|item| (item, true));
+    let mut entries: Vec<_> = stored.chain(files).collect();
+    entries.sort_by_key(|(item, _)| not_after(item).map(|not_after| not_after.seconds));
+    // Use the fleet's problems for the headline, so that it agrees with `hafleet status` and covers all nodes.
     let problems = status.problems.iter();
     let problems: Vec<_> = problems
         .filter(|problem| problem.id.starts_with(ABOUT))
         .map(|problem| problem.sentence.as_str())
         .collect();
-    let words = match (all.len(), problems.as_slice()) {
+    let headline = match (entries.len(), problems.as_slice()) {
         (0, []) => "No certificates".to_owned(),
-        (some, []) => format!(
+        (count, []) => format!(
             "{}; none in use expires soon",
-            words::some(some, "certificate")
+            words::some(count, "certificate")
         ),
         (_, problems) => problems.join(". "),
     };
     let rows = html! {
         tbody #certificates {
-            @for (item, is_file) in &all {
+            @for (item, is_file) in &entries {
                 @let certificate = item.certificate.clone().unwrap_or_default();
                 tr {
                     th scope="row" { (item.name) }
@@ -93,7 +91,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
             }
         }
     };
-    let heads = [
+    let columns = [
         ("Name", ""),
         ("Domains", "less"),
         ("Expires", ""),
@@ -102,8 +100,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
     ];
     let hint = html! { "replace an uploaded certificate with " code { "hafleet certificate put FILE" } };
     let body = html! {
-        (parts.live("summary", super::title(&words, &[hint])))
-        (super::table("certificates", &heads, &parts.live("certificates", rows)))
+        (parts.live("summary", super::title(&headline, &[hint])))
+        (super::table("certificates", &columns, &parts.live("certificates", rows)))
     };
     Ok(("Certificates".to_owned(), body))
 }

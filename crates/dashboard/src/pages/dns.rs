@@ -1,4 +1,4 @@
-//! The names that the fleet publishes.
+//! The DNS page, which lists the records that the fleet publishes.
 
 use hafleet_api::v1::{self, dns_node::Standing};
 use maud::{Markup, html};
@@ -7,30 +7,30 @@ use crate::fleet::Refused;
 use crate::page::{Parts, View};
 use crate::words;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_dns(v1::ListDnsRequest {}).await
     };
-    let listed = view.session.fleet.ask(list).await?;
-    let held = listed
+    let response = context.session.fleet.ask(list).await?;
+    let held_back = response
         .names
         .iter()
         .filter(|name| !name.held_back.is_empty())
         .count();
-    let words = match (listed.names.len(), held) {
+    let headline = match (response.names.len(), held_back) {
         (0, _) => "The fleet publishes no DNS records".to_owned(),
-        (all, 0) => format!("{} up to date", words::some_are(all, "name")),
-        (_, held) => format!("{} held back", words::some_are(held, "name")),
+        (total, 0) => format!("{} up to date", words::some_are(total, "name")),
+        (_, held_back) => format!("{} held back", words::some_are(held_back, "name")),
     };
-    let out = listed
+    let unpublished = response
         .nodes
         .iter()
         .filter(|node| node.standing() != Standing::InService);
-    let out = out.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
-    let facts: Vec<_> = out.collect();
+    let unpublished = unpublished.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
+    let facts: Vec<_> = unpublished.collect();
     let rows = html! {
         tbody #names {
-            @for name in &listed.names {
+            @for name in &response.names {
                 @let values = name.published.iter().flat_map(|record| &record.values).map(String::as_str);
                 tr {
                     th scope="row" { (name.name) }
@@ -43,7 +43,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
             }
         }
     };
-    let heads = [
+    let columns = [
         ("Name", ""),
         ("Zone", "minor"),
         ("Published", "less"),
@@ -52,8 +52,8 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         ("State", ""),
     ];
     let body = html! {
-        (parts.live("summary", super::title(&words, &facts)))
-        (super::table("names", &heads, &parts.live("names", rows)))
+        (parts.live("summary", super::title(&headline, &facts)))
+        (super::table("names", &columns, &parts.live("names", rows)))
     };
     Ok(("DNS".to_owned(), body))
 }

@@ -1,4 +1,4 @@
-//! A spec that a person writes, and what becomes of it.
+//! Validates and applies the text in the spec editor.
 
 use hafleet_api::v1;
 use hafleet_model::spec::Finding;
@@ -9,11 +9,11 @@ use crate::fields::Fields;
 use crate::fleet::Refused;
 use crate::notice::Notice;
 
-/// A text that somebody writes, and what is known of it.
+/// The text in the spec editor, with its plan or its errors.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     pub(super) text: String,
-    /// The revision that it was made from.
+    /// The revision on which the text is based. Applying fails if the spec has changed since.
     pub(super) expect: String,
     pub(super) comment: String,
     pub(super) plan: Option<v1::PlanSpecResponse>,
@@ -42,17 +42,17 @@ impl Draft {
                 plan: Some(plan),
                 ..draft
             },
-            Err(refused) => draft.refused(refused),
+            Err(error) => draft.refused(error),
         }
     }
 
-    pub(super) fn refused(self, refused: Refused) -> Self {
+    pub(super) fn refused(self, error: Refused) -> Self {
         Self {
-            refusal: match refused.findings.is_empty() {
-                true => refused.words,
+            refusal: match error.findings.is_empty() {
+                true => error.words,
                 false => String::new(),
             },
-            findings: refused.findings,
+            findings: error.findings,
             ..self
         }
     }
@@ -61,7 +61,7 @@ impl Draft {
         !self.findings.is_empty() || !self.refusal.is_empty()
     }
 
-    /// Has all nodes run it; one after the other, where the fleet changes in waves.
+    /// Applies the draft to all nodes, in waves if the spec configures a rollout.
     pub(super) async fn apply(&self, session: &Session) -> Result<Notice, Refused> {
         let request = v1::ApplySpecRequest {
             spec: self.text.clone(),
@@ -76,7 +76,7 @@ impl Draft {
         Ok(of_spec(session.fleet.ask(apply).await?, "Applied."))
     }
 
-    /// Has one node run it, which the fleet chooses.
+    /// Starts a canary on one node, which the leader selects.
     pub(super) async fn try_out(&self, session: &Session) -> Result<Notice, Refused> {
         let request = v1::StartRolloutRequest {
             spec: self.text.clone(),
@@ -88,9 +88,9 @@ impl Draft {
             admin.start_rollout(request).await
         };
         let started = session.fleet.ask(start).await?;
-        let names = running(&started.rollout.unwrap_or_default());
+        let canaries = running(&started.rollout.unwrap_or_default());
         let warnings = told(&started.warnings);
-        let words = format!("{names} the canary spec; the other nodes keep the current spec.{warnings}");
-        Ok(Notice::done(words))
+        let message = format!("{canaries} the canary spec; the other nodes keep the current spec.{warnings}");
+        Ok(Notice::done(message))
     }
 }

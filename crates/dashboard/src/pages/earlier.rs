@@ -1,4 +1,4 @@
-//! The spec against an earlier revision, and the way back to that.
+//! The panel on the Spec page that compares the spec with an earlier revision and offers a rollback.
 
 use hafleet_api::v1;
 use hafleet_identity::Role;
@@ -11,43 +11,43 @@ use crate::fleet::Refused;
 use crate::page::{Parts, View};
 use crate::words;
 
-/// What changed between the revision that the address asks for and `newest`; for administrators with the way back.
+/// Renders the diff between the query's `from` revision and `latest`, with a rollback form for admins.
 pub(super) async fn compared(
-    view: &View<'_>,
+    context: &View<'_>,
     parts: &mut Parts,
-    newest: &v1::RevisionInfo,
+    latest: &v1::RevisionInfo,
 ) -> Result<Option<Markup>, Refused> {
-    let from = view.query.text("from");
+    let from = context.query.text("from");
     if from.is_empty() {
         return Ok(None);
     }
-    let earlier = get(view.session, from).await?;
+    let earlier = get(context.session, from).await?;
     let info = earlier.revision.unwrap_or_default();
     let request = v1::DiffSpecRequest {
         from_revision: info.revision.clone(),
-        to_revision: newest.revision.clone(),
+        to_revision: latest.revision.clone(),
     };
     let diff =
         |mut admin: v1::admin_client::AdminClient<_>| async move { admin.diff_spec(request).await };
-    let diff = view.session.fleet.ask(diff).await?;
-    let back = match view.may(Role::Admin) && info.revision != newest.revision {
+    let diff = context.session.fleet.ask(diff).await?;
+    let form = match context.may(Role::Admin) && info.revision != latest.revision {
         true => {
-            let lost = lost(view.session, newest, earlier.spec).await;
-            Some(back(&info, newest, &parts.live("losses", said(&lost))))
+            let lost = lost(context.session, latest, earlier.spec).await;
+            Some(back(&info, latest, &parts.live("losses", said(&lost))))
         }
         false => None,
     };
     Ok(Some(html! {
         section.panel #compared aria-labelledby="compared-title" {
             header { h2 #compared-title { "Changes since " (info.revision) } }
-            @if let Some(back) = back { (back) }
+            @if let Some(form) = form { (form) }
             @if diff.diff.is_empty() { p.quiet { "The revisions are identical." } } @else { (super::spec::marked(&diff.diff)) }
         }
     }))
 }
 
-/// The same question as `hafleet rollback` asks. It is about `newest`: where that is not the newest any more, nothing is done.
-fn back(info: &v1::RevisionInfo, newest: &v1::RevisionInfo, losses: &Markup) -> Markup {
+/// Renders the same confirmation as `hafleet rollback`. The rollback is rejected if `latest` has been superseded.
+fn back(info: &v1::RevisionInfo, latest: &v1::RevisionInfo, losses: &Markup) -> Markup {
     html! {
         form.back method="post" action="do/rollback" {
             p {
@@ -57,7 +57,7 @@ fn back(info: &v1::RevisionInfo, newest: &v1::RevisionInfo, losses: &Markup) -> 
             }
             (losses)
             input type="hidden" name="revision" value=(info.revision);
-            input type="hidden" name="expect" value=(newest.revision);
+            input type="hidden" name="expect" value=(latest.revision);
             p.fields {
                 label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
                 button.do { "Roll back to " (info.revision) }
@@ -81,21 +81,22 @@ async fn get(session: &Session, revision: &str) -> Result<v1::GetSpecResponse, R
     session.fleet.ask(get).await
 }
 
-/// What clients lose when the spec `after` takes the place of `newest`; nothing where one of the two cannot be read here.
-async fn lost(session: &Session, newest: &v1::RevisionInfo, after: String) -> Vec<String> {
-    let Ok(before) = get(session, &newest.revision).await else {
+/// Returns the ports, backends and DNS records that clients would lose if `after` replaced `latest`. Empty if either
+/// spec cannot be loaded.
+async fn lost(session: &Session, latest: &v1::RevisionInfo, after: String) -> Vec<String> {
+    let Ok(before) = get(session, &latest.revision).await else {
         return Vec::new();
     };
     let (Some(before), Some(after)) = tokio::join!(read(before.spec), read(after)) else {
         return Vec::new();
     };
     let mut lost = spec::losses(&before, &after);
-    let taken = spec::taken(&before, &after);
-    if let Some(question) = losses::question(&taken)
-        && let Ok(evaluation) = session.fleet.evaluate(&question).await
-        && let Ok(answer) = evaluation.outcome
+    let removed_servers = spec::taken(&before, &after);
+    if let Some(expression) = losses::question(&removed_servers)
+        && let Ok(evaluation) = session.fleet.evaluate(&expression).await
+        && let Ok(result) = evaluation.outcome
     {
-        lost.extend(losses::last_servers(&taken, answer));
+        lost.extend(losses::last_servers(&removed_servers, result));
     }
     lost
 }
@@ -105,6 +106,6 @@ async fn read(text: String) -> Option<Spec> {
         clippy::disallowed_methods,
         reason = "specs have a size limit and load in less than a second"
     )]
-    let read = tokio::task::spawn_blocking(move || spec::load(&text).ok());
-    Some(read.await.ok()??.spec)
+    let task = tokio::task::spawn_blocking(move || spec::load(&text).ok());
+    Some(task.await.ok()??.spec)
 }

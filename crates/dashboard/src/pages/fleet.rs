@@ -1,4 +1,4 @@
-//! What is wrong and what to do, what changed, and the nodes.
+//! The Fleet page: problems and their remedies, recent changes, traffic and nodes.
 
 use std::collections::BTreeMap;
 
@@ -14,30 +14,30 @@ use crate::fleet::{Activities, Refused, Seen};
 use crate::page::{Parts, View, dialogs, with_commands};
 use crate::words;
 
-/// How many problems are told in full.
+/// Maximum number of problems shown in full.
 const IN_FULL: usize = 5;
-/// How many changes are told.
+/// Maximum number of recent changes shown.
 const EVENTS: u32 = 8;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
-    let recent = changes(view).await?;
-    let tried = Tried::of(view).await;
-    let seen = view.seen;
-    let activity = view.session.fleet.activity(seen).await;
-    let may_drain = view.may(Role::Operator);
-    let asked = seen.status.nodes.iter().filter(|_| may_drain);
-    let asked: Vec<_> = asked.map(|node| drain_question(node, seen)).collect();
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+    let recent = changes(context).await?;
+    let rollout = Tried::of(context).await;
+    let snapshot = context.seen;
+    let activity = context.session.fleet.activity(snapshot).await;
+    let may_drain = context.may(Role::Operator);
+    let drain_dialogs = snapshot.status.nodes.iter().filter(|_| may_drain);
+    let drain_dialogs: Vec<_> = drain_dialogs.map(|node| drain_question(node, snapshot)).collect();
     let body = html! {
-        (parts.live("summary", summary(seen)))
-        (parts.live("rollout", tried.panel()))
+        (parts.live("summary", summary(snapshot)))
+        (parts.live("rollout", rollout.panel()))
         div.columns.wide-left {
-            (parts.live("problems", problems(seen, view.may(Role::Admin))))
+            (parts.live("problems", problems(snapshot, context.may(Role::Admin))))
             section.panel aria-labelledby="events-title" {
                 header { h2 #events-title { "Recent changes" } " " a href="audit" { "View all" } }
                 (parts.live("events", events(&recent)))
             }
         }
-        (parts.live("addresses", addresses(&seen.status.addresses)))
+        (parts.live("addresses", addresses(&snapshot.status.addresses)))
         (parts.live("curves", curves::curves(activity.values(), jiff::Timestamp::now().as_second())))
         section.panel aria-labelledby="nodes-title" {
             header { h2 #nodes-title { "Nodes" } }
@@ -50,41 +50,41 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                         th scope="col" class="num" { "Errors" }
                         th scope="col" { span.skip { "Actions" } }
                     } }
-                    (parts.live("nodes", nodes(seen, &activity, may_drain)))
+                    (parts.live("nodes", nodes(snapshot, &activity, may_drain)))
                 }
             }
         }
-        (dialogs(parts, asked.iter().chain(&tried.questions)))
+        (dialogs(parts, drain_dialogs.iter().chain(&rollout.questions)))
     };
     Ok(("Fleet".to_owned(), body))
 }
 
-fn summary(seen: &Seen) -> Markup {
-    let status = &seen.status;
-    let of = |level: Level| {
+fn summary(snapshot: &Seen) -> Markup {
+    let status = &snapshot.status;
+    let count_level = |level: Level| {
         status
             .problems
             .iter()
             .filter(move |problem| problem.level() == level)
             .count()
     };
-    let (critical, warnings) = (of(Level::Critical), of(Level::Warning));
-    let words = match (critical, warnings) {
+    let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
+    let headline = match (critical, warnings) {
         (0, 0) => "No problems".to_owned(),
-        (0, more) => format!("{}, no client impact", needing(more)),
-        (some, 0) => format!("{} with client impact", words::some(some, "problem")),
-        (some, more) => format!(
-            "{} with client impact, {more} more without",
-            words::some(some, "problem")
+        (0, warnings) => format!("{}, no client impact", needing(warnings)),
+        (critical, 0) => format!("{} with client impact", words::some(critical, "problem")),
+        (critical, warnings) => format!(
+            "{} with client impact, {warnings} more without",
+            words::some(critical, "problem")
         ),
     };
-    let counted = || status.nodes.iter().filter(|node| !node.removed);
-    let live = counted()
+    let members = || status.nodes.iter().filter(|node| !node.removed);
+    let live = members()
         .filter(|node| node.liveness() == Liveness::Live)
         .count();
     let leadership = status.leadership.clone().unwrap_or_default();
     let spec = status.spec.as_ref();
-    let runs = spec.map(|spec| {
+    let convergence = spec.map(|spec| {
         let nodes = status.nodes.iter().filter(|node| !node.witness);
         let running = |node: &&v1::NodeStatus| {
             node.apply
@@ -98,16 +98,16 @@ fn summary(seen: &Seen) -> Markup {
         )
     });
     super::title(
-        &words,
+        &headline,
         &[
-            html! { b { (live) " of " (counted().count()) } " nodes live, quorum is " (status.majority) },
+            html! { b { (live) " of " (members().count()) } " nodes live, quorum is " (status.majority) },
             match leadership.leader.as_str() {
                 "" => html! { "no leader " (leadership.reason) },
                 leader => html! { "leader " b { (leader) } ", term " (leadership.term) },
             },
-            match runs {
-                Some((revision, on, all)) => {
-                    html! { "spec " b { (revision) } " runs on " (on) " of " (all) }
+            match convergence {
+                Some((revision, running_count, total)) => {
+                    html! { "spec " b { (revision) } " runs on " (running_count) " of " (total) }
                 }
                 None => html! { "no spec yet: " a href="spec" { "create one" } },
             },
@@ -118,19 +118,19 @@ fn summary(seen: &Seen) -> Markup {
 fn needing(number: usize) -> String {
     match number {
         1 => "1 warning".to_owned(),
-        more => format!("{more} warnings"),
+        count => format!("{count} warnings"),
     }
 }
 
-fn problems(seen: &Seen, may_go_back: bool) -> Markup {
-    let all = seen.status.problems.iter();
-    let mut all: Vec<_> = all
+fn problems(snapshot: &Seen, may_roll_back: bool) -> Markup {
+    let sorted = snapshot.status.problems.iter();
+    let mut sorted: Vec<_> = sorted
         .filter(|problem| problem.level() >= Level::Warning)
         .collect();
-    all.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
+    sorted.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
     html! {
-        ol.panel #problems aria-label="Problems" hidden[all.is_empty()] {
-            @for problem in all.iter().take(IN_FULL) {
+        ol.panel #problems aria-label="Problems" hidden[sorted.is_empty()] {
+            @for problem in sorted.iter().take(IN_FULL) {
                 @let is_bad = problem.level() == Level::Critical;
                 li.problem {
                     span.level.state.is-bad[is_bad].is-warn[!is_bad] { @if is_bad { "Critical" } @else { "Warning" } }
@@ -141,33 +141,33 @@ fn problems(seen: &Seen, may_go_back: bool) -> Markup {
                         }
                         p { (problem.cause) }
                     }
-                    div.steps { (step(problem, may_go_back)) }
+                    div.steps { (step(problem, may_roll_back)) }
                 }
             }
-            @if let Some(more) = all.get(IN_FULL..).filter(|more| !more.is_empty()) {
+            @if let Some(more) = sorted.get(IN_FULL..).filter(|more| !more.is_empty()) {
                 li.more { (more.len()) " more: " (words::names(more.iter().map(|problem| problem.sentence.as_str()))) }
             }
         }
     }
 }
 
-/// What to do about a problem: a page where it can be done, or a command, or words.
-fn step(problem: &v1::Problem, may_go_back: bool) -> Markup {
+/// Renders a problem's remedy as a link to the relevant page if there is one, or else as a command or text.
+fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
     let next = problem.next_step.as_str();
     let link = next.strip_prefix("hafleet ").and_then(|command| {
-        let (first, rest) = command.split_once(' ').unwrap_or((command, ""));
-        Some(match first {
+        let (subcommand, rest) = command.split_once(' ').unwrap_or((command, ""));
+        Some(match subcommand {
             "servers" => (
                 format!("backends?name={}", encoded(rest)),
                 format!("Show {rest}"),
             ),
             "rollback" => {
                 let revision = rest.split(' ').next().unwrap_or_default();
-                let words = match may_go_back {
+                let label = match may_roll_back {
                     true => format!("Roll back to {revision}…"),
                     false => format!("Show changes since {revision}"),
                 };
-                (format!("spec?from={}", encoded(revision)), words)
+                (format!("spec?from={}", encoded(revision)), label)
             }
             "spec" | "apply" => ("spec".to_owned(), "Show the spec".to_owned()),
             "sources" => ("sources".to_owned(), "Show sources".to_owned()),
@@ -177,63 +177,63 @@ fn step(problem: &v1::Problem, may_go_back: bool) -> Markup {
         })
     });
     match link {
-        Some((path, words)) => html! { a.button href=(path) { (words) } },
+        Some((path, label)) => html! { a.button href=(path) { (label) } },
         None if next.starts_with("hafleet ") => html! { code.command { (next) } },
         None => html! { p { (with_commands(next)) } },
     }
 }
 
-/// When, and what, as the fleet's documents have it.
-async fn changes(view: &View<'_>) -> Result<Vec<(Timestamp, String)>, Refused> {
+/// Returns the times and descriptions of recent spec revisions and overrides, newest first.
+async fn changes(context: &View<'_>) -> Result<Vec<(Timestamp, String)>, Refused> {
     let request = v1::ListSpecHistoryRequest { limit: EVENTS };
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
     };
-    let specs = view.session.fleet.ask(list).await?;
+    let specs = context.session.fleet.ask(list).await?;
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
-    let by_hand = view.session.fleet.ask(list).await?;
+    let overrides = context.session.fleet.ask(list).await?;
     let specs = specs.revisions.into_iter().filter_map(|info| {
-        let words = told(
+        let description = told(
             &format!("Spec {}", info.revision),
             &info.author,
             &info.comment,
         );
-        Some((info.written_at?, words))
+        Some((info.written_at?, description))
     });
-    let nodes = by_hand.nodes.into_iter().filter_map(|item| {
-        let by = item.provenance?;
+    let nodes = overrides.nodes.into_iter().filter_map(|item| {
+        let provenance = item.provenance?;
         Some((
-            by.since?,
+            provenance.since?,
             told(
                 &format!("{} drained", item.node_id),
-                &by.author,
-                &by.comment,
+                &provenance.author,
+                &provenance.comment,
             ),
         ))
     });
-    let servers = by_hand.servers.into_iter().filter_map(|item| {
+    let servers = overrides.servers.into_iter().filter_map(|item| {
         let state = match (item.state(), item.weight) {
             (ServerState::Drain, _) => "drained".to_owned(),
             (ServerState::Maint, _) => "in maintenance".to_owned(),
             (_, Some(weight)) => format!("set to weight {weight}"),
             _ => "ready".to_owned(),
         };
-        let by = item.provenance?;
-        let what = format!("{} in {} {state}", item.server, item.backend);
-        Some((by.since?, told(&what, &by.author, &by.comment)))
+        let provenance = item.provenance?;
+        let subject = format!("{} in {} {state}", item.server, item.backend);
+        Some((provenance.since?, told(&subject, &provenance.author, &provenance.comment)))
     });
-    let mut all: Vec<_> = specs.chain(nodes).chain(servers).collect();
-    all.sort_by_key(|(at, _)| std::cmp::Reverse(at.seconds));
-    all.truncate(usize::try_from(EVENTS).unwrap_or_default());
-    Ok(all)
+    let mut events: Vec<_> = specs.chain(nodes).chain(servers).collect();
+    events.sort_by_key(|(at, _)| std::cmp::Reverse(at.seconds));
+    events.truncate(usize::try_from(EVENTS).unwrap_or_default());
+    Ok(events)
 }
 
-fn told(what: &str, author: &str, comment: &str) -> String {
+fn told(subject: &str, author: &str, comment: &str) -> String {
     match comment {
-        "" => format!("{what} by {author}"),
-        comment => format!("{what} by {author}: {comment}"),
+        "" => format!("{subject} by {author}"),
+        comment => format!("{subject} by {author}: {comment}"),
     }
 }
 
@@ -245,13 +245,13 @@ fn events(changes: &[(Timestamp, String)]) -> Markup {
     }
 }
 
-/// Who has the addresses that move.
-fn addresses(all: &[v1::AddressStatus]) -> Markup {
+/// Renders the floating IPs and the nodes that hold them.
+fn addresses(statuses: &[v1::AddressStatus]) -> Markup {
     html! {
-        section.panel #addresses hidden[all.is_empty()] {
+        section.panel #addresses hidden[statuses.is_empty()] {
             header { h2 { "Floating IPs" } }
             ul.events {
-                @for one in all { li {
+                @for one in statuses { li {
                     b { (one.address) } " "
                     @for holder in &one.holders {
                         span { (holder.node_id) " since " time { (words::time(holder.since.as_ref())) } " " (holder.cause) " " }
@@ -263,10 +263,10 @@ fn addresses(all: &[v1::AddressStatus]) -> Markup {
     }
 }
 
-fn nodes(seen: &Seen, activity: &Activities, may_drain: bool) -> Markup {
+fn nodes(snapshot: &Seen, activity: &Activities, may_drain: bool) -> Markup {
     let now = jiff::Timestamp::now().as_second();
     let latest = |id: &str| curves::latest(activity.get(id)?, now);
-    let views: BTreeMap<_, _> = seen
+    let stats: BTreeMap<_, _> = snapshot
         .overview
         .nodes
         .iter()
@@ -274,7 +274,7 @@ fn nodes(seen: &Seen, activity: &Activities, may_drain: bool) -> Markup {
         .collect();
     html! {
         tbody #nodes {
-            @for node in &seen.status.nodes {
+            @for node in &snapshot.status.nodes {
                 @let is_live = node.liveness() == Liveness::Live;
                 @let apply = node.apply.clone().unwrap_or_default();
                 tr {
@@ -292,7 +292,7 @@ fn nodes(seen: &Seen, activity: &Activities, may_drain: bool) -> Markup {
                         @if !apply.error.is_empty() { " " span.state.is-bad { "rejected " (apply.revision) } " " (apply.error) }
                     }
                     td.less { (node.haproxy.as_ref().map(|haproxy| haproxy.version.as_str()).unwrap_or_default()) }
-                    @match views.get(node.id.as_str()) {
+                    @match stats.get(node.id.as_str()) {
                         Some(view) => {
                             td.num.less { (words::count(view.traffic.sessions)) }
                             @let done = latest(&node.id);
@@ -305,7 +305,7 @@ fn nodes(seen: &Seen, activity: &Activities, may_drain: bool) -> Markup {
                         @if may_drain {
                             @if node.drained.is_some() {
                                 (super::undrain(node))
-                            } @else { (drain_question(node, seen).button()) }
+                            } @else { (drain_question(node, snapshot).button()) }
                         }
                     }
                 }

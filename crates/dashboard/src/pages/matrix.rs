@@ -1,29 +1,30 @@
-//! The servers of one backend by load balancers. Values in, values out.
+//! The table of one backend's servers (rows) by load balancer (columns). This module only computes data; `backends`
+//! renders it.
 
 use std::collections::BTreeMap;
 
 use hafleet_query::overview::ServerView;
 use hafleet_query::{Overview, ServerState};
 
-/// From more load balancers or servers on, servers that look alike share a row.
+/// Above either limit the table is folded: servers with identical states share a row.
 const MAX_COLUMNS: usize = 12;
 const MAX_ROWS: usize = 40;
 
-/// What one load balancer says of one server.
+/// One server's state on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum State {
-    /// Down, and most others say otherwise.
+    /// Down on at most half of the load balancers.
     Odd,
-    /// Down everywhere, or on most.
+    /// Down on most or all load balancers.
     Down,
-    /// On its way up or down.
+    /// Changing between up and down, or not checked yet.
     Going,
-    /// Drained, in maintenance: somebody did that.
+    /// Drained or in maintenance.
     Hand,
     Up,
-    /// It has no such server.
+    /// The load balancer does not have this server.
     Absent,
-    /// The load balancer does not answer.
+    /// The load balancer did not respond.
     Away,
 }
 
@@ -43,7 +44,6 @@ impl State {
     }
 }
 
-/// One cell: the state, HAProxy's word for it, and sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cell {
     pub(super) state: State,
@@ -51,7 +51,7 @@ pub(super) struct Cell {
     pub(super) sessions: u64,
 }
 
-/// One server, or several that look alike.
+/// One server, or several with identical states in a folded table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) servers: Vec<String>,
@@ -59,7 +59,7 @@ pub(super) struct Row {
     pub(super) sessions: u64,
     pub(super) queue: u64,
     pub(super) weight: u64,
-    /// What the last checks said, that of who disagrees first.
+    /// The last health check result, preferably from a load balancer on which the server is not up.
     pub(super) words: String,
 }
 
@@ -72,22 +72,22 @@ impl Row {
         self.cells.iter().any(|cell| cell.state == state)
     }
 
-    /// Whether most load balancers send it traffic.
+    /// Returns whether the server is up on at least half of the reachable load balancers.
     pub(super) fn is_up(&self) -> bool {
-        let ups = self
+        let up_count = self
             .cells
             .iter()
             .filter(|cell| cell.state == State::Up)
             .count();
-        let told = self
+        let reachable = self
             .cells
             .iter()
             .filter(|cell| cell.state != State::Away)
             .count();
-        ups > 0 && ups * 2 >= told
+        up_count > 0 && up_count * 2 >= reachable
     }
 
-    /// What is worst, as groups stand under each other.
+    /// Returns the row's sort rank. The worst states have the lowest rank.
     pub(super) fn group(&self) -> usize {
         match () {
             () if self.is_odd() || self.is(State::Going) => 0,
@@ -98,7 +98,6 @@ impl Row {
     }
 }
 
-/// All of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Matrix {
     pub(super) lbs: Vec<String>,
@@ -108,8 +107,8 @@ pub(super) struct Matrix {
 }
 
 impl Matrix {
-    /// Of `backend` as `overview` has it, for the load balancers `lbs`, of which some may not answer.
-    pub(super) fn new(backend: &str, lbs: Vec<String>, overview: &Overview) -> Self {
+    /// Builds the table of `backend` for `node_ids`, which may include nodes that are missing from `overview`.
+    pub(super) fn new(backend: &str, node_ids: Vec<String>, overview: &Overview) -> Self {
         let mut servers: BTreeMap<&str, BTreeMap<&str, &ServerView>> = BTreeMap::new();
         for node in &overview.nodes {
             for server in node
@@ -123,30 +122,30 @@ impl Matrix {
                     .insert(&node.id, server);
             }
         }
-        let answers = |lb: &String| overview.nodes.iter().any(|node| node.id == *lb);
-        let answering: Vec<_> = lbs.iter().map(|lb| (lb, answers(lb))).collect();
+        let is_reachable = |node_id: &String| overview.nodes.iter().any(|node| node.id == *node_id);
+        let columns: Vec<_> = node_ids.iter().map(|node_id| (node_id, is_reachable(node_id))).collect();
         let rows = servers
             .iter()
-            .map(|(name, seen)| row(name, seen, &answering));
+            .map(|(name, by_node)| row(name, by_node, &columns));
         let mut rows: Vec<_> = rows.collect();
         let servers = rows.len();
-        let is_folded = lbs.len() > MAX_COLUMNS || servers > MAX_ROWS;
+        let is_folded = node_ids.len() > MAX_COLUMNS || servers > MAX_ROWS;
         if is_folded {
             rows = folded(rows);
         }
         Self {
-            lbs,
+            lbs: node_ids,
             rows,
             servers,
             is_folded,
         }
     }
 
-    /// How many servers the load balancer in column `at` sends traffic to.
-    pub(super) fn up_on(&self, at: usize) -> usize {
+    /// Returns the number of servers that are up on the load balancer in `column`.
+    pub(super) fn up_on(&self, column: usize) -> usize {
         let is_up = |row: &&Row| {
             row.cells
-                .get(at)
+                .get(column)
                 .is_some_and(|cell| cell.state == State::Up)
         };
         self.rows
@@ -156,54 +155,54 @@ impl Matrix {
             .sum()
     }
 
-    /// The columns of load balancers that answer.
+    /// Returns the columns of the reachable load balancers.
     pub(super) fn answering(&self) -> impl Iterator<Item = usize> {
         let first = self.rows.first();
-        (0..self.lbs.len()).filter(move |at| {
+        (0..self.lbs.len()).filter(move |column| {
             first.is_some_and(|row| {
                 row.cells
-                    .get(*at)
+                    .get(*column)
                     .is_some_and(|cell| cell.state != State::Away)
             })
         })
     }
 
-    /// The load balancer that has the fewest servers, where not all have as many.
+    /// Returns the column with the fewest servers up, or `None` if all have the same number.
     pub(super) fn least(&self) -> Option<usize> {
-        let least = self.answering().min_by_key(|at| self.up_on(*at))?;
-        let most = self.answering().map(|at| self.up_on(at)).max()?;
-        (self.up_on(least) < most).then_some(least)
+        let weakest = self.answering().min_by_key(|column| self.up_on(*column))?;
+        let max_up = self.answering().map(|column| self.up_on(column)).max()?;
+        (self.up_on(weakest) < max_up).then_some(weakest)
     }
 }
 
-fn row(name: &str, seen: &BTreeMap<&str, &ServerView>, lbs: &[(&String, bool)]) -> Row {
-    let downs = seen
+fn row(name: &str, by_node: &BTreeMap<&str, &ServerView>, columns: &[(&String, bool)]) -> Row {
+    let down_count = by_node
         .values()
         .filter(|server| server.status == "DOWN")
         .count();
-    // In a tie, those that say DOWN are the odd ones.
-    let is_odd = downs < seen.len() && downs * 2 <= seen.len();
-    let cells = lbs.iter().map(|(lb, answers)| match seen.get(lb.as_str()) {
+    // In a tie, the load balancers that report DOWN are the outliers.
+    let is_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();
+    let cells = columns.iter().map(|(node_id, is_reachable)| match by_node.get(node_id.as_str()) {
         Some(server) => Cell {
             state: match State::of(&server.status) {
-                State::Down if is_odd => State::Odd,
+                State::Down if is_outlier => State::Odd,
                 state => state,
             },
             word: server.status.clone(),
             sessions: server.traffic.sessions,
         },
         None => Cell {
-            state: if *answers { State::Absent } else { State::Away },
-            word: if *answers { "–" } else { "?" }.to_owned(),
+            state: if *is_reachable { State::Absent } else { State::Away },
+            word: if *is_reachable { "–" } else { "?" }.to_owned(),
             sessions: 0,
         },
     });
-    let sum = |of: fn(&ServerView) -> u64| seen.values().map(|server| of(server)).sum();
-    let mut said: Vec<_> = seen.iter().collect();
-    said.sort_by_key(|(lb, server)| (State::of(&server.status) == State::Up, **lb));
-    let words = said.first().map(|(lb, server)| match downs {
+    let sum = |metric: fn(&ServerView) -> u64| by_node.values().map(|server| metric(server)).sum();
+    let mut reports: Vec<_> = by_node.iter().collect();
+    reports.sort_by_key(|(node_id, server)| (State::of(&server.status) == State::Up, **node_id));
+    let detail = reports.first().map(|(node_id, server)| match down_count {
         _ if server.detail.is_empty() => String::new(),
-        some if some > 0 && some < seen.len() => format!("{lb}: {}", server.detail),
+        count if count > 0 && count < by_node.len() => format!("{node_id}: {}", server.detail),
         _ => server.detail.clone(),
     });
     Row {
@@ -211,29 +210,29 @@ fn row(name: &str, seen: &BTreeMap<&str, &ServerView>, lbs: &[(&String, bool)]) 
         cells: cells.collect(),
         sessions: sum(|server| server.traffic.sessions),
         queue: sum(|server| server.traffic.queue),
-        weight: seen.values().next().map_or(0, |server| server.weight),
-        words: words.unwrap_or_default(),
+        weight: by_node.values().next().map_or(0, |server| server.weight),
+        words: detail.unwrap_or_default(),
     }
 }
 
-/// `rows` with those in one that every load balancer sees alike; the worst first.
+/// Merges rows that have the same state on every load balancer, and sorts the worst first.
 fn folded(rows: Vec<Row>) -> Vec<Row> {
-    let mut shared: BTreeMap<(usize, Vec<State>), Row> = BTreeMap::new();
+    let mut merged: BTreeMap<(usize, Vec<State>), Row> = BTreeMap::new();
     for row in rows {
         let states = row.cells.iter().map(|cell| cell.state).collect();
-        match shared.entry((row.group(), states)) {
-            std::collections::btree_map::Entry::Vacant(free) => {
-                free.insert(row);
+        match merged.entry((row.group(), states)) {
+            std::collections::btree_map::Entry::Vacant(entry) => {
+                entry.insert(row);
             }
-            std::collections::btree_map::Entry::Occupied(mut taken) => {
-                let first = taken.get_mut();
+            std::collections::btree_map::Entry::Occupied(mut entry) => {
+                let first = entry.get_mut();
                 first.servers.extend(row.servers);
                 first.sessions += row.sessions;
                 first.queue += row.queue;
             }
         }
     }
-    shared.into_values().collect()
+    merged.into_values().collect()
 }
 
 #[cfg(test)]
@@ -243,30 +242,30 @@ mod tests {
     use super::*;
 
     fn fleet(states: &[&[&str]]) -> (Vec<String>, Overview) {
-        let server = |at: usize, status: &&str| ServerView {
+        let server = |index: usize, status: &&str| ServerView {
             backend: "app".to_owned(),
-            name: format!("s{at}"),
+            name: format!("s{index}"),
             status: (*status).to_owned(),
             detail: "Layer4 timeout".to_owned(),
             ..ServerView::default()
         };
-        let nodes = states.iter().enumerate().map(|(at, states)| NodeView {
-            id: format!("lb{at}"),
+        let nodes = states.iter().enumerate().map(|(index, states)| NodeView {
+            id: format!("lb{index}"),
             servers: states
                 .iter()
                 .enumerate()
-                .map(|(at, status)| server(at, status))
+                .map(|(index, status)| server(index, status))
                 .collect(),
             ..NodeView::default()
         });
         let nodes: Vec<_> = nodes.collect();
-        let lbs = nodes
+        let node_ids = nodes
             .iter()
             .map(|node| node.id.clone())
             .chain(["away".to_owned()]);
-        let lbs = lbs.collect();
+        let node_ids = node_ids.collect();
         (
-            lbs,
+            node_ids,
             Overview {
                 nodes,
                 missing: Vec::new(),
@@ -275,13 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn who_disagrees_stands_out_and_who_is_away_says_nothing() {
-        let (lbs, overview) = fleet(&[
+    fn marks_outliers_and_ignores_unreachable_nodes() {
+        let (node_ids, overview) = fleet(&[
             &["UP", "DOWN", "UP"],
             &["DOWN", "DOWN", "MAINT"],
             &["UP", "DOWN", "UP 1/3"],
         ]);
-        let matrix = Matrix::new("app", lbs, &overview);
+        let matrix = Matrix::new("app", node_ids, &overview);
         let states: Vec<Vec<_>> = matrix
             .rows
             .iter()
@@ -306,11 +305,11 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_look_alike_share_a_row_where_there_are_many() {
-        let (up, mut one) = (["UP"; 50], ["UP"; 50]);
-        one[7] = "DOWN";
-        let (lbs, overview) = fleet(&[&up, &one, &up]);
-        let matrix = Matrix::new("app", lbs, &overview);
+    fn large_table_folds_identical_rows() {
+        let (up, mut one_down) = (["UP"; 50], ["UP"; 50]);
+        one_down[7] = "DOWN";
+        let (node_ids, overview) = fleet(&[&up, &one_down, &up]);
+        let matrix = Matrix::new("app", node_ids, &overview);
         assert!(matrix.is_folded);
         let sizes: Vec<_> = matrix.rows.iter().map(|row| row.servers.len()).collect();
         assert_eq!(sizes, [1, 49]);

@@ -1,4 +1,4 @@
-//! Who is in the fleet, who is on the way out, and who is gone.
+//! The Members page, which lists the nodes and lets users drain, decommission or remove them.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,19 @@ use super::drain_question;
 use crate::page::{Parts, Question, View, dialogs};
 use crate::words;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup) {
-    let status = &view.seen.status;
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Markup) {
+    let status = &context.seen.status;
     let nodes = &status.nodes;
     let live = nodes.iter().filter(|node| is_live(node)).count();
-    let words = format!(
+    let headline = format!(
         "{live} of {} members are live, quorum is {}",
         nodes.len(),
         status.majority
     );
-    let leaving = departures(view).await;
-    let questions: Vec<_> = nodes
+    let progress = departures(context).await;
+    let confirmations: Vec<_> = nodes
         .iter()
-        .flat_map(|node| questions(view, node))
+        .flat_map(|node| questions(context, node))
         .collect();
     let rows = html! {
         tbody #members {
@@ -34,7 +34,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup)
                         @if !is_live(node) { span.state.is-warn { "dead" } " " (node.liveness_reason) }
                         @else if node.leader { "leader" } @else { "live" }
                         @if node.drained.is_some() { " " span.state.is-hand { "drained" } }
-                        @if let Some(words) = leaving.get(node.id.as_str()) { " " (words) }
+                        @if let Some(headline) = progress.get(node.id.as_str()) { " " (headline) }
                     }
                     td.less { (node.address) }
                     td.less { (node.zone) }
@@ -44,14 +44,14 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup)
                         None => "?",
                     } }
                     td.num {
-                        @if node.drained.is_some() && view.may(Role::Operator) { (super::undrain(node)) " " }
-                        @for question in questions.iter().filter(|(of, _)| *of == node.id) { (question.1.button()) " " }
+                        @if node.drained.is_some() && context.may(Role::Operator) { (super::undrain(node)) " " }
+                        @for question in confirmations.iter().filter(|(of, _)| *of == node.id) { (question.1.button()) " " }
                     }
                 }
             }
         }
     };
-    let heads = [
+    let columns = [
         ("Node", ""),
         ("State", ""),
         ("Address", "less"),
@@ -61,9 +61,9 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> (String, Markup)
         ("", ""),
     ];
     let body = html! {
-        (parts.live("summary", super::title(&words, &[])))
-        (super::table("members", &heads, &parts.live("members", rows)))
-        (dialogs(parts, questions.iter().map(|(_, question)| question)))
+        (parts.live("summary", super::title(&headline, &[])))
+        (super::table("members", &columns, &parts.live("members", rows)))
+        (dialogs(parts, confirmations.iter().map(|(_, question)| question)))
     };
     ("Members".to_owned(), body)
 }
@@ -72,15 +72,15 @@ fn is_live(node: &NodeStatus) -> bool {
     node.liveness() == Liveness::Live
 }
 
-/// What can be done with a node on its way out, each with the node's name.
-fn questions<'a>(view: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Question)> {
-    let (id, may_operate) = (node.id.as_str(), view.may(Role::Operator));
-    let mut questions = Vec::new();
+/// Returns the actions that the user may take on `node`, each paired with the node's ID.
+fn questions<'a>(context: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Question)> {
+    let (id, may_operate) = (node.id.as_str(), context.may(Role::Operator));
+    let mut confirmations = Vec::new();
     if is_live(node) && may_operate && !node.witness && node.drained.is_none() {
-        questions.push(drain_question(node, view.seen));
+        confirmations.push(drain_question(node, context.seen));
     }
     if is_live(node) && may_operate {
-        questions.push(Question {
+        confirmations.push(Question {
             id: format!("leave-{id}"),
             word: format!("Decommission {id}"),
             action: "leave-fleet",
@@ -93,8 +93,8 @@ fn questions<'a>(view: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Questio
             lasts: false,
         });
     }
-    if !is_live(node) && view.may(Role::Admin) {
-        questions.push(Question {
+    if !is_live(node) && context.may(Role::Admin) {
+        confirmations.push(Question {
             id: format!("forget-{id}"),
             word: format!("Remove {id}"),
             action: "forget-node",
@@ -104,25 +104,25 @@ fn questions<'a>(view: &View<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Questio
             lasts: false,
         });
     }
-    questions
+    confirmations
         .into_iter()
-        .map(|question| (id, question))
+        .map(|confirmation| (id, confirmation))
         .collect()
 }
 
-/// How far drained nodes are on their way out, in words.
-async fn departures<'a>(view: &View<'a>) -> BTreeMap<&'a str, String> {
-    let nodes = view.seen.status.nodes.iter();
+/// Returns a description of each drained node's progress, keyed by node ID.
+async fn departures<'a>(context: &View<'a>) -> BTreeMap<&'a str, String> {
+    let nodes = context.seen.status.nodes.iter();
     let drained = nodes.filter(|node| node.drained.is_some() && is_live(node));
-    let asked = drained.map(|node| async move {
+    let requests = drained.map(|node| async move {
         let node_id = node.id.clone();
         let watch = |mut admin: v1::admin_client::AdminClient<_>| async move {
             let request = v1::WatchDepartureRequest { node_id };
             let mut watch = admin.watch_departure(request).await?.into_inner();
             Ok(tonic::Response::new(watch.message().await?))
         };
-        let departure = view.session.fleet.ask(watch).await.ok()??;
+        let departure = context.session.fleet.ask(watch).await.ok()??;
         Some((node.id.as_str(), departure.words))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }

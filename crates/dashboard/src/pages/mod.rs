@@ -1,4 +1,4 @@
-//! One page for each subject.
+//! The content of each tab, and the elements that several tabs share.
 
 pub(crate) mod audit;
 pub(crate) mod backends;
@@ -24,24 +24,24 @@ use crate::fleet::Seen;
 use crate::page::Question;
 use crate::words;
 
-/// A sentence that says whether all is well, with facts beside it.
-fn title(words: &str, facts: &[Markup]) -> Markup {
+/// Renders a page's status headline, followed by the non-empty `facts`.
+fn title(headline: &str, facts: &[Markup]) -> Markup {
     html! {
         div.title #summary {
-            h1 { (words) }
+            h1 { (headline) }
             p.facts { @for fact in facts.iter().filter(|fact| !fact.0.is_empty()) { span { (fact) } " " } }
         }
     }
 }
 
-/// A table that keeps its place while its rows are sent anew.
-fn table(name: &str, heads: &[(&str, &str)], rows: &Markup) -> Markup {
+/// Renders a table whose scroll position survives live updates of `rows`. Each column is a heading and a CSS class.
+fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
     html! {
         section.panel aria-label=(name) {
             section.scroll tabindex="0" aria-label={ "Table of " (name) } {
                 table {
                     thead { tr {
-                        @for (head, class) in heads {
+                        @for (head, class) in columns {
                             th scope="col" class=[(!class.is_empty()).then_some(class)] {
                                 @if head.is_empty() { span.skip { "Actions" } } @else { (head) }
                             }
@@ -54,13 +54,13 @@ fn table(name: &str, heads: &[(&str, &str)], rows: &Markup) -> Markup {
     }
 }
 
-/// What is asked before a node is drained.
-fn drain_question(node: &v1::NodeStatus, seen: &Seen) -> Question {
-    let view = seen.overview.nodes.iter().find(|view| view.id == node.id);
-    let connections = view.map(|view| {
+/// Returns the confirmation dialog for draining `node`.
+fn drain_question(node: &v1::NodeStatus, snapshot: &Seen) -> Question {
+    let stats = snapshot.overview.nodes.iter().find(|stats| stats.id == node.id);
+    let connections = stats.map(|stats| {
         format!(
             " It currently has {} connections.",
-            words::count(view.traffic.sessions)
+            words::count(stats.traffic.sessions)
         )
     });
     Question {
@@ -77,7 +77,7 @@ fn drain_question(node: &v1::NodeStatus, seen: &Seen) -> Question {
     }
 }
 
-/// Takes back that `node` is drained, as it is shown.
+/// Renders the button that undrains `node`, provided that the drain has not changed since.
 fn undrain(node: &v1::NodeStatus) -> Markup {
     html! {
         form method="post" action="do/undrain-node" {

@@ -1,4 +1,4 @@
-//! A spec that some load balancers run before the others: how they do beside them, and what becomes of it.
+//! The panel on the Fleet page that compares a rollout's canaries with the baseline and offers its controls.
 
 use std::time::Duration;
 
@@ -11,24 +11,24 @@ use crate::change::running;
 use crate::page::{Question, View};
 use crate::words;
 
-/// How long the page waits for figures.
+/// How long the page waits for the leader's traffic analysis.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What is tried now, and the questions that its buttons open, as far as the person may do it.
+/// The current rollout, and the confirmation dialogs for the actions that the user may take.
 pub(super) struct Tried {
     answer: v1::GetRolloutResponse,
     pub(super) questions: Vec<Question>,
 }
 
 impl Tried {
-    pub(super) async fn of(view: &View<'_>) -> Self {
-        let known = v1::GetRolloutResponse {
-            rollout: view.seen.status.rollout.clone(),
+    pub(super) async fn of(context: &View<'_>) -> Self {
+        let fallback = v1::GetRolloutResponse {
+            rollout: context.seen.status.rollout.clone(),
             ..Default::default()
         };
-        if known.rollout.is_none() {
+        if fallback.rollout.is_none() {
             return Self {
-                answer: known,
+                answer: fallback,
                 questions: Vec::new(),
             };
         }
@@ -39,35 +39,35 @@ impl Tried {
         let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.get_rollout(request).await
         };
-        // The leader alone compares, and there may be none.
-        let asked = timeout(PATIENCE, view.session.fleet.ask(get)).await;
-        let answer = asked.ok().and_then(Result::ok).unwrap_or(known);
-        let questions = match &answer.rollout {
-            Some(rollout) => questions(rollout, view),
+        // Only the leader analyses traffic, and there may be no leader.
+        let result = timeout(PATIENCE, context.session.fleet.ask(get)).await;
+        let response = result.ok().and_then(Result::ok).unwrap_or(fallback);
+        let confirmations = match &response.rollout {
+            Some(rollout) => questions(rollout, context),
             None => Vec::new(),
         };
-        Self { answer, questions }
+        Self { answer: response, questions: confirmations }
     }
 
-    /// Both groups side by side; hidden where nothing is tried.
+    /// Renders the canaries' and the baseline's metrics side by side. The panel is hidden if there is no rollout.
     pub(super) fn panel(&self) -> Markup {
         let rollout = self.answer.rollout.clone().unwrap_or_default();
-        let by = rollout.provenance.clone().unwrap_or_default();
+        let provenance = rollout.provenance.clone().unwrap_or_default();
         let comparison = self.answer.comparison.clone().unwrap_or_default();
-        let names = names(&rollout);
+        let canaries = names(&rollout);
         html! {
             section.panel #rollout aria-labelledby="rollout-title" hidden[self.answer.rollout.is_none()] {
                 header {
                     h2 #rollout-title { (running(&rollout)) " a canary spec" }
                     span.quiet {
-                        "by " (by.author) @if !by.comment.is_empty() { ": " (by.comment) }
-                        ", until " (words::time(by.until.as_ref()))
+                        "by " (provenance.author) @if !provenance.comment.is_empty() { ": " (provenance.comment) }
+                        ", until " (words::time(provenance.until.as_ref()))
                     }
                     span.steps { @for question in &self.questions { (question.button()) } }
                 }
                 table {
                     thead { tr {
-                        th scope="col" { "Metric" } th.num scope="col" { (names) } th.num scope="col" { "Baseline" }
+                        th scope="col" { "Metric" } th.num scope="col" { (canaries) } th.num scope="col" { "Baseline" }
                     } }
                     tbody { @for (name, here, there) in rows(&comparison) {
                         tr { th scope="row" { (name) } td.num { (here) } td.num { (there) } }
@@ -83,10 +83,10 @@ fn names(rollout: &v1::Rollout) -> String {
     words::names(rollout.nodes.iter().map(|node| node.node_id.as_str()))
 }
 
-/// What may be done with it, by role.
-fn questions(rollout: &v1::Rollout, view: &View<'_>) -> Vec<Question> {
+/// Returns the actions that apply to `rollout` and that the user's role permits.
+fn questions(rollout: &v1::Rollout, context: &View<'_>) -> Vec<Question> {
     let has_waves = !rollout.waves.is_empty();
-    let all = [
+    let actions = [
         (
             has_waves && rollout.paused,
             Role::Admin,
@@ -123,57 +123,57 @@ fn questions(rollout: &v1::Rollout, view: &View<'_>) -> Vec<Question> {
             "All load balancers return to the fleet's spec.",
         ),
     ];
-    let allowed = all
+    let allowed = actions
         .into_iter()
-        .filter(|(fits, role, ..)| *fits && view.may(*role));
-    let questions = allowed.map(|(_, _, way, word, effect)| Question {
-        id: format!("rollout-{way}"),
-        word: word.to_owned(),
+        .filter(|(applies, role, ..)| *applies && context.may(*role));
+    let confirmations = allowed.map(|(_, _, action, label, effect)| Question {
+        id: format!("rollout-{action}"),
+        word: label.to_owned(),
         action: "rollout",
-        fields: vec![("do", way.to_owned()), ("digest", rollout.digest.clone())],
+        fields: vec![("do", action.to_owned()), ("digest", rollout.digest.clone())],
         effect: html! { (effect) },
         lasts: false,
     });
-    questions.collect()
+    confirmations.collect()
 }
 
-/// How far it is; nothing where it waits for a person from the beginning.
+/// Describes the current wave. Empty for a manual canary, which has no waves.
 fn waves(rollout: &v1::Rollout) -> String {
-    let all = rollout.waves.len();
-    if all == 0 {
+    let total = rollout.waves.len();
+    if total == 0 {
         return String::new();
     }
     let waves = rollout.waves.join(", ");
     let next = match (rollout.waits.as_str(), &rollout.next) {
         ("", None) => String::new(),
         ("", next) => format!(" The next wave starts at {}.", words::time(next.as_ref())),
-        (why, _) => format!(" Waiting: {why}."),
+        (reason, _) => format!(" Waiting: {reason}."),
     };
-    format!("Wave {} of {all} ({waves}).{next}", rollout.wave)
+    format!("Wave {} of {total} ({waves}).{next}", rollout.wave)
 }
 
 fn rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
-    let sides = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
-    let row = |name, of: fn(&RolloutTraffic) -> (u64, u64)| {
-        let [here, there] = sides.each_ref().map(|side| match of(side) {
+    let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
+    let row = |name, metric: fn(&RolloutTraffic) -> (u64, u64)| {
+        let [canary, baseline] = groups.each_ref().map(|group| match metric(group) {
             (count, 0) => words::count(count),
-            (count, all) => format!("{} ({})", words::count(count), percent(count, all)),
+            (count, total) => format!("{} ({})", words::count(count), percent(count, total)),
         });
-        (name, here, there)
+        (name, canary, baseline)
     };
     [
-        row("Requests", |of| (of.requests, 0)),
-        row("5xx responses", |of| (of.errors, of.requests)),
-        row("4xx responses", |of| (of.refused, of.requests)),
-        row("Failed connections", |of| {
-            (of.failed_connections, of.connections)
+        row("Requests", |traffic| (traffic.requests, 0)),
+        row("5xx responses", |traffic| (traffic.errors, traffic.requests)),
+        row("4xx responses", |traffic| (traffic.refused, traffic.requests)),
+        row("Failed connections", |traffic| {
+            (traffic.failed_connections, traffic.connections)
         }),
     ]
 }
 
-/// `0.4 %`.
-fn percent(count: u64, all: u64) -> String {
-    let tenths = count.saturating_mul(1_000) / all;
+/// Formats `count` as a percentage of `total`: `0.4 %`.
+fn percent(count: u64, total: u64) -> String {
+    let tenths = count.saturating_mul(1_000) / total;
     format!("{}.{} %", tenths / 10, tenths % 10)
 }
 
@@ -184,15 +184,15 @@ fn verdict(
 ) -> String {
     use v1::rollout_node::State;
     use v1::traffic_analysis::Verdict;
-    let refused = rollout
+    let rejecting_node = rollout
         .nodes
         .iter()
         .find(|node| node.state() == State::Refused);
-    if let Some(node) = refused {
+    if let Some(node) = rejecting_node {
         return format!("{} rejected the spec: {}", node.node_id, node.error);
     }
-    let lasted = comparison.lasted.as_ref();
-    let lasted = words::span(lasted.map_or(0, |lasted| lasted.seconds.unsigned_abs()));
+    let elapsed = comparison.lasted.as_ref();
+    let elapsed = words::span(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
     if !comparison.suspicion.is_empty() {
         let alarm = &comparison.suspicion;
         return format!("Rolled back until a retry confirms this alarm: {alarm}.");
@@ -202,7 +202,7 @@ fn verdict(
         Some((Verdict::Failed, reason)) => format!("Failed: {reason}."),
         Some((Verdict::Inconclusive, reason)) => format!("Inconclusive: {reason}."),
         Some((Verdict::Unspecified, _)) | None => {
-            format!("Analysing traffic ({lasted} so far).")
+            format!("Analysing traffic ({elapsed} so far).")
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which way a request takes by the fleet's spec.
+//! The panel on the Spec page that traces a request through the fleet's spec.
 
 use hafleet_api::v1;
 use hafleet_model::spec::Finding;
@@ -6,9 +6,9 @@ use maud::{Markup, html};
 
 use crate::page::View;
 
-/// The question, and the answer where the address has one.
-pub(super) async fn asked(view: &View<'_>) -> Markup {
-    let url = view.query.text("url");
+/// Renders the URL form, and the traced route if the query has a `url`.
+pub(super) async fn asked(context: &View<'_>) -> Markup {
+    let url = context.query.text("url");
     let request = v1::GetRouteRequest {
         url: url.to_owned(),
         ..Default::default()
@@ -17,7 +17,7 @@ pub(super) async fn asked(view: &View<'_>) -> Markup {
         |mut admin: v1::admin_client::AdminClient<_>| async move { admin.get_route(request).await };
     let route = match url {
         "" => None,
-        _ => Some(view.session.fleet.ask(get).await),
+        _ => Some(context.session.fleet.ask(get).await),
     };
     html! {
         section.panel #route aria-labelledby="route-title" {
@@ -38,7 +38,7 @@ pub(super) async fn asked(view: &View<'_>) -> Markup {
 }
 
 fn answer(route: &v1::GetRouteResponse) -> Markup {
-    let place = |rule: &v1::Finding| {
+    let render_rule = |rule: &v1::Finding| {
         let rule = Finding::from(rule.clone());
         html! {
             li {
@@ -56,10 +56,10 @@ fn answer(route: &v1::GetRouteResponse) -> Markup {
             }
             " via frontend " (route.frontend)
         }
-        ul { @for rule in &route.rules { (place(rule)) } }
+        ul { @for rule in &route.rules { (render_rule(rule)) } }
         @if !route.differences.is_empty() {
             p.quiet { "Not simulated:" }
-            ul { @for rule in &route.differences { (place(rule)) } }
+            ul { @for rule in &route.differences { (render_rule(rule)) } }
         }
     }
 }

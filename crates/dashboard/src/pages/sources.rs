@@ -1,4 +1,4 @@
-//! Where servers come from, and what is held back.
+//! The Sources page, which lists discovery sources and the server removals that await confirmation.
 
 use hafleet_api::v1;
 use hafleet_identity::Role;
@@ -8,31 +8,31 @@ use crate::fleet::Refused;
 use crate::page::{Parts, Question, View, dialogs};
 use crate::words;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_sources(v1::ListSourcesRequest {}).await
     };
-    let listed = view.session.fleet.ask(list).await?;
-    let failing = listed
+    let response = context.session.fleet.ask(list).await?;
+    let failing = response
         .sources
         .iter()
         .filter(|source| !source.error.is_empty())
         .count();
-    let held = listed
+    let held = response
         .backends
         .iter()
         .filter_map(|backend| Some((backend, backend.held.as_ref()?)));
     let held: Vec<_> = held.collect();
-    let words = match (listed.sources.len(), failing, held.len()) {
+    let headline = match (response.sources.len(), failing, held.len()) {
         (0, ..) => "No discovery sources: all servers are listed in the spec".to_owned(),
-        (all, 0, 0) => format!("{} up to date", words::some_are(all, "source")),
+        (total, 0, 0) => format!("{} up to date", words::some_are(total, "source")),
         (_, failing, held) => format!(
             "Failing sources: {failing}; {} held back",
             words::some_are(held, "backend")
         ),
     };
-    let may_confirm = view.may(Role::Operator);
-    let questions: Vec<_> = held
+    let may_confirm = context.may(Role::Operator);
+    let confirmations: Vec<_> = held
         .iter()
         .filter(|_| may_confirm)
         .map(|(backend, held)| Question {
@@ -54,10 +54,10 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
                     th scope="row" { (backend.backend) }
                     td.less { (backend.backend) } td.num { (backend.servers) } td.less {}
                     td { span.state.is-warn { (held.going.len()) " held back" } " " (held.reason) "; seen in " (held.seen) " of " (held.needed) " polls" }
-                    td.num { @for question in questions.iter().filter(|question| question.id == format!("confirm-{}", backend.backend)) { (question.button()) } }
+                    td.num { @for question in confirmations.iter().filter(|question| question.id == format!("confirm-{}", backend.backend)) { (question.button()) } }
                 }
             }
-            @for source in &listed.sources {
+            @for source in &response.sources {
                 tr {
                     th scope="row" { (source.query) }
                     td.less { (words::names(source.backends.iter().map(String::as_str))) }
@@ -69,7 +69,7 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
             }
         }
     };
-    let heads = [
+    let columns = [
         ("Source", ""),
         ("Backends", "less"),
         ("Servers", "num"),
@@ -78,9 +78,9 @@ pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, 
         ("", ""),
     ];
     let body = html! {
-        (parts.live("summary", super::title(&words, &[])))
-        (super::table("sources", &heads, &parts.live("sources", rows)))
-        (dialogs(parts, &questions))
+        (parts.live("summary", super::title(&headline, &[])))
+        (super::table("sources", &columns, &parts.live("sources", rows)))
+        (dialogs(parts, &confirmations))
     };
     Ok(("Sources".to_owned(), body))
 }

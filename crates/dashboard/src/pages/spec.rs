@@ -1,4 +1,4 @@
-//! The spec: what it says, what a change would do on each node, and its history.
+//! The Spec page: the editor, the plan for each node, and the revision history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,30 +24,30 @@ use crate::page::{Parts, Tab, View, frame};
 use crate::visit::Visit;
 use crate::words;
 
-/// How many revisions are listed.
+/// Maximum number of revisions listed.
 const HISTORY: u32 = 30;
-/// Free lines below the text, for whoever has no script.
+/// Blank editor rows below the text, for browsers in which no script resizes the editor.
 const FREE: usize = 8;
 
-pub(crate) async fn page(view: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
+pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(String, Markup), Refused> {
     let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.get_spec(v1::GetSpecRequest::default()).await
     };
-    let has_spec = view.seen.status.spec.is_some();
-    let newest = match has_spec {
-        true => view.session.fleet.ask(get).await?,
+    let has_spec = context.seen.status.spec.is_some();
+    let latest = match has_spec {
+        true => context.session.fleet.ask(get).await?,
         false => v1::GetSpecResponse::default(),
     };
     let draft = Draft {
-        text: newest.spec,
-        expect: newest.revision.unwrap_or_default().revision,
+        text: latest.spec,
+        expect: latest.revision.unwrap_or_default().revision,
         ..Draft::default()
     };
-    whole(view, parts, &draft).await
+    whole(context, parts, &draft).await
 }
 
 async fn whole(
-    view: &View<'_>,
+    context: &View<'_>,
     parts: &mut Parts,
     draft: &Draft,
 ) -> Result<(String, Markup), Refused> {
@@ -55,21 +55,21 @@ async fn whole(
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
     };
-    let history = view.session.fleet.ask(list).await?;
-    let may_write = view.may(Role::Admin);
-    let newest = view.seen.status.spec.clone().unwrap_or_default();
-    let compared = earlier::compared(view, parts, &newest).await?;
-    let route = route::asked(view).await;
-    let title = match newest.revision.as_str() {
+    let history = context.session.fleet.ask(list).await?;
+    let may_write = context.may(Role::Admin);
+    let latest = context.seen.status.spec.clone().unwrap_or_default();
+    let comparison = earlier::compared(context, parts, &latest).await?;
+    let route = route::asked(context).await;
+    let title = match latest.revision.as_str() {
         "" => "The fleet has no spec yet".to_owned(),
         revision => format!("Spec {revision}"),
     };
-    let by = html! { @if !newest.author.is_empty() { "by " b { (newest.author) } " at " (words::time(newest.written_at.as_ref())) @if !newest.comment.is_empty() { ": " (newest.comment) } } };
-    let before =
-        html! { @if may_write && !newest.parent.is_empty() { (roll_back(&newest.parent)) } };
+    let byline = html! { @if !latest.author.is_empty() { "by " b { (latest.author) } " at " (words::time(latest.written_at.as_ref())) @if !latest.comment.is_empty() { ": " (latest.comment) } } };
+    let rollback =
+        html! { @if may_write && !latest.parent.is_empty() { (roll_back(&latest.parent)) } };
     let body = html! {
-        (parts.live("summary", super::title(&title, &[by, before])))
-        @if let Some(compared) = compared { (compared) }
+        (parts.live("summary", super::title(&title, &[byline, rollback])))
+        @if let Some(comparison) = comparison { (comparison) }
         form.columns.halves method="post" action="spec" {
             section.panel aria-labelledby="text-title" {
                 header { h2 #text-title { "Editor" } " " @if may_write { button name="do" value="check" { "Check" } } }
@@ -87,7 +87,7 @@ async fn whole(
                 @if may_write { (apply(draft)) }
             }
         }
-        @if !newest.revision.is_empty() { (route) }
+        @if !latest.revision.is_empty() { (route) }
         section.panel #history aria-labelledby="history-title" {
             header { h2 #history-title { "History" } }
             section.scroll tabindex="0" aria-label="Table of revisions" {
@@ -96,7 +96,7 @@ async fn whole(
                         th scope="col" { "Revision" } th scope="col" { "Time" } th.less scope="col" { "Author" }
                         th scope="col" { "Comment" } th scope="col" { span.skip { "Actions" } }
                     } }
-                    (parts.live("revisions", revisions(&history, &newest.revision, may_write)))
+                    (parts.live("revisions", revisions(&history, &latest.revision, may_write)))
                 }
             }
         }
@@ -104,12 +104,12 @@ async fn whole(
     Ok((title, body))
 }
 
-/// Leads to the question whether to go back to `revision`, which says what that would do.
+/// Renders a link to the rollback confirmation for `revision`, which shows the diff.
 fn roll_back(revision: &str) -> Markup {
     html! { a.button href={ "spec?from=" (encoded(revision)) } { "Roll back to " (revision) "…" } }
 }
 
-fn revisions(history: &v1::ListSpecHistoryResponse, newest: &str, may_write: bool) -> Markup {
+fn revisions(history: &v1::ListSpecHistoryResponse, latest: &str, may_write: bool) -> Markup {
     html! {
         tbody #revisions {
             @for info in &history.revisions {
@@ -119,7 +119,7 @@ fn revisions(history: &v1::ListSpecHistoryResponse, newest: &str, may_write: boo
                     td.less { (info.author) }
                     td { (info.comment) }
                     td.num {
-                        @if info.revision == newest { span.quiet { "current" } } @else if may_write { (roll_back(&info.revision)) }
+                        @if info.revision == latest { span.quiet { "current" } } @else if may_write { (roll_back(&info.revision)) }
                     }
                 }
             }
@@ -140,11 +140,11 @@ fn findings(draft: &Draft) -> Markup {
     }
 }
 
-/// How wide the longest line can be: letters beyond ASCII may take the room of two.
+/// Returns the editor's width in columns. A non-ASCII character may be two columns wide.
 fn columns(text: &str) -> usize {
-    let width = |letter| match letter {
+    let width = |c| match c {
         '\t' => 8,
-        letter if char::is_ascii(&letter) => 1,
+        c if char::is_ascii(&c) => 1,
         _ => 2,
     };
     let lines = text.lines();
@@ -152,17 +152,17 @@ fn columns(text: &str) -> usize {
     widths.max().unwrap_or_default() + 2
 }
 
-/// What lies under the text: a line for each of its own, with what is wrong there.
+/// Renders the layer behind the text area, which has one element per line for line numbers and inline errors.
 fn lines(draft: &Draft) -> Markup {
-    let found: BTreeMap<u64, &Finding> = draft
+    let by_line: BTreeMap<u64, &Finding> = draft
         .findings
         .iter()
-        .filter_map(|finding| Some((finding.line?, finding)))
+        .filter_map(|diagnostic| Some((diagnostic.line?, diagnostic)))
         .collect();
     html! {
         pre #lines aria-hidden="true" {
             @for (number, line) in (1..).zip(draft.text.split('\n')) {
-                @match found.get(&number) {
+                @match by_line.get(&number) {
                     Some(finding) => { span.wrong { (line) b { (finding.message) } } }
                     None => { span {} }
                 }
@@ -198,32 +198,32 @@ pub(super) fn marked(diff: &str) -> Markup {
     }
 }
 
-/// What each node would do; those with the same plan share a row.
+/// Renders each node's plan. Nodes with identical plans share a row.
 fn plan(draft: &Draft) -> Markup {
-    let mut alike: Vec<(&v1::NodePlan, Vec<&str>)> = Vec::new();
+    let mut groups: Vec<(&v1::NodePlan, Vec<&str>)> = Vec::new();
     for node in draft.plan.iter().flat_map(|plan| &plan.nodes) {
-        let same = |known: &&mut (&v1::NodePlan, Vec<&str>)| {
+        let has_same_plan = |group: &&mut (&v1::NodePlan, Vec<&str>)| {
             (
-                &known.0.change,
-                &known.0.reason,
-                &known.0.error,
-                &known.0.steps,
+                &group.0.change,
+                &group.0.reason,
+                &group.0.error,
+                &group.0.steps,
             ) == (&node.change, &node.reason, &node.error, &node.steps)
         };
-        match alike.iter_mut().find(same) {
+        match groups.iter_mut().find(has_same_plan) {
             Some((_, nodes)) => nodes.push(&node.node_id),
-            None => alike.push((node, vec![&node.node_id])),
+            None => groups.push((node, vec![&node.node_id])),
         }
     }
     html! {
         section.panel #plan aria-labelledby="plan-title" {
             header { h2 #plan-title { "Plan" } }
-            @if alike.is_empty() { p.quiet { "The spec is unchanged or has not been checked yet." } }
+            @if groups.is_empty() { p.quiet { "The spec is unchanged or has not been checked yet." } }
             @else {
                 table {
                     thead { tr { th scope="col" { "Node" } th scope="col" { "Change" } th scope="col" { "Reason" } } }
                     tbody {
-                        @for (plan, nodes) in &alike {
+                        @for (plan, nodes) in &groups {
                             tr {
                                 th scope="row" { (words::names(nodes.iter().copied())) }
                                 td { @match (plan.error.is_empty(), plan.change.as_str()) {
@@ -262,29 +262,30 @@ fn apply(draft: &Draft) -> Markup {
     }
 }
 
-/// Checks or applies what a form has.
-pub(crate) async fn write(Extension(visit): Extension<Arc<Visit>>, body: Bytes) -> Response {
-    let session = &visit.session;
+/// Handles `POST /spec`, which checks the posted spec, applies it, or starts a canary.
+pub(crate) async fn write(Extension(browser): Extension<Arc<Visit>>, body: Bytes) -> Response {
+    let session = &browser.session;
     let fields = Fields::read(&body);
     let mut draft = Draft::of(&fields, session).await;
     let mut notice = None;
-    let way = fields.text("do");
-    if way != "check" && !draft.is_wrong() {
-        // Who began without a spec expects none, and a write that expects nothing replaces whatever is there.
+    let action = fields.text("do");
+    if action != "check" && !draft.is_wrong() {
+        // A draft started before the fleet had a spec has no base revision, so applying it would overwrite a spec
+        // written in the meantime.
         let base = draft.plan.as_ref().map(|plan| plan.base_revision.as_str());
-        let first = base.filter(|base| draft.expect.is_empty() && !base.is_empty());
-        let written = match first {
+        let concurrent_revision = base.filter(|base| draft.expect.is_empty() && !base.is_empty());
+        let result = match concurrent_revision {
             Some(base) => Err(Refused {
                 newest: base.parse().ok(),
                 ..Refused::default()
             }),
-            None if way == "try" => draft.try_out(session).await,
+            None if action == "try" => draft.try_out(session).await,
             None => draft.apply(session).await,
         };
-        match written {
+        match result {
             Ok(notice) => {
                 session.fleet.look_again().await;
-                // What only some nodes run is told beside them.
+                // A canary creates no revision, and is shown on the Fleet page.
                 let page = match notice.revision {
                     Some(_) => "spec",
                     None => "fleet",
@@ -292,17 +293,17 @@ pub(crate) async fn write(Extension(visit): Extension<Arc<Visit>>, body: Bytes) 
                 let id = session.notices.put(notice);
                 return Redirect::to(&format!("{page}?done={id}")).into_response();
             }
-            Err(refused) => match refused.newest {
-                Some(newest) => {
-                    let words = format!(
-                        "another user applied {newest} while you were editing. The diff below is \
+            Err(error) => match error.newest {
+                Some(latest) => {
+                    let message = format!(
+                        "another user applied {latest} while you were editing. The diff below is \
                          now against that revision. Check that it does not revert their changes, \
                          then apply again."
                     );
-                    notice = Some(Notice::from(Refused::from(words)));
-                    draft.expect = newest.to_string();
+                    notice = Some(Notice::from(Refused::from(message)));
+                    draft.expect = latest.to_string();
                 }
-                None => draft = draft.refused(refused),
+                None => draft = draft.refused(error),
             },
         }
     }
@@ -316,7 +317,7 @@ pub(crate) async fn write(Extension(visit): Extension<Arc<Visit>>, body: Bytes) 
         true => StatusCode::UNPROCESSABLE_ENTITY,
         false => StatusCode::OK,
     };
-    (status, Html(frame(&visit, Tab::Spec, page))).into_response()
+    (status, Html(frame(&browser, Tab::Spec, page))).into_response()
 }
 
 async fn drafted(
@@ -324,18 +325,18 @@ async fn drafted(
     query: &Fields,
     draft: &Draft,
 ) -> Result<crate::page::Page, Refused> {
-    let seen = session.fleet.seen().await?;
-    let view = View {
+    let snapshot = session.fleet.seen().await?;
+    let context = View {
         session,
-        seen: &seen,
+        seen: &snapshot,
         query,
     };
     let mut parts = Parts::default();
-    let (title, content) = whole(&view, &mut parts, draft).await?;
-    Ok(session.assemble(&view, parts, &title, &content))
+    let (title, content) = whole(&context, &mut parts, draft).await?;
+    Ok(session.assemble(&context, parts, &title, &content))
 }
 
-/// The parts that speak of the text, while somebody writes it.
+/// Handles `POST /spec/check`, which returns the updated errors, diff and plan while the user types.
 pub(crate) async fn check(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let draft = Draft::of(&Fields::read(&body), &session).await;
     let mut parts = vec![("findings", findings(&draft)), ("lines", lines(&draft))];
