@@ -138,7 +138,7 @@ impl MemoryStorage {
     fn read<T>(&self, read: impl FnOnce(&Content) -> T) -> Result<T, StoreError> {
         let state = self.state.lock();
         match state.is_dead {
-            true => Err(failed("the power has failed")),
+            true => Err(failed("power failure")),
             false => Ok(read(&state.content)),
         }
     }
@@ -146,7 +146,7 @@ impl MemoryStorage {
     fn write<T>(&self, write: impl FnOnce(&mut Content) -> T) -> Result<T, StoreError> {
         let mut state = self.state.lock();
         if state.is_dead {
-            return Err(failed("the power has failed"));
+            return Err(failed("power failure"));
         }
         if state.trouble.is_full {
             return Err(failed("no space left on device"));
@@ -158,7 +158,7 @@ impl MemoryStorage {
                 if state.trouble.is_last_kept {
                     write(&mut state.content);
                 }
-                return Err(failed("the power has failed"));
+                return Err(failed("power failure"));
             }
         }
         state.sync_sometimes();
@@ -464,7 +464,7 @@ impl Blocks {
 
     fn alive(&self) -> Result<MutexGuard<'_, Bytes>, io::Error> {
         match self.is_dead() {
-            true => Err(io::Error::other("the power has failed")),
+            true => Err(io::Error::other("power failure")),
             false => Ok(self.bytes.lock()),
         }
     }
@@ -521,7 +521,7 @@ impl StorageBackend for Opened {
                     settle(&mut bytes);
                 }
                 self.0.is_dead.store(true, Ordering::SeqCst);
-                return Err(io::Error::other("the power has failed"));
+                return Err(io::Error::other("power failure"));
             }
         }
         settle(&mut bytes);

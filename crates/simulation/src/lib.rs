@@ -49,11 +49,11 @@ pub fn explain(plan: &Plan, violation: &Violation) -> String {
     let report = run(&small, true);
     let found = report.violation.as_ref().unwrap_or(violation);
     let mut lines = vec![format!(
-        "seed {}: {} is broken at {} ms: {}",
+        "seed {}: {} violated at {} ms: {}",
         plan.seed, violation.invariant, violation.at, violation.what
     )];
     lines.push(format!(
-        "made smaller, to {} nodes of {} and {} actions of {}:",
+        "shrunk to {} of {} nodes and {} of {} actions:",
         small.nodes,
         plan.nodes,
         small.actions.len(),

@@ -49,7 +49,7 @@ impl Arguments {
         Ok(match self.threads {
             Some(threads) => threads.max(1),
             None => thread::available_parallelism()
-                .context("how many processors there are")?
+                .context("cannot determine the number of CPUs")?
                 .get(),
         })
     }
@@ -128,10 +128,10 @@ fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::R
                     let Violation {
                         invariant, what, ..
                     } = violation;
-                    writeln!(out, "{name:<22} {invariant} falls in seed {seed}: {what}")?;
+                    writeln!(out, "{name:<22} {invariant} violated in seed {seed}: {what}")?;
                 }
                 None => {
-                    writeln!(out, "{name:<22} is not noticed")?;
+                    writeln!(out, "{name:<22} not detected")?;
                     missed.push(name);
                 }
             }
@@ -140,7 +140,7 @@ fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::R
     })?;
     writeln!(
         out,
-        "{} rules broken one at a time, in up to {} seeds from {}: {} noticed, {} not",
+        "{} flaws injected, each in up to {} seeds from {}: {} detected, {} undetected",
         flaws.len(),
         arguments.seeds,
         arguments.from,

@@ -162,7 +162,7 @@ impl fmt::Display for Action {
                 kind,
                 is_forced,
             } => {
-                let forced = if *is_forced { ", by force" } else { "" };
+                let forced = if *is_forced { " (forced)" } else { "" };
                 write!(f, "a client of n{node} writes {kind}{forced}")
             }
             Self::Cut {
@@ -171,7 +171,7 @@ impl fmt::Display for Action {
                 is_both_ways,
             } => {
                 let arrow = if *is_both_ways { "<->" } else { "->" };
-                write!(f, "cut {} {arrow} {}", set(*from), set(*to))
+                write!(f, "partition {} {arrow} {}", set(*from), set(*to))
             }
             Self::IsolateLeader {
                 drops_outgoing,
@@ -182,12 +182,12 @@ impl fmt::Display for Action {
                     (true, false) => "->",
                     (false, _) => "<-",
                 };
-                write!(f, "cut the leader {arrow} all other nodes")
+                write!(f, "partition the leader {arrow} all other nodes")
             }
-            Self::Mend => f.write_str("all cuts are mended"),
+            Self::Mend => f.write_str("all partitions heal"),
             Self::Weather(weather) => write!(
                 f,
-                "the network loses {} %, doubles {} %, delays up to {} ms",
+                "network: {}% loss, {}% duplication, up to {} ms delay",
                 weather.lost, weather.doubled, weather.longest
             ),
             Self::PowerLoss {
@@ -203,21 +203,21 @@ impl fmt::Display for Action {
                 let kept = if *is_kept { "kept" } else { "lost" };
                 write!(
                     f,
-                    "n{node} loses power in write {write} from now, which is {kept}"
+                    "n{node} will lose power during disk write {write}, which is {kept}"
                 )
             }
             Self::Start { node } => write!(f, "n{node} starts"),
             Self::Leave { node } => write!(f, "n{node} leaves"),
             Self::Stall { node, millis } => write!(f, "n{node} stalls for {millis} ms"),
             Self::SetClock { node, by_ms } => {
-                write!(f, "the clock of n{node} is set by {by_ms} ms")
+                write!(f, "the clock of n{node} jumps by {by_ms} ms")
             }
             Self::FillDisk { node, is_full } => {
-                let state = if *is_full { "is full" } else { "has room" };
+                let state = if *is_full { "is full" } else { "has free space" };
                 write!(f, "the disk of n{node} {state}")
             }
-            Self::FarCall { node } => write!(f, "n{node} is called with a term that cannot be"),
-            Self::FarTerm { node } => write!(f, "n{node} has a term that cannot be"),
+            Self::FarCall { node } => write!(f, "n{node} receives an implausible term"),
+            Self::FarTerm { node } => write!(f, "n{node} stores an implausible term"),
             Self::ClosePorts { from, to } => {
                 write!(f, "{} cannot connect to {}", set(*from), set(*to))
             }
@@ -226,10 +226,10 @@ impl fmt::Display for Action {
                 write!(f, "the disk of n{node} hangs for {millis} ms")
             }
             Self::Clone { node } => write!(f, "n{node} is cloned"),
-            Self::Ask { node, wish } => write!(f, "a client of n{node} asks for {wish}"),
+            Self::Ask { node, wish } => write!(f, "a client of n{node} requests {wish}"),
             Self::CutRoute53 { node, is_cut } => {
-                let state = if *is_cut { "does not reach" } else { "reaches" };
-                write!(f, "n{node} {state} Route53")
+                let state = if *is_cut { "cannot reach" } else { "can reach" };
+                write!(f, "n{node} {state} Route 53")
             }
         }
     }

@@ -40,14 +40,14 @@ impl fmt::Display for Wish {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Begin { nodes, lasts } => match lasts {
-                Some(lasts) => write!(f, "another spec for {nodes:#b}, for {lasts} ms"),
-                None => write!(f, "another spec in waves, first for {nodes:#b}"),
+                Some(lasts) => write!(f, "a canary on {nodes:#b} for {lasts} ms"),
+                None => write!(f, "a rollout in waves, starting with {nodes:#b}"),
             },
             Self::Edit => f.write_str("an edit of the spec"),
-            Self::Promote => f.write_str("what is tried for all"),
-            Self::Abort => f.write_str("an end of what is tried"),
-            Self::Replace { text } => write!(f, "text {text} as the spec"),
-            Self::Force => f.write_str("other overrides, by force"),
+            Self::Promote => f.write_str("promotion of the candidate"),
+            Self::Abort => f.write_str("an abort of the rollout"),
+            Self::Replace { text } => write!(f, "replacement of the spec with text {text}"),
+            Self::Force => f.write_str("a forced write of the overrides"),
         }
     }
 }

@@ -73,7 +73,7 @@ impl Zone {
             .filter(|change| !matches!(change, Change::Delete(_)));
         let Some(ownership) = writes.find_map(|change| Ownership::read(change.record()).ok())
         else {
-            return Err(("I9", format!("{NAME} was changed without its fence")));
+            return Err(("I9", format!("{NAME} was changed without updating the ownership record")));
         };
         if !self.history.insert(ownership.to_string()) {
             return Err(("I9", format!("{ownership} was written twice")));

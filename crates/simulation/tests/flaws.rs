@@ -50,7 +50,7 @@ fn each_rule_that_is_broken_is_noticed() {
         let breaks = flaw.breaks();
         assert!(
             found.is_some(),
-            "{flaw:?} breaks none of {breaks:?} in seed {seed}"
+            "{flaw:?} violates none of {breaks:?} in seed {seed}"
         );
     }
 }

@@ -13,36 +13,40 @@ const SEEDS: u64 = 250;
 const KEPT: &[(u64, &str)] = &[
     (
         3647,
-        "a revision came down in a write that a full disk had failed; as part of a later one's ancestry it lost its header",
+        "a write that failed on a full disk was persisted anyway, and its revision lost its header \
+         when it arrived again in a later revision's ancestry",
     ),
-    (63, "the same, and the first to be found"),
+    (63, "the same bug as seed 3647, where it was first found"),
     (
         2009058,
-        "a gap was given up since one peer did not have the revision yet, and the other was not connected and not asked",
+        "a gap was abandoned because one peer did not have the revision yet and the other was \
+         disconnected and never queried",
     ),
     (
         2009558,
-        "a fleet that formed behind a cut did so twice: each half had most of the nodes that it had met",
+        "a fleet formed twice during a partition, because each side had a majority of the nodes that it knew",
     ),
     (
         7607,
-        "two leaders of one term, cut from each other, observed different endpoints; each node kept what it had of the two",
+        "two partitioned leaders of the same term wrote different endpoints, and the nodes never \
+         converged on one version",
     ),
     (
         47167,
-        "a write that a full disk had refused had come down all the same, and the next one took its place",
+        "a write that failed on a full disk was persisted anyway, and the next write overwrote it",
     ),
     (
         106486,
-        "a fleet took a stranger's endpoints before it had an identity; the stranger then refused them as those of another fleet",
+        "a fleet without an identity adopted a foreign node's endpoints, which that node then \
+         rejected as another fleet's",
     ),
     (
         14143,
-        "a node that was started for the first time on a full disk left half a store, which could never be opened",
+        "a node's first start on a full disk left a partial store that could never be opened",
     ),
     (
         7504,
-        "only a leader that had been cut off knew that a trial was over; nodes began it anew when an earlier spec came back",
+        "only a partitioned leader knew that a rollout had ended, so nodes resumed it when an earlier spec was restored",
     ),
     (
         3103917866,
@@ -50,7 +54,7 @@ const KEPT: &[(u64, &str)] = &[
     ),
     (
         3103927444,
-        "the checker took the outdated documents of a stalled leader for the newest",
+        "the checker mistook the outdated documents of a stalled leader for the newest",
     ),
     (
         3103937589,
@@ -70,7 +74,7 @@ const KEPT: &[(u64, &str)] = &[
     ),
     (
         573002346,
-        "both sides of a partition had seen one seed for a moment while the fleet formed",
+        "both sides of a partition had briefly reached the same seed while the fleet formed",
     ),
 ];
 
@@ -94,7 +98,7 @@ fn no_invariant_is_broken_whatever_befalls_a_fleet() {
 fn seeds_that_broke_an_invariant_once_do_so_no_more() {
     for (seed, story) in KEPT {
         if let Some(explanation) = check(*seed) {
-            panic!("again ({story}):\n{explanation}");
+            panic!("regression ({story}):\n{explanation}");
         }
     }
 }
@@ -108,7 +112,7 @@ fn the_same_seed_gives_the_same_simulation() {
         assert_eq!(first, second, "seed {seed}");
         assert!(first.events > 500 && !first.trace.is_empty(), "seed {seed}");
         let quiet = run(&plan, false);
-        assert_eq!(quiet.digest, first.digest, "telling changes nothing");
+        assert_eq!(quiet.digest, first.digest, "tracing changed the simulation");
     }
 }
 

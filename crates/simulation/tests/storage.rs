@@ -1,6 +1,6 @@
 //! The contract of storage, which the simulation's own has to keep as the real store does.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, reason = "test helpers")]
 
 use std::sync::Arc;
 
@@ -124,7 +124,7 @@ fn a_change_moves_revisions_between_history_and_conflicts() {
             ..Change::default()
         };
         storage.change(KIND, &change).unwrap();
-        assert!(storage.conflicts(KIND).unwrap().is_empty(), "none are kept");
+        assert!(storage.conflicts(KIND).unwrap().is_empty(), "the limit is 0");
         assert_eq!(storage.history(KIND).unwrap().len(), 2);
         assert_eq!(storage.body(KIND, one.stamp()).unwrap(), None);
     }
@@ -137,14 +137,14 @@ fn one_leader_of_a_term_is_promised_it() {
         let promise = |term, name: &str| storage.promise(Term(term), &leader(name)).unwrap();
         assert_eq!(promise(3, "a"), Term(3));
         assert_eq!(promise(3, "a"), Term(3));
-        assert_eq!(promise(3, "b"), Term(4), "it has to claim above that");
+        assert_eq!(promise(3, "b"), Term(4), "b must claim a higher term");
         assert_eq!(storage.highest_term().unwrap(), Term(3));
-        assert_eq!(promise(2, "a"), Term(3), "an earlier one is over");
+        assert_eq!(promise(2, "a"), Term(3), "term 2 is stale");
         assert_eq!(promise(5, "b"), Term(5));
         assert_eq!(promise(5, "a"), Term(6));
         storage.raise_term(Term(7)).unwrap();
-        assert_eq!(promise(5, "b"), Term(7), "somebody claims a later one");
-        assert_eq!(promise(7, "a"), Term(7), "which was promised to nobody yet");
+        assert_eq!(promise(5, "b"), Term(7), "a later term is known");
+        assert_eq!(promise(7, "a"), Term(7), "term 7 was not promised yet");
     }
 }
 
@@ -175,7 +175,7 @@ fn the_write_in_which_the_power_fails_has_happened_or_not() {
             is_full: false,
         });
         assert!(memory.raise_term(Term(2)).is_err() && memory.is_dead());
-        assert!(memory.highest_term().is_err(), "nothing is answered");
+        assert!(memory.highest_term().is_err(), "reads fail without power");
         memory.revive();
         let expected = if is_last_kept { Term(2) } else { Term(1) };
         assert_eq!(memory.highest_term().unwrap(), expected);
@@ -205,7 +205,7 @@ fn the_real_store_survives_a_loss_of_power_at_each_of_its_syncs() {
         let found = on(&blocks).highest_term().unwrap();
         assert!(
             found == durable || Some(found) == tried,
-            "seed {seed}: {found} after {durable}"
+            "seed {seed}: recovered term {found}, but {durable} was durable"
         );
     }
 }
