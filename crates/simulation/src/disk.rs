@@ -1,8 +1,8 @@
-//! A node's disk in memory: the storage of the rules, which a loss of power interrupts.
+//! Simulated disks with power failures.
 //!
-//! What a call has made durable stays; the call under way at the loss of power has happened or not, and nothing is
-//! answered any more. [`MemoryStorage`] keeps the contract of [`Storage`] by itself, and is fast; [`Blocks`] is a device
-//! under the real store, redb's, that loses blocks which were written and not synced.
+//! Completed writes are durable. The write that a power failure interrupts may or may not take effect, and all calls
+//! fail until power is restored. [`MemoryStorage`] is a fast, direct implementation of [`Storage`]. [`BlockDevice`] is
+//! a backend for the real redb store that can lose unsynced writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,17 +18,18 @@ use redb::StorageBackend;
 use crate::flaw::Lie;
 use crate::rng::Rng;
 
-/// What goes wrong with a disk.
+/// The faults that are armed on a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Trouble {
-    /// The power fails in so many writes from now, the next being 1.
+    /// The write during which the power fails, counting the next write as 1.
     pub power_fails_in: Option<u64>,
-    /// Whether the write that it interrupts has happened.
+    /// Whether the interrupted write takes effect.
     pub is_last_kept: bool,
-    /// It takes no writes, and says so.
+    /// Whether writes fail for lack of space.
     pub is_full: bool,
 }
 
+/// The stored revisions of one document.
 #[derive(Debug, Clone, Default)]
 struct Shelf {
     history: BTreeMap<(u64, u64), HistoryRecord>,
@@ -36,7 +37,6 @@ struct Shelf {
     bodies: BTreeMap<Stamp, String>,
 }
 
-/// All that is on the disk.
 #[derive(Debug, Clone, Default)]
 struct Content {
     owner: Option<NodeId>,
@@ -57,26 +57,27 @@ struct State {
     is_dead: bool,
 }
 
-/// A disk that lies, and what is on it for certain.
+/// The state of a disk that acknowledges writes before they are durable.
 #[derive(Debug)]
 struct Unsynced {
     lie: Lie,
+    /// The content as of the last sync.
     synced: Content,
-    /// Since then.
+    /// The number of writes since the bug was injected.
     writes: u64,
 }
 
-/// A disk that lies syncs once in so many writes.
+/// A disk with a [`DurabilityBug`] syncs only once per this many writes.
 const SYNC_EVERY: u64 = 4;
 
-/// Storage in memory, for one node, over all its restarts.
+/// One node's in-memory storage, which survives restarts of the node.
 #[derive(Debug, Default)]
 pub struct MemoryStorage {
     state: Mutex<State>,
 }
 
 impl Clone for MemoryStorage {
-    /// Another disk with the same on it, with which nothing goes wrong.
+    /// Copies the content, but not the injected faults.
     fn clone(&self) -> Self {
         let state = State {
             content: self.state.lock().content.clone(),
@@ -89,45 +90,43 @@ impl Clone for MemoryStorage {
 }
 
 impl MemoryStorage {
-    /// All that is on it, in words that differ where it does.
+    /// Returns the whole content as a string, for comparing and hashing disks.
     pub fn content(&self) -> String {
         format!("{:?}", self.state.lock().content)
     }
 
-    /// From now on this goes wrong.
-    pub fn set_trouble(&self, trouble: Trouble) {
-        self.state.lock().trouble = trouble;
+    pub fn set_trouble(&self, faults: Trouble) {
+        self.state.lock().trouble = faults;
     }
 
-    /// Whether the power has failed.
     pub fn is_dead(&self) -> bool {
         self.state.lock().is_dead
     }
 
-    /// The power is back.
+    /// Restores power and clears the armed faults.
     pub fn revive(&self) {
         let mut state = self.state.lock();
         state.is_dead = false;
         state.trouble = Trouble::default();
     }
 
-    /// From now on it says that it has kept what it has not.
-    pub fn set_lie(&self, lie: Lie) {
+    /// Makes the disk lose acknowledged writes as `bug` describes.
+    pub fn set_lie(&self, bug: Lie) {
         let mut state = self.state.lock();
         state.lie = Some(Unsynced {
-            lie,
+            lie: bug,
             synced: state.content.clone(),
             writes: 0,
         });
     }
 
-    /// The power is gone: what a disk that lies has not kept is gone too.
+    /// Discards the unsynced data if a [`DurabilityBug`] was injected.
     pub fn lose_power(&self) {
         let state = &mut *self.state.lock();
-        let Some(Unsynced { lie, synced, .. }) = &state.lie else {
+        let Some(Unsynced { lie: bug, synced, .. }) = &state.lie else {
             return;
         };
-        match lie {
+        match bug {
             Lie::Terms => state.content.term = synced.term,
             Lie::Revisions => state.content.shelves.clone_from(&synced.shelves),
             Lie::Generations => state.content.generation = 0,
@@ -151,9 +150,9 @@ impl MemoryStorage {
         if state.trouble.is_full {
             return Err(failed("no space left on device"));
         }
-        if let Some(left) = &mut state.trouble.power_fails_in {
-            *left = left.saturating_sub(1);
-            if *left == 0 {
+        if let Some(remaining) = &mut state.trouble.power_fails_in {
+            *remaining = remaining.saturating_sub(1);
+            if *remaining == 0 {
                 state.is_dead = true;
                 if state.trouble.is_last_kept {
                     write(&mut state.content);
@@ -168,10 +167,10 @@ impl MemoryStorage {
 
 impl State {
     fn sync_sometimes(&mut self) {
-        if let Some(unsynced) = &mut self.lie {
-            unsynced.writes += 1;
-            if unsynced.writes % SYNC_EVERY == 0 {
-                unsynced.synced = self.content.clone();
+        if let Some(faulty_sync) = &mut self.lie {
+            faulty_sync.writes += 1;
+            if faulty_sync.writes % SYNC_EVERY == 0 {
+                faulty_sync.synced = self.content.clone();
             }
         }
     }
@@ -186,24 +185,24 @@ fn failed(reason: &str) -> StoreError {
 
 impl Shelf {
     fn apply(&mut self, change: &Change) {
-        for (stamp, reason) in &change.lost {
-            let is_lost = |record: &HistoryRecord| record.stamp == *stamp;
-            if !self.history.get(&key(*stamp)).is_some_and(is_lost) {
+        for (revision_id, reason) in &change.lost {
+            let is_lost = |record: &HistoryRecord| record.stamp == *revision_id;
+            if !self.history.get(&key(*revision_id)).is_some_and(is_lost) {
                 continue;
             }
-            let record = self.history.remove(&key(*stamp));
+            let record = self.history.remove(&key(*revision_id));
             if let Some(mut header) = record.and_then(|record| record.header) {
                 header.origin = change.lost_of.or(header.origin);
                 self.conflict(header, *reason, change.now_ms);
             }
         }
-        for stamp in &change.between {
-            let conflict = self.conflicts.remove(stamp);
-            let there = self.history.get(&key(*stamp));
-            let there = there.filter(|record| record.stamp == *stamp);
-            let held = there.and_then(|record| record.header.clone());
+        for revision_id in &change.between {
+            let conflict = self.conflicts.remove(revision_id);
+            let existing = self.history.get(&key(*revision_id));
+            let existing = existing.filter(|record| record.stamp == *revision_id);
+            let existing_header = existing.and_then(|record| record.header.clone());
             let header = conflict.map(|conflict| conflict.header);
-            self.insert(*stamp, header.or(held));
+            self.insert(*revision_id, header.or(existing_header));
         }
         if let Some(document) = &change.put {
             self.conflicts.remove(&document.stamp());
@@ -214,31 +213,31 @@ impl Shelf {
             self.conflict(document.header().clone(), *reason, change.now_ms);
             self.body(document);
         }
-        for stamp in &change.trimmed {
-            self.history.remove(&key(*stamp));
-            self.bodies.remove(stamp);
+        for revision_id in &change.trimmed {
+            self.history.remove(&key(*revision_id));
+            self.bodies.remove(revision_id);
         }
-        for stamp in &change.emptied {
-            self.bodies.remove(stamp);
+        for revision_id in &change.emptied {
+            self.bodies.remove(revision_id);
         }
-        for stamp in &change.dropped {
-            if self.conflicts.remove(stamp).is_some() {
-                self.bodies.remove(stamp);
+        for revision_id in &change.dropped {
+            if self.conflicts.remove(revision_id).is_some() {
+                self.bodies.remove(revision_id);
             }
         }
         while change
             .conflict_limit
             .is_some_and(|limit| self.conflicts.len() > limit)
         {
-            if let Some((stamp, _)) = self.conflicts.pop_first() {
-                self.bodies.remove(&stamp);
+            if let Some((revision_id, _)) = self.conflicts.pop_first() {
+                self.bodies.remove(&revision_id);
             }
         }
     }
 
-    fn insert(&mut self, stamp: Stamp, header: Option<Header>) {
+    fn insert(&mut self, revision_id: Stamp, header: Option<Header>) {
         self.history
-            .insert(key(stamp), HistoryRecord { stamp, header });
+            .insert(key(revision_id), HistoryRecord { stamp: revision_id, header });
     }
 
     fn body(&mut self, document: &Document) {
@@ -256,8 +255,8 @@ impl Shelf {
     }
 }
 
-fn key(stamp: Stamp) -> (u64, u64) {
-    (stamp.revision.term.0, stamp.revision.sequence)
+fn key(revision_id: Stamp) -> (u64, u64) {
+    (revision_id.revision.term.0, revision_id.revision.sequence)
 }
 
 impl Storage for MemoryStorage {
@@ -307,9 +306,9 @@ impl Storage for MemoryStorage {
     }
 
     fn raise_term(&self, term: Term) -> Result<Term, StoreError> {
-        let known = self.highest_term()?;
-        if known >= term {
-            return Ok(known);
+        let highest = self.highest_term()?;
+        if highest >= term {
+            return Ok(highest);
         }
         self.write(|state| {
             state.term = state.term.max(term);
@@ -318,15 +317,15 @@ impl Storage for MemoryStorage {
     }
 
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
-        let answer = |state: &Content| {
+        let check = |state: &Content| {
             let promises = Promises {
                 highest: state.term,
                 last: state.promised.clone(),
             };
             promises.answer(term, leader)
         };
-        if let Some(answer) = self.read(answer)? {
-            return Ok(answer);
+        if let Some(outcome) = self.read(check)? {
+            return Ok(outcome);
         }
         self.write(|state| {
             state.term = term;
@@ -337,39 +336,39 @@ impl Storage for MemoryStorage {
 
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {
         self.read(|state| {
-            let shelf = state.shelves.get(&kind);
-            shelf.map_or_else(Vec::new, |shelf| shelf.history.values().cloned().collect())
+            let tables = state.shelves.get(&kind);
+            tables.map_or_else(Vec::new, |tables| tables.history.values().cloned().collect())
         })
     }
 
-    fn body(&self, kind: DocumentKind, stamp: Stamp) -> Result<Option<String>, StoreError> {
-        self.read(|state| state.shelves.get(&kind)?.bodies.get(&stamp).cloned())
+    fn body(&self, kind: DocumentKind, revision_id: Stamp) -> Result<Option<String>, StoreError> {
+        self.read(|state| state.shelves.get(&kind)?.bodies.get(&revision_id).cloned())
     }
 
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<Stamp, usize>, StoreError> {
         self.read(|state| {
-            let bodies = state.shelves.get(&kind).map(|shelf| &shelf.bodies);
+            let bodies = state.shelves.get(&kind).map(|tables| &tables.bodies);
             let bodies = bodies.into_iter().flatten();
-            bodies.map(|(stamp, body)| (*stamp, body.len())).collect()
+            bodies.map(|(revision_id, body)| (*revision_id, body.len())).collect()
         })
     }
 
     fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         self.read(|state| {
-            let shelf = state.shelves.get(&kind);
-            shelf.map_or_else(Vec::new, |shelf| {
-                shelf.conflicts.values().cloned().collect()
+            let tables = state.shelves.get(&kind);
+            tables.map_or_else(Vec::new, |tables| {
+                tables.conflicts.values().cloned().collect()
             })
         })
     }
 
     fn change(&self, kind: DocumentKind, change: &Change) -> Result<(), StoreError> {
-        let lie = self.state.lock().lie.as_ref().map(|unsynced| unsynced.lie);
+        let bug = self.state.lock().lie.as_ref().map(|faulty_sync| faulty_sync.lie);
         self.write(|state| {
-            let shelf = state.shelves.entry(kind).or_default();
-            shelf.apply(change);
-            if lie == Some(Lie::Conflicts) {
-                shelf.conflicts.clear();
+            let tables = state.shelves.entry(kind).or_default();
+            tables.apply(change);
+            if bug == Some(Lie::Conflicts) {
+                tables.conflicts.clear();
             }
         })
     }
@@ -378,21 +377,20 @@ impl Storage for MemoryStorage {
         self.read(|state| state.members.values().cloned().collect())
     }
 
-    fn remember_members(&self, seen: &[KnownMember], gone: &[String]) -> Result<(), StoreError> {
+    fn remember_members(&self, updated: &[KnownMember], removed: &[String]) -> Result<(), StoreError> {
         self.write(|state| {
-            for member in seen {
+            for member in updated {
                 let id = member.report.id.to_string();
                 state.members.insert(id, member.clone());
             }
-            for id in gone {
+            for id in removed {
                 state.members.remove(id);
             }
         })
     }
 }
 
-/// A block device in memory. What was written and not synced is lost at a loss of power, in parts: each write by itself
-/// has come down or not, and the last of them perhaps to its half.
+/// An in-memory block device. After a power failure, each unsynced write is independently kept, lost, or torn in half.
 #[derive(Debug, Default)]
 pub struct Blocks {
     bytes: Mutex<Bytes>,
@@ -402,9 +400,8 @@ pub struct Blocks {
 #[derive(Debug, Default)]
 struct Bytes {
     synced: Vec<u8>,
-    /// As the store sees it.
+    /// The content that reads return, including unsynced writes.
     now: Vec<u8>,
-    /// Since the last sync.
     writes: Vec<Write>,
     trouble: Trouble,
 }
@@ -416,49 +413,46 @@ enum Write {
 }
 
 impl Blocks {
-    /// From now on this goes wrong. Writes are counted by their syncs.
-    pub fn set_trouble(&self, trouble: Trouble) {
-        self.bytes.lock().trouble = trouble;
+    /// Arms `faults`. On this device, `power_fails_in` counts syncs rather than writes.
+    pub fn set_trouble(&self, faults: Trouble) {
+        self.bytes.lock().trouble = faults;
     }
 
-    /// Whether the power has failed.
     pub fn is_dead(&self) -> bool {
         self.is_dead.load(Ordering::SeqCst)
     }
 
-    /// Whether nothing was ever written.
     pub fn is_empty(&self) -> bool {
         self.bytes.lock().now.is_empty()
     }
 
-    /// Nothing is on it any more.
     pub fn clear(&self) {
-        let mut bytes = self.bytes.lock();
-        bytes.synced.clear();
-        bytes.now.clear();
-        bytes.writes.clear();
+        let mut state = self.bytes.lock();
+        state.synced.clear();
+        state.now.clear();
+        state.writes.clear();
     }
 
-    /// The power is back, and of what was not synced `rng` says what came down.
+    /// Restores power and uses `rng` to decide which unsynced writes reached the disk.
     pub fn revive(&self, rng: &mut Rng) {
-        let mut bytes = self.bytes.lock();
-        let mut kept = std::mem::take(&mut bytes.synced);
-        for write in std::mem::take(&mut bytes.writes) {
+        let mut state = self.bytes.lock();
+        let mut durable = std::mem::take(&mut state.synced);
+        for write in std::mem::take(&mut state.writes) {
             match write {
-                Write::Bytes(at, data) if rng.happens(50) => {
+                Write::Bytes(offset, data) if rng.happens(50) => {
                     let end = match rng.happens(10) {
                         true => data.len() / 2,
                         false => data.len(),
                     };
-                    put(&mut kept, at, data.get(..end).unwrap_or_default());
+                    put(&mut durable, offset, data.get(..end).unwrap_or_default());
                 }
-                Write::Length(length) => kept.resize(size(length), 0),
+                Write::Length(length) => durable.resize(size(length), 0),
                 Write::Bytes(..) => {}
             }
         }
-        bytes.now.clone_from(&kept);
-        bytes.synced = kept;
-        bytes.trouble = Trouble::default();
+        state.now.clone_from(&durable);
+        state.synced = durable;
+        state.trouble = Trouble::default();
         self.is_dead.store(false, Ordering::SeqCst);
     }
 
@@ -474,17 +468,17 @@ fn size(length: u64) -> usize {
     usize::try_from(length).unwrap_or_default()
 }
 
-fn put(bytes: &mut Vec<u8>, at: u64, data: &[u8]) {
-    let start = size(at);
+fn put(bytes: &mut Vec<u8>, offset: u64, data: &[u8]) {
+    let start = size(offset);
     if bytes.len() < start + data.len() {
         bytes.resize(start + data.len(), 0);
     }
-    if let Some(place) = bytes.get_mut(start..start + data.len()) {
-        place.copy_from_slice(data);
+    if let Some(target) = bytes.get_mut(start..start + data.len()) {
+        target.copy_from_slice(data);
     }
 }
 
-/// The device as one opening of the store has it.
+/// The redb backend for one open database on a [`BlockDevice`].
 #[derive(Debug, Clone)]
 pub struct Opened(pub Arc<Blocks>);
 
@@ -494,53 +488,53 @@ impl StorageBackend for Opened {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
-        let bytes = self.0.alive()?;
+        let state = self.0.alive()?;
         let start = size(offset);
-        let found = bytes.now.get(start..start + out.len());
-        let found = found.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
-        out.copy_from_slice(found);
+        let data = state.now.get(start..start + out.len());
+        let data = data.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
+        out.copy_from_slice(data);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> Result<(), io::Error> {
-        let mut bytes = self.0.alive()?;
-        bytes.now.resize(size(len), 0);
-        bytes.writes.push(Write::Length(len));
+        let mut state = self.0.alive()?;
+        state.now.resize(size(len), 0);
+        state.writes.push(Write::Length(len));
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), io::Error> {
-        let mut bytes = self.0.alive()?;
-        if bytes.trouble.is_full {
+        let mut state = self.0.alive()?;
+        if state.trouble.is_full {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        if let Some(left) = &mut bytes.trouble.power_fails_in {
-            *left = left.saturating_sub(1);
-            if *left == 0 {
-                if bytes.trouble.is_last_kept {
-                    settle(&mut bytes);
+        if let Some(remaining) = &mut state.trouble.power_fails_in {
+            *remaining = remaining.saturating_sub(1);
+            if *remaining == 0 {
+                if state.trouble.is_last_kept {
+                    settle(&mut state);
                 }
                 self.0.is_dead.store(true, Ordering::SeqCst);
                 return Err(io::Error::other("power failure"));
             }
         }
-        settle(&mut bytes);
+        settle(&mut state);
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
-        let mut bytes = self.0.alive()?;
-        put(&mut bytes.now, offset, data);
-        bytes.writes.push(Write::Bytes(offset, data.to_vec()));
+        let mut state = self.0.alive()?;
+        put(&mut state.now, offset, data);
+        state.writes.push(Write::Bytes(offset, data.to_vec()));
         Ok(())
     }
 }
 
-fn settle(bytes: &mut Bytes) {
-    for write in std::mem::take(&mut bytes.writes) {
+fn settle(state: &mut Bytes) {
+    for write in std::mem::take(&mut state.writes) {
         match write {
-            Write::Bytes(at, data) => put(&mut bytes.synced, at, &data),
-            Write::Length(length) => bytes.synced.resize(size(length), 0),
+            Write::Bytes(offset, data) => put(&mut state.synced, offset, &data),
+            Write::Length(length) => state.synced.resize(size(length), 0),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One Elastic IP, which EC2 moves only from the association that the caller has read.
+//! A model of one Elastic IP. EC2 moves it only if the caller names its current association.
 
 /// The binding of the Elastic IP to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

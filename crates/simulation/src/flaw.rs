@@ -1,8 +1,8 @@
-//! Rules that are broken on purpose, one at a time, to see that the simulation finds it.
+//! Deliberate bugs for mutation testing of the simulation.
 //!
-//! The machines stay as they are: what is broken is what carries out their decisions, or what they are shown. A disk says
-//! that something is durable and forgets it, a driver leaves a step out or takes another in its place. Each flaw is named
-//! for the rule that it breaks, and has the invariants of which one must be seen to fall.
+//! The production state machines are never modified. A flaw changes their inputs or the code that executes their
+//! decisions: for example, a disk loses an acknowledged write, or a driver skips a step. Each flaw must cause a
+//! violation of one of the invariants in [`Flaw::expected_violations`].
 
 use std::sync::Arc;
 
@@ -16,86 +16,86 @@ use hafleet_model::{Digest, NodeId, Stamp, Term};
 
 use crate::publication::NAME;
 
-/// A rule that is not kept.
+/// A bug that can be injected into a simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Flaw {
     /// A term is claimed and promised before it is durable.
     TermNotDurable,
     /// A revision is acknowledged before it is durable.
     RevisionNotDurable,
-    /// The generation is not remembered.
+    /// The generation is lost on power failure.
     GenerationForgotten,
-    /// A majority is one of the nodes that are live.
+    /// The quorum is computed from the live nodes only.
     MajorityOfLive,
-    /// A leader writes without having heard from a majority what is newest.
+    /// A leader writes without first reading the newest revisions from a quorum.
     HeadsNotAsked,
-    /// What loses at a fork is dropped.
+    /// The losing branch of a fork is dropped instead of being kept as a conflict.
     LoserDropped,
-    /// What is fetched is taken in without its ancestry.
+    /// A fetched revision is stored without its ancestry.
     AncestryNotFetched,
-    /// Revisions that are known by their stamp only are never fetched.
+    /// Revisions that are known only by their ID are never fetched.
     GapsLeft,
-    /// A new node takes documents before it knows whom the fleet has thrown out.
+    /// A joining node accepts documents before it has fetched the revocation lists.
     NewcomerNotVetted,
-    /// What a push missed is never fetched.
+    /// A node that missed a push never fetches the revision.
     NothingRepaired,
-    /// Whoever does not hear the leader takes over, whatever the others hear.
+    /// A node that cannot reach the leader takes over, even if its peers can.
     OthersNotHeard,
-    /// Nobody's claim to lead is believed.
+    /// Leadership claims in gossip are ignored.
     ClaimsNotHeard,
-    /// Of a node's runs the oldest is believed.
+    /// Gossip uses the oldest generation of a node instead of the newest.
     OldestRunBelieved,
-    /// A term is believed however far it is above all others.
+    /// Implausibly high terms are accepted.
     FarTermsBelieved,
-    /// No fleet comes to know that it has an identity.
+    /// The fleet's identity is never persisted or announced.
     OriginNotSettled,
-    /// A node that is new is not told that it was counted.
+    /// A joining node never learns that the leader has admitted it.
     NobodyCounted,
-    /// A leader without a majority takes a name in DNS without waiting for the lease to lapse.
+    /// A leader without a quorum takes over a DNS name before the lease expires.
     LeaseNotAwaited,
     /// A leader trusts its failure detector instead of asking a quorum to confirm its term.
     TermNotConfirmed,
     /// A leader without a quorum moves the Elastic IP immediately.
     AddressNotFenced,
-    /// A batch of records is written whoever has written since they were read.
+    /// A DNS batch is applied even if the records have changed since they were read.
     FenceNotCompared,
-    /// Old records are deleted in one batch, and the new ones left to the next.
+    /// Old DNS records are deleted in one batch, and their replacements are created in the next.
     BatchSplit,
-    /// A spec that is tried runs on whichever node has stored it.
+    /// Every node runs the candidate spec, not only the canaries.
     TrialNodesNotRead,
-    /// It runs beside any spec of the fleet.
+    /// Canaries run the candidate even if it is based on a different spec.
     TrialSpecNotCompared,
-    /// It runs after its end.
+    /// Canaries keep running the candidate after its deadline.
     TrialEndNotKept,
-    /// Who writes a spec anew leaves in the overrides what was tried beside it before.
+    /// An earlier spec is restored without first rolling back the rollout that was based on it.
     TrialWayNotMade,
-    /// What is tried becomes the spec, whichever is there.
+    /// The candidate is promoted even if the spec has been replaced.
     TrialPromotedOverAny,
-    /// The next wave does not wait until this one was watched.
+    /// The next wave starts without observing the current one.
     TrialNotWatched,
-    /// A new leader leaves what goes out in waves alone.
+    /// A new leader does not resume a rollout in progress.
     TrialNotLedOn,
-    /// The leader leaves what is over in the overrides.
+    /// The leader never removes a finished rollout from the overrides.
     TrialNotEnded,
-    /// An edit of the spec does not reach what is tried.
+    /// An edit of the spec is not applied to the candidate.
     TrialNotEdited,
 }
 
-/// What a disk forgets though it said that it is durable.
+/// The data that a faulty disk loses after reporting it as durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lie {
-    /// Of terms: the last ones before a loss of power.
+    /// The last term updates before a power failure.
     Terms,
-    /// Of revisions: the last ones before a loss of power.
+    /// The last revisions before a power failure.
     Revisions,
-    /// The generation.
+    /// The generation, on every power failure.
     Generations,
-    /// What is to become a conflict.
+    /// All conflicts, as soon as they are written.
     Conflicts,
 }
 
 impl Flaw {
-    /// The invariants of which one falls, as ARCHITECTURE.md numbers them.
+    /// Returns the IDs of the invariants, at least one of which this flaw must violate.
     pub fn breaks(self) -> &'static [&'static str] {
         match self {
             Self::TermNotDurable => &["I1"],
@@ -125,7 +125,7 @@ impl Flaw {
     }
 }
 
-/// How the rules are kept: all of them, or all but one.
+/// The hooks through which the drivers inject a flaw. Without a flaw, every hook gives the correct behaviour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Keeping(pub(crate) Option<Flaw>);
 
@@ -134,7 +134,6 @@ impl Keeping {
         self.0 == Some(flaw)
     }
 
-    /// What disks forget.
     pub(crate) fn lie(self) -> Option<Lie> {
         match self.0? {
             Flaw::TermNotDurable => Some(Lie::Terms),
@@ -145,12 +144,12 @@ impl Keeping {
         }
     }
 
-    /// Whether a new node asks first whom the fleet has thrown out.
+    /// Returns whether a joining node fetches the revocation lists before it accepts documents.
     pub(crate) fn asks_first(self) -> bool {
         !self.is_without(Flaw::NewcomerNotVetted)
     }
 
-    /// The fleet as the rules of writes are shown it.
+    /// Returns the view that the write state machine receives.
     pub(crate) fn fleet(self, view: &Arc<View>) -> Arc<View> {
         if !self.is_without(Flaw::MajorityOfLive) {
             return Arc::clone(view);
@@ -162,15 +161,16 @@ impl Keeping {
         Arc::new(view)
     }
 
-    /// The term for which a leader of `term` takes its document for ready.
-    pub(crate) fn ready(self, ready: Option<Term>, term: Term) -> Option<Term> {
+    /// Returns the term for which the leader of `term` considers the document up to date, so that it need not request
+    /// heads.
+    pub(crate) fn ready(self, prepared: Option<Term>, term: Term) -> Option<Term> {
         match self.is_without(Flaw::HeadsNotAsked) {
             true => Some(term),
-            false => ready,
+            false => prepared,
         }
     }
 
-    /// What comes before a fetched revision, as its taker is told.
+    /// Returns the ancestry that is stored with a fetched revision.
     pub(crate) fn ancestry(self, ancestry: &[Stamp]) -> &[Stamp] {
         match self.is_without(Flaw::AncestryNotFetched) {
             true => &[],
@@ -178,17 +178,16 @@ impl Keeping {
         }
     }
 
-    /// Whether a repair is left undone.
     pub(crate) fn leaves_out(self, is_gap: bool) -> bool {
         self.is_without(Flaw::NothingRepaired) || (is_gap && self.is_without(Flaw::GapsLeft))
     }
 
-    /// Whether a run of a node is believed, of which there are older ones or not.
+    /// Returns whether gossip uses a generation of a node. `is_oldest` is true for the node's oldest known generation.
     pub(crate) fn believes(self, is_oldest: bool) -> bool {
         is_oldest || !self.is_without(Flaw::OldestRunBelieved)
     }
 
-    /// What is heard of a node that says `facts`.
+    /// Returns `facts` as the other nodes receive them.
     pub(crate) fn facts(self, facts: &Arc<Facts>) -> Arc<Facts> {
         let mut facts = Arc::clone(facts);
         if self.is_without(Flaw::ClaimsNotHeard) {
@@ -203,73 +202,72 @@ impl Keeping {
         facts
     }
 
-    /// Whom a peer says that it hears lead.
+    /// Returns the leader that a peer reports as reachable during a succession.
     pub(crate) fn heard(self, leader: Option<NodeId>) -> Option<NodeId> {
         leader.filter(|_| !self.is_without(Flaw::OthersNotHeard))
     }
 
-    /// Whether the identity of a fleet is written down, and told, once a majority has stored it.
+    /// Returns whether the fleet's identity is persisted and announced once a quorum has stored it.
     pub(crate) fn settles_origin(self) -> bool {
         !self.is_without(Flaw::OriginNotSettled)
     }
 
-    /// Whether a term is written down that cannot be true.
     pub(crate) fn believes_any_term(self) -> bool {
         self.is_without(Flaw::FarTermsBelieved)
     }
 
-    /// What a node compares `rollout` with: the spec that it has, the time, and itself.
+    /// Returns the spec digest, time and node ID from which a node decides whether it runs the candidate of `rollout`.
     pub(crate) fn looks_at(
         self,
         rollout: &Rollout,
         (spec, now_ms, node): (Digest, i64, &NodeId),
     ) -> (Digest, i64, NodeId) {
-        let first = rollout.changes.first();
-        let named = rollout.nodes.first();
+        let first_change = rollout.changes.first();
+        let first_canary = rollout.nodes.first();
         match self.0 {
             Some(Flaw::TrialSpecNotCompared) => {
-                let spec = first.map_or(spec, |change| change.of);
+                let spec = first_change.map_or(spec, |change| change.of);
                 (spec, now_ms, node.clone())
             }
             Some(Flaw::TrialEndNotKept) => (spec, 0, node.clone()),
-            Some(Flaw::TrialNodesNotRead) => (spec, now_ms, named.unwrap_or(node).clone()),
+            Some(Flaw::TrialNodesNotRead) => (spec, now_ms, first_canary.unwrap_or(node).clone()),
             _ => (spec, now_ms, node.clone()),
         }
     }
 
-    /// Whether an edit reaches what is tried.
+    /// Returns whether an edit of the spec is also applied to the candidate.
     pub(crate) fn edits_both(self) -> bool {
         !self.is_without(Flaw::TrialNotEdited)
     }
 
-    /// Whether a spec is promoted only over the one beside which it was tried.
+    /// Returns whether a candidate is promoted only over the spec that it is based on.
     pub(crate) fn promotes_beside(self) -> bool {
         !self.is_without(Flaw::TrialPromotedOverAny)
     }
 
-    /// Whether a trial is taken back before the spec is written beside which it began.
+    /// Returns whether a rollout is rolled back before the spec that it was based on is restored.
     pub(crate) fn makes_way(self) -> bool {
         !self.is_without(Flaw::TrialWayNotMade)
     }
 
-    /// Whether a wave is watched before the next one.
+    /// Returns whether a wave is observed before the next one starts.
     pub(crate) fn watches_waves(self) -> bool {
         !self.is_without(Flaw::TrialNotWatched)
     }
 
-    /// Whether a leader takes up what is at this wave when it looks for the first time.
+    /// Returns whether a leader starts to observe a rollout that it finds at `wave`.
     pub(crate) fn takes_up(self, wave: usize) -> bool {
         wave == 0 || !self.is_without(Flaw::TrialNotLedOn)
     }
 
-    /// Whether the leader takes out what is over.
+    /// Returns whether the leader removes finished rollouts from the overrides.
     pub(crate) fn ends_trials(self) -> bool {
         !self.is_without(Flaw::TrialNotEnded)
     }
 
-    /// Whether a leader takes itself for one with a majority.
-    pub(crate) fn has_majority(self, has_majority: bool) -> bool {
-        has_majority || self.is_without(Flaw::LeaseNotAwaited)
+    /// Returns whether a leader behaves as if it had a quorum.
+    pub(crate) fn has_majority(self, has_quorum: bool) -> bool {
+        has_quorum || self.is_without(Flaw::LeaseNotAwaited)
     }
 
     /// Returns whether a leader asks a quorum to confirm its term.
@@ -282,29 +280,29 @@ impl Keeping {
         !self.is_without(Flaw::AddressNotFenced)
     }
 
-    /// The batch that is sent to Route53, where `read` is what was there.
-    pub(crate) fn batch(self, batch: Vec<Change>, read: &[RecordSet]) -> Vec<Change> {
+    /// Returns the batch that is sent to Route 53. `current` holds the records that the leader has read.
+    pub(crate) fn batch(self, batch: Vec<Change>, current: &[RecordSet]) -> Vec<Change> {
         match self.0 {
             Some(Flaw::FenceNotCompared) => {
-                let forced = |change| match change {
+                let unconditional = |change| match change {
                     Change::Delete(_) => None,
                     Change::Create(set) | Change::Upsert(set) => Some(Change::Upsert(set)),
                 };
-                batch.into_iter().filter_map(forced).collect()
+                batch.into_iter().filter_map(unconditional).collect()
             }
             Some(Flaw::BatchSplit) => {
                 let replaced = |set: &RecordSet| {
-                    let old = read.iter().find(|old| old.key == set.key);
+                    let old = current.iter().find(|old| old.key == set.key);
                     old.filter(|old| old.key.name == NAME).cloned()
                 };
-                let first = |change| match change {
+                let first_half = |change| match change {
                     Change::Upsert(set) => match replaced(&set) {
                         Some(old) => Change::Delete(old),
                         None => Change::Upsert(set),
                     },
                     other => other,
                 };
-                batch.into_iter().map(first).collect()
+                batch.into_iter().map(first_half).collect()
             }
             _ => batch,
         }

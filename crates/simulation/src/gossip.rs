@@ -1,5 +1,5 @@
-//! The spread of facts that stands for chitchat's: the same values, heartbeats, and a failure detector that takes as long
-//! as chitchat's was measured to (phi 8 at an interval of 1 s: 4.5 to 7 s).
+//! A model of chitchat. It spreads the real facts and heartbeats, and its failure detector takes as long as chitchat's
+//! was measured to take (4.5 to 7 s with phi 8 and a 1 s interval).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,16 +10,16 @@ use crate::flaw::Keeping;
 use crate::packet::Entry;
 use crate::plan::Millis;
 
-/// For how long no heartbeat has to come before others are asked.
+/// How long a node may go without a heartbeat before its peers start to query each other about it.
 const QUIET: Millis = 2_000;
 
-/// What one node has heard.
+/// One node's gossip state.
 #[derive(Debug)]
 pub(crate) struct Gossip {
     me: usize,
     generation: u64,
     own: Entry,
-    /// After how long silence counts as death.
+    /// How long a peer may go without a heartbeat before it is considered dead.
     detection: Millis,
     others: BTreeMap<(usize, u64), Known>,
 }
@@ -27,38 +27,37 @@ pub(crate) struct Gossip {
 #[derive(Debug)]
 struct Known {
     entry: Entry,
-    /// When a heartbeat came that was not its first, which is no proof of life.
+    /// When the heartbeat counter last increased. The first value received does not count, because it may be stale.
     last_beat: Option<Millis>,
 }
 
-/// What came of a message.
 #[derive(Debug, Default)]
 pub(crate) struct Merged {
-    /// Whether anything but heartbeats is new.
+    /// Whether anything other than heartbeat counters changed.
     pub(crate) is_news: bool,
-    /// A later run of this very node.
+    /// A generation of the local node that is newer than the running one.
     pub(crate) later_run: Option<u64>,
 }
 
 impl Gossip {
-    pub(crate) fn new(me: usize, generation: u64, facts: Facts, detection: Millis) -> Self {
-        let own = Entry {
-            node: me,
+    pub(crate) fn new(local_index: usize, generation: u64, facts: Facts, detection_timeout: Millis) -> Self {
+        let local_entry = Entry {
+            node: local_index,
             generation,
             version: 0,
             heartbeat: 0,
             facts: Arc::new(facts),
         };
         Self {
-            me,
+            me: local_index,
             generation,
-            own,
-            detection,
+            own: local_entry,
+            detection: detection_timeout,
             others: BTreeMap::new(),
         }
     }
 
-    /// This node says something else from now on; false when it is what it said before.
+    /// Replaces the local node's facts and returns whether they changed.
     pub(crate) fn publish(&mut self, facts: Facts) -> bool {
         if *self.own.facts == facts {
             return false;
@@ -68,7 +67,6 @@ impl Gossip {
         true
     }
 
-    /// What this node says.
     pub(crate) fn said(&self) -> Facts {
         Facts::clone(&self.own.facts)
     }
@@ -77,76 +75,76 @@ impl Gossip {
         self.own.heartbeat += 1;
     }
 
-    /// All that there is to tell.
+    /// Returns the entries of all known nodes, including the local one.
     pub(crate) fn entries(&self) -> Vec<Entry> {
-        let others = self.others.values().map(|known| known.entry.clone());
-        others.chain([self.own.clone()]).collect()
+        let peer_entries = self.others.values().map(|peer| peer.entry.clone());
+        peer_entries.chain([self.own.clone()]).collect()
     }
 
     pub(crate) fn merge(&mut self, entries: &[Entry], now: Millis) -> Merged {
-        let mut merged = Merged::default();
+        let mut outcome = Merged::default();
         for entry in entries {
             if entry.node == self.me {
                 if entry.generation > self.generation {
-                    merged.later_run = Some(entry.generation);
+                    outcome.later_run = Some(entry.generation);
                 }
                 continue;
             }
             match self.others.get_mut(&(entry.node, entry.generation)) {
                 None => {
-                    let known = Known {
+                    let peer = Known {
                         entry: entry.clone(),
                         last_beat: None,
                     };
-                    self.others.insert((entry.node, entry.generation), known);
-                    merged.is_news = true;
+                    self.others.insert((entry.node, entry.generation), peer);
+                    outcome.is_news = true;
                 }
-                Some(known) => {
-                    if entry.heartbeat > known.entry.heartbeat {
-                        merged.is_news |= known.last_beat.is_none();
-                        known.entry.heartbeat = entry.heartbeat;
-                        known.last_beat = Some(now);
+                Some(peer) => {
+                    if entry.heartbeat > peer.entry.heartbeat {
+                        outcome.is_news |= peer.last_beat.is_none();
+                        peer.entry.heartbeat = entry.heartbeat;
+                        peer.last_beat = Some(now);
                     }
-                    if entry.version > known.entry.version {
-                        known.entry.version = entry.version;
-                        known.entry.facts = Arc::clone(&entry.facts);
-                        merged.is_news = true;
+                    if entry.version > peer.entry.version {
+                        peer.entry.version = entry.version;
+                        peer.entry.facts = Arc::clone(&entry.facts);
+                        outcome.is_news = true;
                     }
                 }
             }
         }
-        merged
+        outcome
     }
 
-    /// Whom it has heard of.
+    /// Returns the indices of all known peers.
     pub(crate) fn peers(&self) -> Vec<usize> {
         let mut peers: Vec<_> = self.others.keys().map(|(node, _)| *node).collect();
         peers.dedup();
         peers
     }
 
-    fn has_beaten(known: &Known, within: Millis, now: Millis) -> bool {
-        known
+    fn has_beaten(peer: &Known, window: Millis, now: Millis) -> bool {
+        peer
             .last_beat
-            .is_some_and(|last| now.saturating_sub(last) < within)
+            .is_some_and(|last| now.saturating_sub(last) < window)
     }
 
-    pub(crate) fn heard(&self, now: Millis, keeping: Keeping) -> GossipState {
-        let mut heard = GossipState::default();
-        let mut before = None;
-        // The runs of a node come one after the other, the oldest first.
-        for known in self.others.values() {
-            let is_oldest = before.replace(known.entry.node) != Some(known.entry.node);
-            if !keeping.believes(is_oldest) {
+    pub(crate) fn heard(&self, now: Millis, injector: Keeping) -> GossipState {
+        let mut state = GossipState::default();
+        let mut previous_node = None;
+        // The map is sorted by node and then by generation, oldest first.
+        for peer in self.others.values() {
+            let is_oldest = previous_node.replace(peer.entry.node) != Some(peer.entry.node);
+            if !injector.believes(is_oldest) {
                 continue;
             }
-            heard.add(GossipNode {
-                facts: keeping.facts(&known.entry.facts),
-                is_alive: Self::has_beaten(known, self.detection, now),
-                is_beating: Self::has_beaten(known, QUIET, now),
+            state.add(GossipNode {
+                facts: injector.facts(&peer.entry.facts),
+                is_alive: Self::has_beaten(peer, self.detection, now),
+                is_beating: Self::has_beaten(peer, QUIET, now),
                 is_fading: false,
             });
         }
-        heard
+        state
     }
 }

@@ -1,14 +1,14 @@
-//! What breaks under an agent and is no fault of the fleet: a port that is closed one way, a disk that hangs, a clock that
-//! jumps by years, a machine that somebody has cloned.
+//! Generates faults of the host under an agent: a port blocked in one direction, a hung disk, a clock that jumps by
+//! years, and a cloned machine.
 
 use crate::plan::{Action, Millis};
 use crate::rng::Rng;
 
-/// One seed of so many has some of them.
+/// One in this many seeds has host faults.
 const EVERY: u64 = 4;
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 
-/// Those that follow from `seed` for a fleet of `nodes` between two moments.
+/// Returns the host faults of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
 pub(crate) fn of(seed: u64, nodes: usize, from: Millis, until: Millis) -> Vec<(Millis, Action)> {
     let mut actions = Vec::new();
     if !seed.is_multiple_of(EVERY) {

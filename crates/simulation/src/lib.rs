@@ -1,14 +1,16 @@
-//! Whole fleets of the real state machines over a simulated network, disk and clock, by seed.
+//! Deterministic simulation testing of whole fleets.
 //!
-//! A [`Plan`](plan::Plan) follows from a seed: how many nodes, what befalls them when, what clients ask. [`run`] lets it
-//! take place: the machines of `hafleet_cluster::machines` and the pure rules of `hafleet-dns`, the same that agents
-//! run, are driven by one queue of events in which time is a number. After each step a witness looks whether an
-//! invariant of ARCHITECTURE.md is broken. [`shrink`] makes a plan that breaks one small.
+//! A seed determines a [`Plan`](plan::Plan): the fleet size and a schedule of faults and client requests. [`run`]
+//! executes the plan. It drives the production state machines of `hafleet_cluster::machines` and the pure logic of
+//! `hafleet-dns` from a single event queue, with a simulated network, disk and clock. The invariants of ARCHITECTURE.md
+//! are checked after every step. [`search`] runs many seeds in parallel, and [`shrink`] minimises a plan that causes a
+//! [`Violation`].
 //!
-//! What is not real here: gossip is a spread of the same facts with chitchat's measured times of detection, a connection
-//! is three states and a time, and Route53 is what it documents itself to be.
+//! Some parts are models rather than production code: gossip spreads the real facts with chitchat's measured detection
+//! times, a connection is three states and a timestamp, and Route 53 behaves as documented.
 //!
-//! The same seed gives the same simulation on any machine: nothing is read from the outside, and chance is `rng`'s.
+//! A seed gives the same simulation on every machine, because there is no external input and all randomness comes from
+//! [`rng`].
 
 pub mod disk;
 mod elastic_ip;
@@ -43,23 +45,23 @@ pub fn simulate(seed: u64) -> Report {
     run(&Plan::of(seed), false)
 }
 
-/// All that there is to say about a seed whose simulation fails: a plan made as small as it goes, and what happens in it.
+/// Shrinks a failing plan and returns a report with the violation and the trace of the minimised plan.
 pub fn explain(plan: &Plan, violation: &Violation) -> String {
-    let small = shrink(plan, violation);
-    let report = run(&small, true);
-    let found = report.violation.as_ref().unwrap_or(violation);
+    let minimized = shrink(plan, violation);
+    let report = run(&minimized, true);
+    let final_violation = report.violation.as_ref().unwrap_or(violation);
     let mut lines = vec![format!(
         "seed {}: {} violated at {} ms: {}",
         plan.seed, violation.invariant, violation.at, violation.what
     )];
     lines.push(format!(
         "shrunk to {} of {} nodes and {} of {} actions:",
-        small.nodes,
+        minimized.nodes,
         plan.nodes,
-        small.actions.len(),
+        minimized.actions.len(),
         plan.actions.len()
     ));
     lines.extend(report.trace.iter().map(|line| format!("  {line}")));
-    lines.push(format!("  {}: {}", found.invariant, found.what));
+    lines.push(format!("  {}: {}", final_violation.invariant, final_violation.what));
     lines.join("\n")
 }

@@ -1,4 +1,4 @@
-//! A machine on which a node runs: its disk and its clock outlast the runs.
+//! A simulated host. Its disk and clock survive restarts of the node's process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -13,7 +13,6 @@ use crate::node::Run;
 use crate::plan::Millis;
 use crate::rng::Rng;
 
-/// What a disk is made of.
 #[derive(Debug)]
 enum Disk {
     Memory(Arc<MemoryStorage>),
@@ -21,41 +20,39 @@ enum Disk {
 }
 
 impl Disk {
-    fn memory(lie: Option<Lie>) -> Self {
+    fn memory(bug: Option<Lie>) -> Self {
         let storage: Arc<MemoryStorage> = Arc::default();
-        if let Some(lie) = lie {
-            storage.set_lie(lie);
+        if let Some(bug) = bug {
+            storage.set_lie(bug);
         }
         Self::Memory(storage)
     }
 }
 
-/// One machine.
 #[derive(Debug)]
 pub(crate) struct Machine {
     disk: Disk,
     wall_offset_ms: Arc<AtomicI64>,
     pub(crate) run: Option<Run>,
-    /// Until when it does nothing.
     pub(crate) stalled_until: Millis,
-    /// Since when and until when its disk does not answer.
+    /// The start and end of the period in which the disk is unresponsive.
     pub(crate) disk_hangs: Option<(Millis, Millis)>,
     pub(crate) reaches_route53: bool,
-    /// Whether it knows, durably, whom the fleet has thrown out.
+    /// Whether the revocation list is stored on the disk.
     pub(crate) knows_outcast: bool,
-    /// Whether its disk is full, which a loss of power does not change.
+    /// Whether the disk is full. A power failure does not reset this.
     pub(crate) is_full: bool,
 }
 
-/// The wall clock when a simulation begins: some day in 2026.
+/// The wall-clock time at the start of a simulation, in September 2026.
 const BEGINS_MS: i64 = 1_790_000_000_000;
 
 impl Machine {
-    pub(crate) fn new(has_real_store: bool, lie: Option<Lie>) -> Self {
+    pub(crate) fn new(has_real_store: bool, bug: Option<Lie>) -> Self {
         Self {
             disk: match has_real_store {
                 true => Disk::Blocks(Arc::default()),
-                false => Disk::memory(lie),
+                false => Disk::memory(bug),
             },
             wall_offset_ms: Arc::new(AtomicI64::new(BEGINS_MS)),
             run: None,
@@ -67,7 +64,6 @@ impl Machine {
         }
     }
 
-    /// Opens what is on the disk.
     pub(crate) fn open(&self) -> Result<Arc<dyn Storage>, StoreError> {
         match &self.disk {
             Disk::Memory(storage) => Ok(Arc::clone(storage) as _),
@@ -76,7 +72,7 @@ impl Machine {
                 let (is_new, device) = (blocks.is_empty(), Arc::clone(&blocks));
                 let store = Store::open_on("blocks", move || Opened(Arc::clone(&device)));
                 if is_new && store.is_err() {
-                    // A file gets its name when there is a whole store in it.
+                    // The real store renames a new file into place only after it is fully initialised.
                     blocks.clear();
                 }
                 Ok(store?)
@@ -84,18 +80,18 @@ impl Machine {
         }
     }
 
-    pub(crate) fn set_trouble(&self, trouble: Trouble) {
-        let trouble = Trouble {
+    pub(crate) fn set_trouble(&self, faults: Trouble) {
+        let faults = Trouble {
             is_full: self.is_full,
-            ..trouble
+            ..faults
         };
         match &self.disk {
-            Disk::Memory(storage) => storage.set_trouble(trouble),
-            Disk::Blocks(blocks) => blocks.set_trouble(trouble),
+            Disk::Memory(storage) => storage.set_trouble(faults),
+            Disk::Blocks(blocks) => blocks.set_trouble(faults),
         }
     }
 
-    /// Whether the power has failed in a write.
+    /// Returns whether the power has failed during a write.
     pub(crate) fn is_dead(&self) -> bool {
         match &self.disk {
             Disk::Memory(storage) => storage.is_dead(),
@@ -103,7 +99,7 @@ impl Machine {
         }
     }
 
-    /// The run is over at once. A disk that did not fail in a write is as it was.
+    /// Stops the process immediately. The disk is unchanged unless the failure interrupted a write.
     pub(crate) fn lose_power(&mut self) {
         self.run = None;
         self.stalled_until = 0;
@@ -114,7 +110,6 @@ impl Machine {
         }
     }
 
-    /// The power is back.
     pub(crate) fn revive(&self, rng: &mut Rng) {
         match &self.disk {
             Disk::Memory(storage) => storage.revive(),
@@ -123,7 +118,7 @@ impl Machine {
         self.set_trouble(Trouble::default());
     }
 
-    /// Until when its disk does not answer; 0 where it does.
+    /// Returns when the disk becomes responsive again, or 0 if it has not hung.
     pub(crate) fn hangs_until(&self) -> Millis {
         self.disk_hangs.map_or(0, |(_, until)| until)
     }
@@ -132,15 +127,15 @@ impl Machine {
         self.wall_offset_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 
-    /// The clocks of the machine, where `now` is the simulation's time.
-    pub(crate) fn clock(&self, begun: Instant, now: &Arc<AtomicU64>) -> Clock {
+    /// Returns the machine's monotonic and wall clocks, which follow the simulated time in `now`.
+    pub(crate) fn clock(&self, started_at: Instant, now: &Arc<AtomicU64>) -> Clock {
         let (monotonic, wall, offset) = (
             Arc::clone(now),
             Arc::clone(now),
             Arc::clone(&self.wall_offset_ms),
         );
         Clock::new(
-            move || begun + Duration::from_millis(monotonic.load(Ordering::Relaxed)),
+            move || started_at + Duration::from_millis(monotonic.load(Ordering::Relaxed)),
             move || {
                 let now = i64::try_from(wall.load(Ordering::Relaxed)).unwrap_or(i64::MAX);
                 offset.load(Ordering::Relaxed).saturating_add(now)

@@ -1,4 +1,4 @@
-//! Runs the simulations of many seeds, and explains the first that breaks an invariant.
+//! The `simulate` binary: runs a range of seeds and explains the first invariant violation.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -14,25 +14,25 @@ use hafleet_simulation::mutations::noticed;
 use hafleet_simulation::plan::Plan;
 use hafleet_simulation::{Found, Violation, run, search};
 
-/// Simulate fleets under faults, and check that no invariant is ever broken.
+/// Simulate fleets under faults and check their invariants.
 #[derive(Parser)]
 struct Arguments {
-    /// How many seeds.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 10_000)]
     seeds: u64,
-    /// The first seed.
+    /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// How many at once; all processors unless given.
+    /// Number of worker threads; defaults to the number of CPUs.
     #[arg(long)]
     threads: Option<usize>,
-    /// Tell what happens in the first seed, and run no other.
+    /// Run only the first seed and print its trace.
     #[arg(long)]
     trace: bool,
-    /// Break this rule on purpose, and see that it is noticed.
+    /// Inject this bug, to verify that the simulation detects it.
     #[arg(long)]
     flaw: Option<Flaw>,
-    /// Break each rule in turn, in as many seeds, and fail if one is not noticed.
+    /// Inject each bug in turn, for up to --seeds seeds, and fail if any goes undetected.
     #[arg(long, conflicts_with_all = ["flaw", "trace"])]
     flaws: bool,
 }
@@ -74,11 +74,11 @@ fn main() -> anyhow::Result<ExitCode> {
     if arguments.flaws {
         return break_each_rule(&arguments, &mut out);
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let plan = |index| arguments.plan(arguments.from.wrapping_add(index));
-    let told = |passed| progress(&arguments, passed, begun);
-    let found = search(arguments.seeds, arguments.threads()?, plan, told);
-    if let Some(explanation) = found.explanation() {
+    let on_progress = |passed| progress(&arguments, passed, started_at);
+    let summary = search(arguments.seeds, arguments.threads()?, plan, on_progress);
+    if let Some(explanation) = summary.explanation() {
         writeln!(out, "{explanation}")?;
     }
     let Found {
@@ -87,14 +87,14 @@ fn main() -> anyhow::Result<ExitCode> {
         acknowledged,
         committed,
         failed,
-    } = found;
-    let rate = passed as f64 / begun.elapsed().as_secs_f64().max(0.001);
+    } = summary;
+    let rate = passed as f64 / started_at.elapsed().as_secs_f64().max(0.001);
     writeln!(
         out,
         "{passed} seeds from {} passed, {} failed: {events} events, {acknowledged} writes acknowledged, {committed} of them committed; {:.1} s, {rate:.0} seeds/s",
         arguments.from,
         u32::from(failed.is_some()),
-        begun.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
     )?;
     Ok(match failed {
         Some(_) => ExitCode::FAILURE,
@@ -102,12 +102,12 @@ fn main() -> anyhow::Result<ExitCode> {
     })
 }
 
-/// One line for each flaw: in which seed it was noticed first, and by what.
+/// Injects each flaw in turn and prints the first seed that detects it, with the violated invariant.
 fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::Result<ExitCode> {
     let flaws = Flaw::value_variants();
     let next = AtomicUsize::new(0);
-    let (sender, findings) = mpsc::channel();
-    let mut missed = Vec::new();
+    let (sender, receiver) = mpsc::channel();
+    let mut undetected = Vec::new();
     let seeds = || (0..arguments.seeds).map(|index| arguments.from.wrapping_add(index));
     let threads = arguments.threads()?;
     thread::scope(|scope| -> anyhow::Result<()> {
@@ -115,24 +115,24 @@ fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::R
             let (sender, next) = (sender.clone(), &next);
             scope.spawn(move || {
                 while let Some(flaw) = flaws.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    // Nobody listens any more once the output is gone.
+                    // Sending fails only after a write to stdout has failed.
                     let _ = sender.send((*flaw, noticed(*flaw, seeds())));
                 }
             });
         }
         drop(sender);
-        for (flaw, finding) in findings {
+        for (flaw, detection) in receiver {
             let name = name(flaw);
-            match finding {
+            match detection {
                 Some((seed, violation)) => {
                     let Violation {
-                        invariant, what, ..
+                        invariant, what: message, ..
                     } = violation;
-                    writeln!(out, "{name:<22} {invariant} violated in seed {seed}: {what}")?;
+                    writeln!(out, "{name:<22} {invariant} violated in seed {seed}: {message}")?;
                 }
                 None => {
                     writeln!(out, "{name:<22} not detected")?;
-                    missed.push(name);
+                    undetected.push(name);
                 }
             }
         }
@@ -144,10 +144,10 @@ fn break_each_rule(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::R
         flaws.len(),
         arguments.seeds,
         arguments.from,
-        flaws.len() - missed.len(),
-        missed.len(),
+        flaws.len() - undetected.len(),
+        undetected.len(),
     )?;
-    Ok(match missed.is_empty() {
+    Ok(match undetected.is_empty() {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
     })
@@ -158,13 +158,13 @@ fn name(flaw: Flaw) -> String {
     value.map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-fn progress(arguments: &Arguments, passed: u64, begun: Instant) {
-    let mut err = std::io::stderr().lock();
-    if !err.is_terminal() {
+fn progress(arguments: &Arguments, passed: u64, started_at: Instant) {
+    let mut stderr = std::io::stderr().lock();
+    if !stderr.is_terminal() {
         return;
     }
-    let seconds = begun.elapsed().as_secs();
-    // What cannot be shown is not worth ending for.
-    let _ = write!(err, "\r{passed} of {} seeds, {seconds} s ", arguments.seeds);
-    let _ = err.flush();
+    let seconds = started_at.elapsed().as_secs();
+    // Progress output is best effort.
+    let _ = write!(stderr, "\r{passed} of {} seeds, {seconds} s ", arguments.seeds);
+    let _ = stderr.flush();
 }

@@ -1,11 +1,11 @@
-//! Whether the simulation finds what it claims to find: the same seeds with one rule broken on purpose.
+//! Mutation testing: reruns seeds with an injected [`Flaw`] to verify that the simulation detects it.
 
 use crate::flaw::Flaw;
 use crate::plan::Plan;
 use crate::witness::Violation;
 use crate::world::run;
 
-/// The simulation of a seed in which a rule is broken on purpose.
+/// Returns the plan of `seed` with `flaw` injected.
 pub fn flawed(seed: u64, flaw: Flaw) -> Plan {
     Plan {
         flaw: Some(flaw),
@@ -13,11 +13,11 @@ pub fn flawed(seed: u64, flaw: Flaw) -> Plan {
     }
 }
 
-/// The first of `seeds` in which it is noticed that `flaw` is there: one of the invariants falls that it must break.
+/// Returns the first of `seeds` in which `flaw` violates one of its expected invariants.
 pub fn noticed(flaw: Flaw, seeds: impl IntoIterator<Item = u64>) -> Option<(u64, Violation)> {
     seeds.into_iter().find_map(|seed| {
         let violation = run(&flawed(seed, flaw), false).violation?;
-        let is_its_own = flaw.breaks().contains(&violation.invariant);
-        is_its_own.then_some((seed, violation))
+        let is_expected = flaw.breaks().contains(&violation.invariant);
+        is_expected.then_some((seed, violation))
     })
 }

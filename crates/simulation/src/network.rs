@@ -1,14 +1,13 @@
-//! The network: who reaches whom, and what becomes of a message.
+//! The simulated network: partitions, closed ports, and the loss, duplication and delay of packets.
 
 use crate::plan::{Action, MAX_NODES, Millis, Weather};
 use crate::rng::Rng;
 
-/// The network between all nodes.
 #[derive(Debug)]
 pub(crate) struct Network {
-    /// By sender: those who do not hear it.
+    /// For each sender, the bit set of nodes that do not receive its packets.
     deaf: [u16; MAX_NODES],
-    /// By node: those to which it cannot open a connection.
+    /// For each node, the bit set of nodes to which it cannot open a connection.
     closed: [u16; MAX_NODES],
     weather: Weather,
     rng: Rng,
@@ -24,6 +23,7 @@ impl Network {
         }
     }
 
+    /// Applies `action` if it affects the network.
     pub(crate) fn act(&mut self, action: &Action) {
         match action {
             Action::Cut {
@@ -45,36 +45,35 @@ impl Network {
             }
             Action::OpenPorts => self.closed = [0; MAX_NODES],
             Action::Mend => self.deaf = [0; MAX_NODES],
-            Action::Weather(weather) => self.weather = *weather,
+            Action::Weather(quality) => self.weather = *quality,
             _ => {}
         }
     }
 
     /// Drops all packets from the nodes in `from` to the nodes in `to`; both are bit sets.
     pub(crate) fn cut(&mut self, from: u16, to: u16) {
-        for (sender, deaf) in self.deaf.iter_mut().enumerate() {
+        for (sender, dropped) in self.deaf.iter_mut().enumerate() {
             if from & (1 << sender) != 0 {
-                *deaf |= to & !(1 << sender);
+                *dropped |= to & !(1 << sender);
             }
         }
     }
 
-    /// Whether what `from` sends gets to `to` at all.
+    /// Returns whether there is no partition in the direction from `from` to `to`.
     pub(crate) fn reaches(&self, from: usize, to: usize) -> bool {
         self.deaf[from] & (1 << to) == 0
     }
 
-    /// Whether a connection between the two carries anything: both ways have to be open.
-    pub(crate) fn carries(&self, one: usize, other: usize) -> bool {
-        self.reaches(one, other) && self.reaches(other, one)
+    /// Returns whether packets pass in both directions, which a connection requires.
+    pub(crate) fn carries(&self, a: usize, b: usize) -> bool {
+        self.reaches(a, b) && self.reaches(b, a)
     }
 
-    /// Whether `from` can open a connection to `to`.
     pub(crate) fn opens(&self, from: usize, to: usize) -> bool {
         self.closed[from] & (1 << to) == 0
     }
 
-    /// After how long copies of a message arrive: none when it is lost.
+    /// Returns the delay of each delivered copy of a packet. The result is empty if the packet is lost.
     pub(crate) fn deliveries(&mut self, from: usize, to: usize) -> Vec<Millis> {
         if !self.reaches(from, to) || self.rng.happens(self.weather.lost) {
             return Vec::new();
@@ -84,7 +83,7 @@ impl Network {
         } else {
             1
         };
-        let longest = self.weather.longest.max(1);
-        (0..copies).map(|_| self.rng.between(1, longest)).collect()
+        let max_delay = self.weather.longest.max(1);
+        (0..copies).map(|_| self.rng.between(1, max_delay)).collect()
     }
 }

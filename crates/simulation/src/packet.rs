@@ -1,4 +1,4 @@
-//! What nodes send each other.
+//! The messages that simulated nodes exchange with each other and with AWS.
 
 use std::sync::Arc;
 
@@ -10,22 +10,21 @@ use hafleet_model::{Document, DocumentKind, NodeId, Origin, Stamp, Term};
 use crate::elastic_ip::Association;
 use crate::plan::Millis;
 
-/// What gossip carries of one run of a node.
+/// The gossiped state of one generation of a node.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) node: usize,
     pub(crate) generation: u64,
-    /// Grows with each change of the facts.
+    /// Incremented whenever the facts change.
     pub(crate) version: u64,
-    /// Grows while it is alive.
+    /// Incremented in every gossip round.
     pub(crate) heartbeat: u64,
     pub(crate) facts: Arc<Facts>,
 }
 
-/// One message.
 #[derive(Debug, Clone)]
 pub(crate) enum Packet {
-    /// All that the sender has heard; the receiver answers a first one in kind.
+    /// The sender's whole gossip state. Unless `is_reply` is set, the receiver replies with its own.
     Gossip {
         entries: Vec<Entry>,
         is_answer: bool,
@@ -40,7 +39,7 @@ pub(crate) enum Packet {
     },
 }
 
-/// What is asked of a peer.
+/// An RPC to a peer.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
     Heads {
@@ -59,28 +58,29 @@ pub(crate) enum Request {
     Conflicts {
         kind: DocumentKind,
     },
-    /// Whether it knows whom the fleet has thrown out.
+    /// Fetches the peer's revocation list.
     ThrownOut,
-    /// Whom it hears lead.
+    /// Queries which leader the peer can reach.
     WhoLeads,
 }
 
-/// What a peer answers.
+/// The successful result of a [`Request`].
 #[derive(Debug, Clone)]
 pub(crate) enum Answer {
     Heads(Vec<(DocumentKind, Stamp)>),
     Pushed(PushOutcome),
     Document(Box<Document>, Vec<Stamp>),
     Conflicts(Vec<Stamp>),
+    /// Whether the peer has the revocation list.
     ThrownOut(bool),
     Leader(Option<NodeId>),
 }
 
 pub(crate) type Reply = Result<Answer, AskError>;
 
-/// A refusal as it comes over the wire.
-pub(crate) fn refused(refusal: Refusal) -> AskError {
-    match refusal {
+/// Converts a handler's error into the error that the caller would receive over gRPC.
+pub(crate) fn refused(error: Refusal) -> AskError {
+    match error {
         Refusal::LaterTerm(term) => AskError::LaterTerm(term),
         Refusal::NotFound => AskError::NotFound,
         other => AskError::Failed(other.to_string()),
@@ -107,7 +107,7 @@ pub(crate) enum CloudRequest {
 pub(crate) struct Basis {
     /// The start of the period in which a quorum had to confirm the term.
     pub(crate) since: Millis,
-    /// The size of the fleet as the author knows it.
+    /// The fleet size known to the author.
     pub(crate) members: usize,
 }
 

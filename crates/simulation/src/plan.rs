@@ -1,4 +1,5 @@
-//! What happens in a simulation: all that follows from a seed before it begins, as a list that can be shortened.
+//! Generates the schedule of faults and client requests from a seed. The schedule is a plain list, built before the
+//! simulation starts, so that it can be shrunk.
 
 use std::fmt;
 
@@ -9,31 +10,26 @@ use crate::hard_days;
 use crate::rng::Rng;
 use crate::trials::{self, Wish};
 
-/// Milliseconds since the simulation began.
+/// A duration in milliseconds, or a time since the start of the simulation.
 pub type Millis = u64;
 
-/// The largest fleet.
+/// The maximum fleet size.
 pub const MAX_NODES: usize = 9;
 
-/// Something that befalls the fleet, or that a client asks of it.
+/// A fault or a client request. Nodes are given by index, and sets of nodes as bit sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// A client writes by way of a node; of one that does not lead, by way of whom it takes for the leader.
+    /// A client sends a write to `node`, which forwards it to the node that it considers the leader.
     Write {
-        /// Which node it asks.
         node: usize,
-        /// Which document.
         kind: DocumentKind,
-        /// Whether it insists, majority or not.
+        /// Whether the write proceeds without a quorum.
         is_forced: bool,
     },
-    /// What the nodes of `from` send to those of `to` does not arrive; sets of bits by node.
+    /// Packets from the nodes in `from` to the nodes in `to` are dropped.
     Cut {
-        /// Who is not heard.
         from: u16,
-        /// Who hears nothing.
         to: u16,
-        /// Whether neither hears the other.
         is_both_ways: bool,
     },
     /// The current leader is partitioned from all other nodes. It still reaches AWS.
@@ -43,110 +39,86 @@ pub enum Action {
         /// Whether packets to the leader are dropped.
         drops_incoming: bool,
     },
-    /// All cuts are mended.
+    /// All partitions heal.
     Mend,
-    /// How bad the network is from now on.
     Weather(Weather),
-    /// A node loses power: in its next writes to disk, or else at once.
+    /// A node loses power, either immediately or during a later disk write.
     PowerLoss {
-        /// Which node.
         node: usize,
-        /// In which of its writes; 0 for at once.
+        /// The disk write that is interrupted, counting the next one as 1, or 0 to lose power immediately.
         write: u64,
-        /// Whether that write has happened.
+        /// Whether the interrupted write takes effect.
         is_kept: bool,
     },
-    /// A node that is down starts.
+    /// A node starts, unless it is already running.
     Start {
-        /// Which node.
         node: usize,
     },
-    /// A node says goodbye and ends.
+    /// A node shuts down gracefully.
     Leave {
-        /// Which node.
         node: usize,
     },
-    /// A node does nothing for a while, and goes on then (SIGSTOP, a starved or migrated machine).
+    /// A node pauses and later resumes, as with SIGSTOP, CPU starvation or live migration.
     Stall {
-        /// Which node.
         node: usize,
-        /// For how long.
         millis: Millis,
     },
-    /// A node's wall clock is set.
+    /// A node's wall clock jumps forward, or backward if `by_ms` is negative.
     SetClock {
-        /// Which node.
         node: usize,
-        /// By how much it goes forward.
         by_ms: i64,
     },
-    /// A node's disk is full for a while.
+    /// A node's disk fills up, or has free space again.
     FillDisk {
-        /// Which node.
         node: usize,
-        /// Whether it is, or has room again.
         is_full: bool,
     },
-    /// A peer calls a node with a term that cannot be true.
+    /// A node receives a request with an implausibly high term.
     FarCall {
-        /// Who is called.
         node: usize,
     },
-    /// A node has a term on its disk that cannot be true: it believed one as earlier versions did.
+    /// A node stores an implausibly high term, as earlier releases could.
     FarTerm {
-        /// Which node.
         node: usize,
     },
-    /// The nodes of `from` cannot open a connection to those of `to`, sets of bits by node. What others opened carries both ways.
+    /// The nodes in `from` cannot open connections to the nodes in `to`. Connections opened from the other side still
+    /// work in both directions.
     ClosePorts {
-        /// Who is refused.
         from: u16,
-        /// Whose port is closed.
         to: u16,
     },
-    /// All ports are open.
     OpenPorts,
-    /// A node's disk does not answer for a while.
+    /// A node's disk is temporarily unresponsive.
     HangDisk {
-        /// Which node.
         node: usize,
-        /// For how long.
         millis: Millis,
     },
-    /// Somebody clones a node's machine, and starts the clone.
+    /// A clone of a node's machine starts with the same node ID.
     Clone {
-        /// Which node.
         node: usize,
     },
-    /// A client asks something about trials of a spec, by way of a node as for a write.
+    /// A client sends a rollout command to `node`, which forwards it like a write.
     Ask {
-        /// Which node it asks.
         node: usize,
-        /// What.
         wish: Wish,
     },
-    /// A node does not reach Route53, or does again.
+    /// A node loses or regains access to Route 53 and EC2.
     CutRoute53 {
-        /// Which node.
         node: usize,
-        /// Whether it does not.
         is_cut: bool,
     },
 }
 
-/// How bad the network is.
+/// The loss, duplication and delay that apply to all packets between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Weather {
-    /// How many messages of a hundred are lost.
     pub lost: u64,
-    /// How many of a hundred come twice.
     pub doubled: u64,
-    /// The longest that one is under way; the shortest is 1 ms, so that some overtake others.
+    /// The upper bound of the delay. The lower bound is 1 ms, so packets can be reordered.
     pub longest: Millis,
 }
 
 impl Weather {
-    /// A good network.
     pub const FAIR: Self = Self {
         lost: 0,
         doubled: 0,
@@ -168,9 +140,9 @@ impl fmt::Display for Action {
             Self::Cut {
                 from,
                 to,
-                is_both_ways,
+                is_both_ways: is_bidirectional,
             } => {
-                let arrow = if *is_both_ways { "<->" } else { "->" };
+                let arrow = if *is_bidirectional { "<->" } else { "->" };
                 write!(f, "partition {} {arrow} {}", set(*from), set(*to))
             }
             Self::IsolateLeader {
@@ -185,10 +157,10 @@ impl fmt::Display for Action {
                 write!(f, "partition the leader {arrow} all other nodes")
             }
             Self::Mend => f.write_str("all partitions heal"),
-            Self::Weather(weather) => write!(
+            Self::Weather(quality) => write!(
                 f,
                 "network: {}% loss, {}% duplication, up to {} ms delay",
-                weather.lost, weather.doubled, weather.longest
+                quality.lost, quality.doubled, quality.longest
             ),
             Self::PowerLoss {
                 node,
@@ -226,7 +198,7 @@ impl fmt::Display for Action {
                 write!(f, "the disk of n{node} hangs for {millis} ms")
             }
             Self::Clone { node } => write!(f, "n{node} is cloned"),
-            Self::Ask { node, wish } => write!(f, "a client of n{node} requests {wish}"),
+            Self::Ask { node, wish: command } => write!(f, "a client of n{node} requests {command}"),
             Self::CutRoute53 { node, is_cut } => {
                 let state = if *is_cut { "cannot reach" } else { "can reach" };
                 write!(f, "n{node} {state} Route 53")
@@ -241,50 +213,46 @@ fn set(bits: u16) -> String {
     format!("{{{}}}", names.join(" "))
 }
 
-/// What the last node of a fleet is. All but the usual one come late.
+/// The history of the fleet's last node. Every kind except `Founder` starts late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Last {
-    /// One of the first, as all others are.
+    /// The node starts together with the others.
     Usual,
-    /// In place of a machine that is gone, as two of its three seeds are.
+    /// The node replaces a decommissioned machine, and two of its three seed addresses no longer exist.
     New,
-    /// Tried alone before, as a fleet of its own, whose revisions are higher than those of this one.
+    /// The node previously ran as a single-node fleet, whose revisions are higher than this fleet's.
     TriedAlone,
 }
 
-/// A whole simulation, before it begins.
+/// The complete input of a simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// Where it came from; chance during the simulation follows from it too.
+    /// The seed of the plan, which also seeds the random choices made during the simulation.
     pub seed: u64,
-    /// How many nodes, 2 to 9.
+    /// The fleet size, from 2 to 9.
     pub nodes: usize,
-    /// Whether the real store is under the rules, on blocks that lose what was not synced.
+    /// Whether nodes use the real redb store, on a device that loses unsynced writes.
     pub has_real_store: bool,
-    /// When the last node starts for the first time, if that is later than the others. They know of a node that was thrown out,
-    /// and the newcomer does not.
+    /// When the last node first starts, if it joins late without the revocation list that the other nodes have.
     pub newcomer: Option<Millis>,
-    /// What the last node is.
     pub last: Last,
-    /// Which rule is broken on purpose; none but to see that it is noticed.
+    /// The bug to inject, which is only set for mutation testing.
     pub flaw: Option<Flaw>,
-    /// What happens when, in order.
+    /// The actions and their times, in chronological order.
     pub actions: Vec<(Millis, Action)>,
-    /// From when on nothing goes wrong any more: all cuts are mended, all nodes are up.
+    /// When all faults end: partitions heal and all nodes are started.
     pub calm_from: Millis,
-    /// When it ends.
     pub ends: Millis,
 }
 
-/// How long nothing goes wrong before the end: until then the fleet has to be in order again.
+/// The fault-free period at the end of a simulation, within which the fleet must converge.
 pub const CALM: Millis = 45_000;
-/// One seed of so many has the real store.
+/// One in this many seeds uses the real store.
 const REAL_STORE_EVERY: u64 = 64;
-/// One seed of so many has a newcomer.
+/// One in this many seeds has a node that joins late.
 const NEWCOMER_EVERY: u64 = 16;
 
 impl Plan {
-    /// What follows from `seed`.
     pub fn of(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let nodes = match rng.between(0, 9) {
@@ -293,52 +261,51 @@ impl Plan {
             6 | 7 => 5,
             _ => usize::try_from(rng.between(4, 9)).unwrap_or(4),
         };
-        // Quiet first, so that most runs have a fleet that knows itself; some begin in the storm.
-        let begins = if rng.happens(15) { 0 } else { 8_000 };
-        let calm_from = begins + rng.between(10_000, 45_000);
+        // Most plans let the fleet form before the first fault; some inject faults from the start.
+        let faults_start_at = if rng.happens(15) { 0 } else { 8_000 };
+        let faults_end_at = faults_start_at + rng.between(10_000, 45_000);
         let may_force = rng.happens(30);
         let mut generator = Generator {
             nodes,
             may_force,
-            begins,
-            calm_from,
+            begins: faults_start_at,
+            calm_from: faults_end_at,
             actions: Vec::new(),
         };
         generator.fill(&mut rng);
-        let newcomer = newcomer_of(seed, calm_from);
-        let last = generator.add_terms_and_newcomers(&mut Rng::new(!seed));
+        let late_join_at = newcomer_of(seed, faults_end_at);
+        let last_node = generator.add_terms_and_newcomers(&mut Rng::new(!seed));
         let mut actions = generator.actions;
-        actions.extend(hard_days::of(seed, nodes, begins, calm_from));
-        actions.extend(trials::of(seed, nodes, begins, calm_from));
-        actions.extend(blocks_of(seed, nodes, begins, calm_from));
-        let calm_from = isolate_leader(seed, calm_from, &mut actions);
+        actions.extend(hard_days::of(seed, nodes, faults_start_at, faults_end_at));
+        actions.extend(trials::of(seed, nodes, faults_start_at, faults_end_at));
+        actions.extend(blocks_of(seed, nodes, faults_start_at, faults_end_at));
+        let faults_end_at = isolate_leader(seed, faults_end_at, &mut actions);
         actions.sort_by_key(|(at, _)| *at);
         Self {
             seed,
             nodes,
             has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_EVERY - 1,
-            newcomer,
-            last: match last {
-                _ if newcomer.is_some() => Last::Usual,
-                // What was tried alone comes to a fleet that is there. One that is only forming, in a storm, may do so around
-                // it: decision 0009 has what is not promised then.
-                Last::TriedAlone if begins == 0 => Last::Usual,
-                last => last,
+            newcomer: late_join_at,
+            last: match last_node {
+                _ if late_join_at.is_some() => Last::Usual,
+                // A node from another fleet only joins an established fleet. A fleet that is still forming during
+                // faults may form around that node instead, in which case I14 is not guaranteed.
+                Last::TriedAlone if faults_start_at == 0 => Last::Usual,
+                last_node => last_node,
             },
             flaw: None,
             actions,
-            calm_from,
-            ends: calm_from + CALM,
+            calm_from: faults_end_at,
+            ends: faults_end_at + CALM,
         }
     }
 
-    /// Whether somebody tries a spec.
     pub(crate) fn has_trials(&self) -> bool {
         let mut actions = self.actions.iter();
         actions.any(|(_, action)| matches!(action, Action::Ask { .. }))
     }
 
-    /// Whether a client insists anywhere. What was committed may lose then.
+    /// Returns whether any write is forced, in which case a committed revision may become a conflict.
     pub fn has_force(&self) -> bool {
         let mut actions = self.actions.iter();
         actions.any(|(_, action)| {
@@ -372,14 +339,14 @@ fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>)
     at + rng.between(5_000, 45_000)
 }
 
-/// When a newcomer starts, in the seeds that have one.
-fn newcomer_of(seed: u64, calm_from: Millis) -> Option<Millis> {
-    let has_one = seed % NEWCOMER_EVERY == NEWCOMER_EVERY - 3;
-    has_one.then(|| Rng::new(seed ^ 0x0e3).between(3_000, calm_from))
+/// Returns when the last node joins, for the seeds in which it joins late.
+fn newcomer_of(seed: u64, faults_end_at: Millis) -> Option<Millis> {
+    let has_late_join = seed % NEWCOMER_EVERY == NEWCOMER_EVERY - 3;
+    has_late_join.then(|| Rng::new(seed ^ 0x0e3).between(3_000, faults_end_at))
 }
 
-/// Clients are blocked, in the seeds where somebody does.
-fn blocks_of(seed: u64, nodes: usize, begins: Millis, calm_from: Millis) -> Vec<(Millis, Action)> {
+/// Generates blocklist writes, for a quarter of the seeds.
+fn blocks_of(seed: u64, nodes: usize, faults_start_at: Millis, faults_end_at: Millis) -> Vec<(Millis, Action)> {
     let mut rng = Rng::new(seed ^ 0xb10c);
     let count = if rng.happens(25) {
         rng.between(1, 4)
@@ -392,7 +359,7 @@ fn blocks_of(seed: u64, nodes: usize, begins: Millis, calm_from: Millis) -> Vec<
             kind: DocumentKind::Blocks,
             is_forced: false,
         };
-        (rng.between(begins.max(2_000), calm_from), action)
+        (rng.between(faults_start_at.max(2_000), faults_end_at), action)
     };
     (0..count).map(write).collect()
 }
@@ -409,8 +376,8 @@ impl Generator {
     fn fill(&mut self, rng: &mut Rng) {
         for _ in 0..rng.between(2, 10) {
             let at = rng.between(self.begins, self.calm_from);
-            let length = rng.between(200, 15_000);
-            self.fault(rng, at, (at + length).min(self.calm_from));
+            let duration = rng.between(200, 15_000);
+            self.fault(rng, at, (at + duration).min(self.calm_from));
         }
         for _ in 0..rng.between(3, 25) {
             let at = rng.between(2_000, self.calm_from);
@@ -425,22 +392,22 @@ impl Generator {
             };
             self.actions.push((at, action.clone()));
             if rng.happens(25) {
-                // Some come in a row.
-                let soon = rng.between(1, 400);
-                self.actions.push((at + soon, action));
+                // Some writes follow each other closely.
+                let delay = rng.between(1, 400);
+                self.actions.push((at + delay, action));
             }
         }
     }
 
-    /// Terms that cannot be true, and what the last node is. Chance of its own leaves the rest of a plan as it is
-    /// without them.
+    /// Adds implausible terms and chooses the kind of the last node. `rng` is a separate generator, so these choices do
+    /// not affect the rest of the plan.
     fn add_terms_and_newcomers(&mut self, rng: &mut Rng) -> Last {
         if rng.happens(20) {
             let node = rng.index(self.nodes);
             let at = rng.between(self.begins, self.calm_from);
             self.actions.push((at, Action::FarCall { node }));
         }
-        // One that has such a term stores nothing that it is handed, and of two nodes both are needed.
+        // A node with an implausible term rejects all pushes, and a two-node fleet needs both nodes for a quorum.
         if self.nodes > 2 && rng.happens(5) {
             let node = rng.index(self.nodes);
             let at = rng.between(self.begins, self.calm_from);
@@ -455,40 +422,40 @@ impl Generator {
 
     fn fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
-        let mut then = |at, action| self.actions.push((at, action));
+        let mut schedule = |at, action| self.actions.push((at, action));
         match rng.between(0, 15) {
             0..=3 => {
                 let (from, to) = split(rng, self.nodes);
-                let is_both_ways = rng.happens(70);
-                then(
+                let is_bidirectional = rng.happens(70);
+                schedule(
                     at,
                     Action::Cut {
                         from,
                         to,
-                        is_both_ways,
+                        is_both_ways: is_bidirectional,
                     },
                 );
-                then(until, Action::Mend);
+                schedule(until, Action::Mend);
             }
             4 | 5 => {
                 let (from, to) = (1 << node, !(1 << node));
-                let is_both_ways = rng.happens(60);
-                then(
+                let is_bidirectional = rng.happens(60);
+                schedule(
                     at,
                     Action::Cut {
                         from,
                         to,
-                        is_both_ways,
+                        is_both_ways: is_bidirectional,
                     },
                 );
-                then(until, Action::Mend);
+                schedule(until, Action::Mend);
             }
             6 => {
                 let mut at = at;
                 let (from, to) = split(rng, self.nodes);
-                // Flapping.
+                // A flapping partition.
                 while at < until {
-                    then(
+                    schedule(
                         at,
                         Action::Cut {
                             from,
@@ -496,18 +463,18 @@ impl Generator {
                             is_both_ways: true,
                         },
                     );
-                    then(at + 1_500, Action::Mend);
+                    schedule(at + 1_500, Action::Mend);
                     at += 3_000;
                 }
             }
             7 | 8 => {
-                let weather = Weather {
+                let quality = Weather {
                     lost: rng.between(0, 40),
                     doubled: rng.between(0, 20),
                     longest: rng.between(5, 3_000),
                 };
-                then(at, Action::Weather(weather));
-                then(until, Action::Weather(Weather::FAIR));
+                schedule(at, Action::Weather(quality));
+                schedule(until, Action::Weather(Weather::FAIR));
             }
             9..=11 => {
                 let write = if rng.happens(50) {
@@ -516,7 +483,7 @@ impl Generator {
                     rng.between(1, 6)
                 };
                 let is_kept = rng.happens(50);
-                then(
+                schedule(
                     at,
                     Action::PowerLoss {
                         node,
@@ -524,13 +491,13 @@ impl Generator {
                         is_kept,
                     },
                 );
-                then(until, Action::Start { node });
+                schedule(until, Action::Start { node });
             }
             12 => {
-                then(at, Action::Leave { node });
-                then(until, Action::Start { node });
+                schedule(at, Action::Leave { node });
+                schedule(until, Action::Start { node });
             }
-            13 => then(
+            13 => schedule(
                 at,
                 Action::Stall {
                     node,
@@ -539,19 +506,19 @@ impl Generator {
             ),
             14 => match rng.happens(50) {
                 true => {
-                    let far = i64::try_from(rng.between(1_000, 100_000_000)).unwrap_or_default();
-                    let by_ms = if rng.happens(50) { far } else { -far };
-                    then(at, Action::SetClock { node, by_ms });
+                    let magnitude = i64::try_from(rng.between(1_000, 100_000_000)).unwrap_or_default();
+                    let by_ms = if rng.happens(50) { magnitude } else { -magnitude };
+                    schedule(at, Action::SetClock { node, by_ms });
                 }
                 false => {
-                    then(
+                    schedule(
                         at,
                         Action::FillDisk {
                             node,
                             is_full: true,
                         },
                     );
-                    then(
+                    schedule(
                         until,
                         Action::FillDisk {
                             node,
@@ -561,8 +528,8 @@ impl Generator {
                 }
             },
             _ => {
-                then(at, Action::CutRoute53 { node, is_cut: true });
-                then(
+                schedule(at, Action::CutRoute53 { node, is_cut: true });
+                schedule(
                     until,
                     Action::CutRoute53 {
                         node,
@@ -574,12 +541,12 @@ impl Generator {
     }
 }
 
-/// Two halves, neither empty.
+/// Splits the nodes randomly into two non-empty bit sets.
 fn split(rng: &mut Rng, nodes: usize) -> (u16, u16) {
     let all = (1_u16 << nodes) - 1;
-    let mut half = u16::try_from(rng.between(1, u64::from(all) - 1)).unwrap_or(1);
-    if half == 0 || half == all {
-        half = 1;
+    let mut side = u16::try_from(rng.between(1, u64::from(all) - 1)).unwrap_or(1);
+    if side == 0 || side == all {
+        side = 1;
     }
-    (half, all & !half)
+    (side, all & !side)
 }

@@ -1,5 +1,5 @@
-//! One node's part in keeping a name in DNS while it leads: the pure rules of `hafleet-dns`, in the order in which a
-//! publisher goes through them, without the publisher's pauses and budgets.
+//! The leader's decisions about one DNS name. Calls the pure logic of `hafleet-dns` in the same order as the real
+//! publisher, but without its backoff and rate limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,31 +19,30 @@ use crate::plan::Millis;
 
 /// The name that the fleet publishes.
 pub(crate) const NAME: &str = "www.test";
-/// The mark of the authority under which the fleet's certificates are.
+/// The fingerprint of the fleet's root CA in the ownership record.
 const AUTHORITY: &str = "a1";
-/// How long nothing must have been written before a leader without a majority takes the name.
+/// How long the ownership record must be unchanged before a leader without a quorum may take over the name.
 pub(crate) const LEASE: Duration = Duration::from_secs(15);
 
-/// What a leader does about what it read.
+/// The leader's next step after reading the zone.
 #[derive(Debug)]
 pub(crate) enum Verdict {
     Write(Vec<Change>),
     Nothing,
-    /// A leader of this term has written: it has to be claimed above.
+    /// A rival leader owns the name, so this leader must learn this term and claim a higher one.
     Superseded(Term),
 }
 
-/// The leader that decides.
 #[derive(Debug)]
 pub(crate) struct Leading<'a> {
     pub(crate) fleet: &'a FleetName,
     pub(crate) view: &'a View,
     pub(crate) term: Term,
-    /// Whether it takes itself for one with a majority.
+    /// Whether the leader believes that it has a quorum.
     pub(crate) has_majority: bool,
 }
 
-/// What a leader remembers of the name, for as long as its term lasts.
+/// The state that a leader keeps about the name during one term.
 #[derive(Debug, Default)]
 pub(crate) struct Publication {
     /// The ownership record that was read last, and when it was first read.
@@ -59,7 +58,8 @@ impl Publication {
         self.is_held
     }
 
-    /// What to do, when `records` were read and `nonce` was drawn. `probe` is the leader's own look at a node's listeners.
+    /// Decides how to update `records`. `probe` reports whether the leader can reach a node's listeners, and `nonce` is
+    /// a random value for the next ownership record.
     pub(crate) fn decide(
         &mut self,
         leader: &Leading<'_>,
@@ -72,17 +72,17 @@ impl Publication {
             fleet,
             view,
             term,
-            has_majority,
+            has_majority: has_quorum,
         } = *leader;
-        let Some(own) = view.own() else {
+        let Some(local) = view.own() else {
             return Verdict::Nothing;
         };
-        let me = own.report.id.clone();
-        let there = present(NAME, records);
-        let unchanged = match (&self.seen, &there.ownership) {
-            (Some((seen, since)), Some(found)) if seen == found => now - since,
-            (_, Some(found)) => {
-                self.seen = Some((found.clone(), now));
+        let local_id = local.report.id.clone();
+        let current = present(NAME, records);
+        let unchanged_for = match (&self.seen, &current.ownership) {
+            (Some((previous, since)), Some(ownership)) if previous == ownership => now - since,
+            (_, Some(ownership)) => {
+                self.seen = Some((ownership.clone(), now));
                 0
             }
             (_, None) => 0,
@@ -90,12 +90,12 @@ impl Publication {
         let claimant = Claimant {
             fleet: fleet.clone(),
             authorities: vec![AUTHORITY.to_owned()],
-            node: me.clone(),
+            node: local_id.clone(),
             term,
-            has_majority,
+            has_majority: has_quorum,
         };
-        let unchanged = Duration::from_millis(unchanged);
-        let lease = lease(&claimant, there.ownership.as_ref(), unchanged, LEASE);
+        let unchanged_for = Duration::from_millis(unchanged_for);
+        let lease = lease(&claimant, current.ownership.as_ref(), unchanged_for, LEASE);
         self.is_held = lease == Lease::Held;
         if let Some(term) = rival(&lease, term) {
             return Verdict::Superseded(term);
@@ -104,42 +104,42 @@ impl Publication {
             return Verdict::Nothing;
         }
         let nodes = evidence(view, probe);
-        let before = before(&nodes, &there.sets);
+        let previously_published = before(&nodes, &current.sets);
         let name = published();
-        let in_service = service(&nodes, &before, name.min_published);
+        let in_service = service(&nodes, &previously_published, name.min_published);
         let sets = wanted(&name, fleet, &nodes, &in_service, &HealthChecks::default());
         let Some(sets) = sets.get(NAME).filter(|sets| !sets.is_empty()) else {
             return Verdict::Nothing;
         };
-        let Ok(changes) = difference(NAME, &there, sets, fleet) else {
+        let Ok(changes) = difference(NAME, &current, sets, fleet) else {
             return Verdict::Nothing;
         };
-        let age = unchanged.max(Duration::from_millis(now - self.written));
+        let age = unchanged_for.max(Duration::from_millis(now - self.written));
         if changes.is_empty() && self.is_held && age < renewal_interval(LEASE) {
             return Verdict::Nothing;
         }
         self.written = now;
-        let next = match &there.ownership {
-            Some(found) => found.successor(term, &me, nonce),
+        let next_ownership = match &current.ownership {
+            Some(ownership) => ownership.successor(term, &local_id, nonce),
             None => Ownership {
                 fleet: fleet.clone(),
                 term,
-                leader: me,
+                leader: local_id,
                 sequence: 1,
                 nonce,
                 authority: Some(AUTHORITY.to_owned()),
             },
         };
-        Verdict::Write(fenced(NAME, &there, changes, &next).changes)
+        Verdict::Write(fenced(NAME, &current, changes, &next_ownership).changes)
     }
 }
 
-/// The term to claim above. Of two leaders in one term only a higher one decides, so the one that comes second goes above
-/// it too.
-fn rival(lease: &Lease, own: Term) -> Option<Term> {
+/// Returns the term that the leader must learn if it has a rival. Only a higher term breaks a tie between two leaders
+/// of the same term, so the one that writes second moves to a higher term too.
+fn rival(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),
-        Lease::Tied { .. } => Some(own.next()),
+        Lease::Tied { .. } => Some(local_term.next()),
         _ => None,
     }
 }
@@ -164,11 +164,11 @@ fn evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, No
     let evidence = members.map(|member| {
         let id = member.report.id.clone();
         let is_live = member.liveness.is_live();
-        let looked = || match probe(&id) {
+        let run_probe = || match probe(&id) {
             true => Probe::Answers,
             false => Probe::Fails,
         };
-        let probe = (!is_live).then(looked);
+        let probe = (!is_live).then(run_probe);
         let evidence = NodeEvidence {
             addresses: BTreeMap::from([(NodeAddress::Public, member.report.data_address)]),
             weight: 1,
@@ -183,6 +183,7 @@ fn evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, No
     evidence.collect()
 }
 
+/// Returns the nodes that have an address in `sets`.
 fn before(nodes: &BTreeMap<NodeId, NodeEvidence>, sets: &[RecordSet]) -> BTreeSet<NodeId> {
     let addresses: BTreeSet<IpAddr> = sets
         .iter()
@@ -192,9 +193,9 @@ fn before(nodes: &BTreeMap<NodeId, NodeEvidence>, sets: &[RecordSet]) -> BTreeSe
         })
         .filter_map(|value| value.parse().ok())
         .collect();
-    let was = nodes.iter().filter(|(_, node)| {
-        let mut own = node.addresses.values();
-        own.any(|address| addresses.contains(address))
+    let published = nodes.iter().filter(|(_, node)| {
+        let mut node_addresses = node.addresses.values();
+        node_addresses.any(|address| addresses.contains(address))
     });
-    was.map(|(id, _)| id.clone()).collect()
+    published.map(|(id, _)| id.clone()).collect()
 }

@@ -1,5 +1,5 @@
-//! The one source of chance. It is written out here so that a seed means the same for ever, whatever becomes of other
-//! crates' generators.
+//! The simulation's only source of randomness. It is implemented here so that updating a dependency cannot change the
+//! meaning of a seed.
 
 /// SplitMix64 (Steele, Lea, Flood: Fast Splittable Pseudorandom Number Generators, 2014).
 #[derive(Debug, Clone)]
@@ -8,19 +8,18 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// The numbers that follow from `seed`; those of neighbouring seeds have nothing in common.
+    /// Creates a generator. Adjacent seeds give uncorrelated sequences.
     pub fn new(seed: u64) -> Self {
         let mut rng = Self { state: seed };
         rng.state = rng.draw();
         rng
     }
 
-    /// Another generator, which goes its own way from here.
+    /// Derives an independent generator from this one.
     pub fn split(&mut self) -> Self {
         Self::new(self.draw())
     }
 
-    /// The next number.
     pub fn draw(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -29,17 +28,17 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.draw() % (high.saturating_sub(low) + 1)
     }
 
-    /// Whether something happens that does so `percent` times of a hundred.
+    /// Returns true with a probability of `percent` in 100.
     pub fn happens(&mut self, percent: u64) -> bool {
         self.draw() % 100 < percent
     }
 
-    /// A place in something of that length, which is not empty.
+    /// Returns an index into a non-empty collection of `length` elements.
     pub fn index(&mut self, length: usize) -> usize {
         let length = u64::try_from(length.max(1)).unwrap_or(u64::MAX);
         usize::try_from(self.draw() % length).unwrap_or_default()

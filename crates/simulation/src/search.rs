@@ -1,4 +1,4 @@
-//! Many simulations, as many at once as there are processors, until one breaks an invariant.
+//! Runs many simulations in parallel until one violates an invariant.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,26 +10,24 @@ use crate::plan::Plan;
 use crate::witness::Violation;
 use crate::world::run;
 
-/// How often it is told how far a search is.
 const TELL: Duration = Duration::from_millis(500);
 
-/// What many simulations came to.
+/// The totals of all simulations of a [`search`].
 #[derive(Debug, Clone, Default)]
 pub struct Found {
-    /// In how many no invariant was broken.
+    /// The number of simulations without a violation.
     pub passed: u64,
-    /// How many events there were in all of them.
     pub events: u64,
-    /// How many writes clients were told of.
+    /// The number of writes acknowledged to clients.
     pub acknowledged: u64,
-    /// How many of those as committed.
+    /// The number of acknowledged writes that a quorum had stored.
     pub committed: u64,
-    /// One in which an invariant was broken, and which; others were not begun any more.
+    /// The failing plan that stopped the search, with its violation.
     pub failed: Option<(Plan, Violation)>,
 }
 
 impl Found {
-    /// All that there is to say about the one that failed.
+    /// Shrinks the failing plan, if any, and returns its report.
     pub fn explanation(&self) -> Option<String> {
         let (plan, violation) = self.failed.as_ref()?;
         Some(explain(plan, violation))
@@ -44,8 +42,8 @@ struct Search {
     found: Mutex<Found>,
 }
 
-/// Simulates what `plan` gives for each number below `count`, on `threads` threads. `progress` is told now and then how many
-/// have passed.
+/// Simulates `plan(index)` for each index in `0..count` on `threads` threads, and stops at the first violation.
+/// Periodically calls `progress` with the number of simulations that have passed.
 pub fn search(
     count: u64,
     threads: usize,
@@ -74,23 +72,23 @@ impl Search {
             }
             let plan = plan(index);
             let report = run(&plan, false);
-            let Ok(mut found) = self.found.lock() else {
+            let Ok(mut summary) = self.found.lock() else {
                 return;
             };
             let (acknowledged, committed) = report.acknowledged;
-            found.events += report.events;
-            found.acknowledged += acknowledged as u64;
-            found.committed += committed as u64;
+            summary.events += report.events;
+            summary.acknowledged += acknowledged as u64;
+            summary.committed += committed as u64;
             let Some(violation) = report.violation else {
-                found.passed += 1;
-                self.passed.store(found.passed, Ordering::Relaxed);
+                summary.passed += 1;
+                self.passed.store(summary.passed, Ordering::Relaxed);
                 continue;
             };
             self.is_over.store(true, Ordering::Relaxed);
-            // The lowest of those that fail at once.
+            // If several workers fail concurrently, report the lowest seed.
             let is_lower = |(other, _): &(Plan, Violation)| plan.seed < other.seed;
-            if found.failed.as_ref().is_none_or(is_lower) {
-                found.failed = Some((plan, violation));
+            if summary.failed.as_ref().is_none_or(is_lower) {
+                summary.failed = Some((plan, violation));
             }
         }
     }

@@ -1,13 +1,13 @@
-//! Making a failure small: what can be left out of a plan without its failing otherwise is left out.
+//! Minimises a failing plan by removing actions and nodes for as long as the same invariant is violated.
 
 use crate::plan::{Action, Plan};
 use crate::witness::Violation;
 use crate::world::run;
 
-/// How many times a plan is tried, at most.
+/// The maximum number of simulations per shrink.
 const TRIES: u32 = 600;
 
-/// The smallest plan that was found to break the same invariant as `plan` does, which breaks `violation`.
+/// Returns the smallest plan found that violates the same invariant as `violation`, which `plan` caused.
 pub fn shrink(plan: &Plan, violation: &Violation) -> Plan {
     let mut shrinker = Shrinker {
         best: plan.clone(),
@@ -27,45 +27,45 @@ struct Shrinker {
 }
 
 impl Shrinker {
-    /// Takes `plan` if it fails in the same way.
+    /// Runs `plan`, keeps it as the best one if it violates the same invariant, and returns whether it did.
     fn takes(&mut self, plan: Plan) -> bool {
         self.tries += 1;
         let report = run(&plan, false);
         let fails = report
             .violation
-            .is_some_and(|found| found.invariant == self.invariant);
+            .is_some_and(|violation| violation.invariant == self.invariant);
         if fails {
             self.best = plan;
         }
         fails
     }
 
-    /// Leaves out actions in ever smaller parts (Zeller, Hildebrandt: Simplifying and Isolating Failure-Inducing Input,
+    /// Removes ever smaller chunks of actions (Zeller, Hildebrandt: Simplifying and Isolating Failure-Inducing Input,
     /// 2002).
     fn without_actions(&mut self) {
-        let mut size = self.best.actions.len().div_ceil(2);
-        while size > 0 && self.tries < TRIES {
+        let mut chunk_size = self.best.actions.len().div_ceil(2);
+        while chunk_size > 0 && self.tries < TRIES {
             let mut start = 0;
             let mut has_shrunk = false;
             while start < self.best.actions.len() && self.tries < TRIES {
                 let mut plan = self.best.clone();
-                let end = (start + size).min(plan.actions.len());
+                let end = (start + chunk_size).min(plan.actions.len());
                 plan.actions.drain(start..end);
                 if self.takes(plan) {
                     has_shrunk = true;
                 } else {
-                    start += size;
+                    start += chunk_size;
                 }
             }
-            if size == 1 && !has_shrunk {
+            if chunk_size == 1 && !has_shrunk {
                 return;
             }
-            size = if size == 1 { 1 } else { size / 2 };
+            chunk_size = if chunk_size == 1 { 1 } else { chunk_size / 2 };
         }
     }
 
     fn fewer_nodes(&mut self) {
-        // The newcomer is the last one.
+        // Nodes are removed from the end, so a plan whose last node joins late keeps all its nodes.
         while self.best.nodes > 2 && self.best.newcomer.is_none() && self.tries < TRIES {
             let mut plan = self.best.clone();
             plan.nodes -= 1;
@@ -78,7 +78,7 @@ impl Shrinker {
     }
 }
 
-/// The highest node that an action is about.
+/// Returns the node that `action` targets, or 0 for a network action.
 fn of_node(action: &Action) -> usize {
     match action {
         Action::Write { node, .. }

@@ -1,66 +1,66 @@
-//! What people ask while some nodes try a spec before the others.
+//! Generates the client commands that start, edit and end rollouts.
 
 use std::fmt;
 
 use crate::plan::{Action, Millis};
 use crate::rng::Rng;
 
-/// One seed of so many has trials, those that leave this rest.
+/// A seed has rollouts if `seed % ROLLOUTS_EVERY == ROLLOUTS_REMAINDER`.
 const EVERY: u64 = 5;
 const REST: u64 = 4;
-/// So many specs come again and again, so that trials meet the one beside which they began.
+/// The number of distinct replacement specs. It is small so that the spec on which a rollout was based often returns.
 const TEXTS: u64 = 3;
 
-/// What a client asks of the leader.
+/// A client's request to the leader that affects a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wish {
-    /// Some nodes are to run another spec.
+    /// Starts a rollout of a new candidate.
     Begin {
-        /// Which ones, as a set of bits.
+        /// The canaries, as a bit set.
         nodes: u16,
-        /// For how long, if nobody says more; none where it goes out in waves, of which this is the first.
+        /// The lifetime of a manual canary, or `None` for an automatic rollout whose first wave is `nodes`.
         lasts: Option<Millis>,
     },
-    /// The fleet's spec gets a line more.
+    /// Appends a line to the spec.
     Edit,
-    /// All nodes are to run what is tried.
+    /// Makes the candidate the spec.
     Promote,
-    /// What is tried is taken back.
+    /// Rolls the candidate back.
     Abort,
-    /// Another spec is written, whole.
+    /// Replaces the whole spec.
     Replace {
-        /// Which of a few.
+        /// The number of the replacement spec, from 1 to `SPEC_VARIANTS`.
         text: u64,
     },
-    /// The overrides are changed without a majority.
+    /// Removes the rollout from the overrides with a forced write.
     Force,
 }
 
 impl fmt::Display for Wish {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Begin { nodes, lasts } => match lasts {
-                Some(lasts) => write!(f, "a canary on {nodes:#b} for {lasts} ms"),
+            Self::Begin { nodes, lasts: ttl } => match ttl {
+                Some(ttl) => write!(f, "a canary on {nodes:#b} for {ttl} ms"),
                 None => write!(f, "a rollout in waves, starting with {nodes:#b}"),
             },
             Self::Edit => f.write_str("an edit of the spec"),
             Self::Promote => f.write_str("promotion of the candidate"),
             Self::Abort => f.write_str("an abort of the rollout"),
-            Self::Replace { text } => write!(f, "replacement of the spec with text {text}"),
+            Self::Replace { text: variant } => write!(f, "replacement of the spec with text {variant}"),
             Self::Force => f.write_str("a forced write of the overrides"),
         }
     }
 }
 
-/// Those that follow from `seed` for a fleet of `nodes` between two moments.
+/// Returns the rollout commands of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
 pub(crate) fn of(seed: u64, nodes: usize, from: Millis, until: Millis) -> Vec<(Millis, Action)> {
     if seed % EVERY != REST {
         return Vec::new();
     }
     let mut rng = Rng::new(seed ^ 0x7121a1);
     let may_force = rng.happens(30);
-    let wishes = (0..rng.between(10, 40)).map(|_| {
-        let wish = match rng.between(0, 15) {
+    let actions = (0..rng.between(10, 40)).map(|_| {
+        let command = match rng.between(0, 15) {
             0..=4 => Wish::Begin {
                 nodes: 1 << rng.index(nodes) | 1 << rng.index(nodes),
                 lasts: match rng.between(0, 2) {
@@ -78,7 +78,7 @@ pub(crate) fn of(seed: u64, nodes: usize, from: Millis, until: Millis) -> Vec<(M
             },
         };
         let node = rng.index(nodes);
-        (rng.between(from, until), Action::Ask { node, wish })
+        (rng.between(from, until), Action::Ask { node, wish: command })
     });
-    wishes.collect()
+    actions.collect()
 }

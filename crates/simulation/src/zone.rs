@@ -27,7 +27,7 @@ pub(crate) struct Zone {
 #[derive(Debug)]
 struct Holder {
     ownership: Ownership,
-    /// When this node took the name over.
+    /// When this node took over the name.
     since: Millis,
     renewed: Millis,
 }
@@ -87,10 +87,10 @@ impl Zone {
             let is_takeover = (leader, *term) != (&ownership.leader, ownership.term);
             if is_takeover && !has_quorum && holder.has_lease(now) {
                 let age = now - holder.renewed;
-                let what = format!(
+                let message = format!(
                     "{ownership} was written without a quorum, {age} ms after {leader} of term {term}"
                 );
-                return Err(("I21", what));
+                return Err(("I21", message));
             }
             if *leader == ownership.leader {
                 since = holder.since;

@@ -1,4 +1,4 @@
-//! The simulation notices a rule that is not kept.
+//! Verifies that the simulation detects every injected flaw.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use hafleet_simulation::mutations::{flawed, noticed};
 use hafleet_simulation::plan::Plan;
 use hafleet_simulation::run;
 
-/// A seed in which each flaw is noticed. Where a simulation has come to mean something else since, `make
-/// simulate-mutations` finds another.
+/// A seed that detects each flaw. If a change to the simulation invalidates a seed, `make simulate-mutations` finds a
+/// new one.
 const SEEN: &[(Flaw, u64)] = &[
     (Flaw::TermNotDurable, 10),
     (Flaw::RevisionNotDurable, 9),
@@ -44,26 +44,26 @@ const SEEN: &[(Flaw, u64)] = &[
 ];
 
 #[test]
-fn each_rule_that_is_broken_is_noticed() {
+fn every_flaw_is_detected() {
     for (flaw, seed) in SEEN {
-        let found = noticed(*flaw, [*seed]);
-        let breaks = flaw.breaks();
+        let detection = noticed(*flaw, [*seed]);
+        let expected = flaw.breaks();
         assert!(
-            found.is_some(),
-            "{flaw:?} violates none of {breaks:?} in seed {seed}"
+            detection.is_some(),
+            "{flaw:?} violates none of {expected:?} in seed {seed}"
         );
     }
 }
 
 #[test]
-fn no_flaw_is_left_out() {
-    let seen: Vec<_> = SEEN.iter().map(|(flaw, _)| *flaw).collect();
+fn seeds_cover_all_flaws_and_invariants() {
+    let covered: Vec<_> = SEEN.iter().map(|(flaw, _)| *flaw).collect();
     for flaw in Flaw::value_variants() {
-        assert!(seen.contains(flaw), "{flaw:?}");
+        assert!(covered.contains(flaw), "{flaw:?}");
     }
-    let broken: BTreeSet<_> = seen.iter().flat_map(|flaw| flaw.breaks()).collect();
+    let invariants: BTreeSet<_> = covered.iter().flat_map(|flaw| flaw.breaks()).collect();
     assert_eq!(
-        broken.into_iter().copied().collect::<Vec<_>>(),
+        invariants.into_iter().copied().collect::<Vec<_>>(),
         [
             "I1", "I11", "I12", "I13", "I14", "I15", "I16", "I17", "I18", "I19", "I2", "I20",
             "I21", "I3", "I4", "I5", "I8", "I9"
@@ -72,7 +72,7 @@ fn no_flaw_is_left_out() {
 }
 
 #[test]
-fn the_same_seeds_break_nothing_when_all_rules_are_kept() {
+fn detecting_seeds_pass_without_their_flaw() {
     for (flaw, seed) in SEEN {
         let plan = Plan {
             flaw: None,

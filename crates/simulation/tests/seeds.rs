@@ -1,4 +1,4 @@
-//! Some hundreds of seeds, and those that once broke an invariant.
+//! Runs a few hundred seeds, and the regression seeds of past bugs.
 
 use std::thread;
 
@@ -6,10 +6,10 @@ use hafleet_model::DocumentKind;
 use hafleet_simulation::plan::{Action, CALM, Last, Plan};
 use hafleet_simulation::{explain, run, search};
 
-/// So many seeds in each run of the tests; `make simulate` runs as many as wanted.
+/// The number of seeds in a test run. `make simulate` runs more.
 const SEEDS: u64 = 250;
 
-/// Seeds that broke an invariant once, and how.
+/// Seeds that once violated an invariant, each with a description of the bug.
 const KEPT: &[(u64, &str)] = &[
     (
         3647,
@@ -78,6 +78,7 @@ const KEPT: &[(u64, &str)] = &[
     ),
 ];
 
+/// Runs `seed` and returns the explanation of its violation, if any.
 fn check(seed: u64) -> Option<String> {
     let plan = Plan::of(seed);
     let violation = run(&plan, false).violation?;
@@ -85,34 +86,34 @@ fn check(seed: u64) -> Option<String> {
 }
 
 #[test]
-fn no_invariant_is_broken_whatever_befalls_a_fleet() {
+fn invariants_hold_under_random_faults() {
     let threads = thread::available_parallelism().unwrap().get();
-    let found = search(SEEDS, threads, Plan::of, |_| {});
-    if let Some(explanation) = found.explanation() {
+    let summary = search(SEEDS, threads, Plan::of, |_| {});
+    if let Some(explanation) = summary.explanation() {
         panic!("{explanation}");
     }
-    assert_eq!(found.passed, SEEDS);
+    assert_eq!(summary.passed, SEEDS);
 }
 
 #[test]
-fn seeds_that_broke_an_invariant_once_do_so_no_more() {
-    for (seed, story) in KEPT {
+fn regression_seeds_pass() {
+    for (seed, description) in KEPT {
         if let Some(explanation) = check(*seed) {
-            panic!("regression ({story}):\n{explanation}");
+            panic!("regression ({description}):\n{explanation}");
         }
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_simulation() {
-    // The last has the real store.
+fn simulation_is_deterministic() {
+    // Seed 63 uses the real store.
     for seed in [1, 17, 42, 63] {
         let plan = Plan::of(seed);
         let (first, second) = (run(&plan, true), run(&plan, true));
         assert_eq!(first, second, "seed {seed}");
         assert!(first.events > 500 && !first.trace.is_empty(), "seed {seed}");
-        let quiet = run(&plan, false);
-        assert_eq!(quiet.digest, first.digest, "tracing changed the simulation");
+        let untraced = run(&plan, false);
+        assert_eq!(untraced.digest, first.digest, "tracing changed the simulation");
     }
 }
 
@@ -120,9 +121,9 @@ fn the_same_seed_gives_the_same_simulation() {
 ///
 /// A seed stops reproducing its fault when the simulation changes; this plan does not.
 #[test]
-fn nodes_that_join_a_minority_do_not_let_it_commit() {
+fn joining_nodes_do_not_give_a_minority_a_quorum() {
     let (majority, joining) = (0b00110, 0b11000);
-    let cut = |from, to| Action::Cut {
+    let partition = |from, to| Action::Cut {
         from,
         to,
         is_both_ways: true,
@@ -137,9 +138,9 @@ fn nodes_that_join_a_minority_do_not_let_it_commit() {
         newcomer: None,
         last: Last::Usual,
         actions: vec![
-            (0, cut(joining, !joining)),
+            (0, partition(joining, !joining)),
             (25_000, Action::Mend),
-            (25_000, cut(majority, !majority)),
+            (25_000, partition(majority, !majority)),
             (45_000, write(1)),
             (46_000, write(0)),
         ],

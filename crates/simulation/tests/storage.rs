@@ -1,4 +1,4 @@
-//! The contract of storage, which the simulation's own has to keep as the real store does.
+//! Contract tests that run against both the simulated storage and the real store.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
@@ -13,13 +13,13 @@ use hafleet_simulation::rng::Rng;
 const KIND: DocumentKind = DocumentKind::Spec;
 
 fn both() -> [Arc<dyn Storage>; 2] {
-    let blocks: Arc<Blocks> = Arc::default();
-    [Arc::new(MemoryStorage::default()), on(&blocks)]
+    let device: Arc<Blocks> = Arc::default();
+    [Arc::new(MemoryStorage::default()), on(&device)]
 }
 
-fn on(blocks: &Arc<Blocks>) -> Arc<Store> {
-    let blocks = Arc::clone(blocks);
-    Store::open_on("blocks", move || Opened(Arc::clone(&blocks))).unwrap()
+fn on(device: &Arc<Blocks>) -> Arc<Store> {
+    let device = Arc::clone(device);
+    Store::open_on("blocks", move || Opened(Arc::clone(&device))).unwrap()
 }
 
 fn node(name: &str) -> NodeId {
@@ -44,7 +44,7 @@ fn document(term: u64, sequence: u64, body: &str) -> Document {
 }
 
 #[test]
-fn terms_and_generations_only_grow() {
+fn terms_and_generations_are_monotonic() {
     for storage in both() {
         assert_eq!(storage.raise_term(Term(7)).unwrap(), Term(7));
         assert_eq!(storage.raise_term(Term(3)).unwrap(), Term(7));
@@ -61,14 +61,14 @@ fn terms_and_generations_only_grow() {
 }
 
 #[test]
-fn a_change_moves_revisions_between_history_and_conflicts() {
+fn change_moves_revisions_between_history_and_conflicts() {
     for storage in both() {
-        let (one, two, other) = (
+        let (first, second, fork) = (
             document(1, 1, "one"),
             document(1, 2, "two"),
             document(2, 2, "other"),
         );
-        for document in [&one, &two] {
+        for document in [&first, &second] {
             let change = Change {
                 put: Some(document.clone()),
                 ..Change::default()
@@ -76,49 +76,50 @@ fn a_change_moves_revisions_between_history_and_conflicts() {
             storage.change(KIND, &change).unwrap();
         }
         let change = Change {
-            put: Some(other.clone()),
-            lost: vec![(two.stamp(), ConflictReason::Fork)],
+            put: Some(fork.clone()),
+            lost: vec![(second.stamp(), ConflictReason::Fork)],
             now_ms: 9,
             ..Change::default()
         };
         storage.change(KIND, &change).unwrap();
         let history = storage.history(KIND).unwrap();
-        let stamps: Vec<_> = history.iter().map(|record| record.stamp).collect();
-        assert_eq!(stamps, [one.stamp(), other.stamp()]);
+        let revision_ids: Vec<_> = history.iter().map(|record| record.stamp).collect();
+        assert_eq!(revision_ids, [first.stamp(), fork.stamp()]);
         let conflicts = storage.conflicts(KIND).unwrap();
         assert_eq!(conflicts.len(), 1);
-        assert_eq!(conflicts[0].header, *two.header());
+        assert_eq!(conflicts[0].header, *second.header());
         assert_eq!(
             (conflicts[0].reason, conflicts[0].found_at_ms),
             (ConflictReason::Fork, 9)
         );
-        let body = storage.body(KIND, two.stamp()).unwrap();
+        let body = storage.body(KIND, second.stamp()).unwrap();
         assert_eq!(body.as_deref(), Some("two"));
 
-        // Between two others it is no conflict any more, and one that was never held is known by its stamp.
-        let unseen = document(1, 3, "unseen");
+        // A conflict that turns out to be an ancestor returns to the history. An ancestor that was never stored is
+        // recorded by its ID only.
+        let unknown = document(1, 3, "unseen");
         let change = Change {
-            between: vec![two.stamp(), unseen.stamp()],
+            between: vec![second.stamp(), unknown.stamp()],
             ..Change::default()
         };
         storage.change(KIND, &change).unwrap();
         assert!(storage.conflicts(KIND).unwrap().is_empty());
         let history = storage.history(KIND).unwrap();
-        let held: Vec<_> = history
+        let has_header: Vec<_> = history
             .iter()
             .map(|record| record.header.is_some())
             .collect();
-        assert_eq!(held, [true, true, false, true]);
-        // What is in the history with all of it stays so: a change that failed may have come down.
-        let again = Change {
-            between: vec![one.stamp()],
+        assert_eq!(has_header, [true, true, false, true]);
+        // A revision that is already in the history keeps its header, because a failed change may have been persisted.
+        let repeated = Change {
+            between: vec![first.stamp()],
             ..Change::default()
         };
-        storage.change(KIND, &again).unwrap();
+        storage.change(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
         let change = Change {
-            lost: vec![(unseen.stamp(), ConflictReason::Fork)],
-            trimmed: vec![one.stamp()],
+            lost: vec![(unknown.stamp(), ConflictReason::Fork)],
+            trimmed: vec![first.stamp()],
             conflict: Some((document(1, 9, "x"), ConflictReason::Divergent)),
             conflict_limit: Some(0),
             ..Change::default()
@@ -126,12 +127,12 @@ fn a_change_moves_revisions_between_history_and_conflicts() {
         storage.change(KIND, &change).unwrap();
         assert!(storage.conflicts(KIND).unwrap().is_empty(), "the limit is 0");
         assert_eq!(storage.history(KIND).unwrap().len(), 2);
-        assert_eq!(storage.body(KIND, one.stamp()).unwrap(), None);
+        assert_eq!(storage.body(KIND, first.stamp()).unwrap(), None);
     }
 }
 
 #[test]
-fn one_leader_of_a_term_is_promised_it() {
+fn term_is_promised_to_only_one_leader() {
     let leader = |name: &str| NodeId::new(name).unwrap();
     for storage in both() {
         let promise = |term, name: &str| storage.promise(Term(term), &leader(name)).unwrap();
@@ -149,78 +150,78 @@ fn one_leader_of_a_term_is_promised_it() {
 }
 
 #[test]
-fn members_are_remembered_and_forgotten() {
+fn members_are_stored_and_removed() {
     for storage in both() {
         let report = blank_report(node("a"), 3, "192.0.2.1:7400".parse().unwrap());
         let member = KnownMember {
             report,
             last_seen_ms: 5,
         };
-        let seen = std::slice::from_ref(&member);
-        storage.remember_members(seen, &[]).unwrap();
-        assert_eq!(storage.members().unwrap(), seen);
+        let members = std::slice::from_ref(&member);
+        storage.remember_members(members, &[]).unwrap();
+        assert_eq!(storage.members().unwrap(), members);
         storage.remember_members(&[], &["a".to_owned()]).unwrap();
         assert!(storage.members().unwrap().is_empty());
     }
 }
 
 #[test]
-fn the_write_in_which_the_power_fails_has_happened_or_not() {
-    for is_last_kept in [true, false] {
+fn interrupted_write_is_kept_or_lost() {
+    for keeps_interrupted_write in [true, false] {
         let memory = MemoryStorage::default();
         memory.raise_term(Term(1)).unwrap();
         memory.set_trouble(Trouble {
             power_fails_in: Some(1),
-            is_last_kept,
+            is_last_kept: keeps_interrupted_write,
             is_full: false,
         });
         assert!(memory.raise_term(Term(2)).is_err() && memory.is_dead());
         assert!(memory.highest_term().is_err(), "reads fail without power");
         memory.revive();
-        let expected = if is_last_kept { Term(2) } else { Term(1) };
+        let expected = if keeps_interrupted_write { Term(2) } else { Term(1) };
         assert_eq!(memory.highest_term().unwrap(), expected);
     }
 }
 
 #[test]
-fn the_real_store_survives_a_loss_of_power_at_each_of_its_syncs() {
+fn real_store_survives_power_failure_at_any_sync() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
-        let blocks: Arc<Blocks> = Arc::default();
-        let store = on(&blocks);
+        let device: Arc<Blocks> = Arc::default();
+        let store = on(&device);
         store.begin_generation(&node("a"), 1).unwrap();
         let mut durable = Term(0);
-        blocks.set_trouble(Trouble {
+        device.set_trouble(Trouble {
             power_fails_in: Some(rng.between(1, 12)),
             is_last_kept: rng.happens(50),
             is_full: false,
         });
-        let tried = (1..).map(Term).find(|term| {
+        let interrupted = (1..).map(Term).find(|term| {
             let raised = Storage::raise_term(&*store, *term);
             durable = *raised.as_ref().unwrap_or(&durable);
             raised.is_err()
         });
         drop(store);
-        blocks.revive(&mut rng);
-        let found = on(&blocks).highest_term().unwrap();
+        device.revive(&mut rng);
+        let recovered = on(&device).highest_term().unwrap();
         assert!(
-            found == durable || Some(found) == tried,
-            "seed {seed}: recovered term {found}, but {durable} was durable"
+            recovered == durable || Some(recovered) == interrupted,
+            "seed {seed}: recovered term {recovered}, but {durable} was durable"
         );
     }
 }
 
-/// Writes the successor of the newest.
+/// Appends a revision after the newest one.
 fn append(documents: &Documents, body: &str) -> Result<Stamp, StoreError> {
-    let written = documents.append(KIND, |newest| {
+    let appended = documents.append(KIND, |newest| {
         let sequence = newest.map_or(0, |newest| newest.revision.sequence) + 1;
         Ok::<_, StoreError>(document(1, sequence, body))
     });
-    written.map(|document| document.stamp())
+    appended.map(|document| document.stamp())
 }
 
 #[test]
-fn what_a_failed_write_has_left_on_the_disk_is_not_written_over() {
+fn failed_but_persisted_write_is_not_overwritten() {
     let disk = Arc::new(MemoryStorage::default());
     let clock = Clock::of_machine();
     let documents = Documents::load(Arc::clone(&disk) as _, clock, 10, Arc::default()).unwrap();
