@@ -116,14 +116,14 @@ impl Trials {
             return Ok(());
         };
         if let Some(line) = before.lines().find(|line| !has(after, line)) {
-            let what = format!("trial {trial} is promoted over a spec with {line:?}");
+            let what = format!("rollout {trial} was promoted over a spec with the line {line:?}, which it lacks");
             return Err(("I17", what));
         }
         let known = self.known.get(&trial);
         let hasty = known.filter(|known| known.is_led && now < known.wave.1 + SETTLE);
         match hasty {
             Some(known) => {
-                let what = format!("trial {trial} is promoted in wave {}", known.wave.0);
+                let what = format!("rollout {trial} was promoted before wave {} was observed", known.wave.0);
                 Err(("I17", what))
             }
             None => Ok(()),
@@ -158,27 +158,27 @@ impl Trials {
         let (id, trial) = (&run.id, tried.trial);
         let nodes = self.known.get(&trial).map(|known| &known.nodes);
         if !nodes.is_some_and(|nodes| nodes.contains(id)) {
-            return Err(("I15", format!("{id} runs trial {trial} of {nodes:?}")));
+            return Err(("I15", format!("{id} runs rollout {trial}, whose canaries are {nodes:?}")));
         }
         let both = newest(run).zip(self.settled);
         let has_all = both.is_some_and(|(has, settled)| has.0 >= settled.0 && has.1 >= settled.1);
         let is_overdue = |ended: &Millis| now > self.calm_from.max(*ended) + PROPAGATION_LIMIT;
         let ended = self.over.get(&trial);
         if ended.is_some_and(|ended| has_all || is_overdue(ended)) {
-            return Err(("I16", format!("{id} runs trial {trial}, which is over")));
+            return Err(("I16", format!("{id} runs rollout {trial}, which has ended")));
         }
         let ends = rollout.provenance.until_ms;
         if ends.is_some_and(|ends| i64::try_from(now).unwrap_or(i64::MAX) >= ends) {
-            return Err(("I16", format!("{id} runs trial {trial} after its end")));
+            return Err(("I16", format!("{id} runs rollout {trial} after its deadline")));
         }
         let Some(text) = tried.text else {
-            let what = format!("{id} runs trial {trial} beside another spec");
+            let what = format!("{id} runs rollout {trial}, which is based on a different spec");
             return Err(("I16", what));
         };
         let edits = tried.spec.body().lines();
         let mut edits = edits.filter(|line| line.starts_with("edit "));
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
-            Some(edit) => Err(("I19", format!("{id} runs trial {trial} without {edit}"))),
+            Some(edit) => Err(("I19", format!("{id} runs rollout {trial} without {edit}"))),
             None => Ok(()),
         }
     }
@@ -196,7 +196,7 @@ impl Trials {
             let is_beside = spec.is_some_and(|spec| rollout.change_of(spec).is_some());
             let waits = rollout.plan.is_none() && is_beside && rollout.provenance.holds(then);
             if !waits {
-                let what = format!("trial {} neither ends nor waits", number(rollout));
+                let what = format!("rollout {} has not ended and is not waiting for an operator", number(rollout));
                 return Err(("I18", format!("{}: {what}", run.id)));
             }
         }

@@ -111,12 +111,12 @@ impl Witness {
         };
         let before = self.terms.insert(node, term).unwrap_or_default();
         if term < before {
-            return Err(("I1", format!("n{node} falls from term {before} to {term}")));
+            return Err(("I1", format!("the term of n{node} decreased from {before} to {term}")));
         }
         if !self.far.contains(&node) {
             if is_far_above(term, self.highest) {
                 let what = format!(
-                    "n{node} believes term {term}, and {} is the highest",
+                    "n{node} accepted term {term}, but the fleet's highest term is {}",
                     self.highest
                 );
                 return Err(("I12", what));
@@ -127,7 +127,7 @@ impl Witness {
             return Ok(());
         };
         if claim > term {
-            let what = format!("n{node} claims term {claim}, and term {term} is durable");
+            let what = format!("n{node} claims term {claim}, but only term {term} is durable");
             return Err(("I1", what));
         }
         let before = self.claims.insert(node, claim).unwrap_or_default();
@@ -145,7 +145,7 @@ impl Witness {
         match hearing * 2 > nodes {
             true => Err((
                 "I20",
-                format!("n{node} takes over, and {hearing} of {nodes} nodes hear a leader"),
+                format!("n{node} took over although {hearing} of {nodes} nodes can reach a leader"),
             )),
             false => Ok(()),
         }
@@ -161,12 +161,12 @@ impl Witness {
         };
         let holds = holds(&run.documents, kind);
         if holds.contains(&outcast::stamp()) {
-            let what = format!("n{node} has taken {kind} from a node that was thrown out");
+            let what = format!("n{node} accepted {kind} from a revoked node");
             return Err(("I11", what));
         }
         let before = self.held.entry((node, kind)).or_default();
         if let Some(gone) = before.difference(&holds).next() {
-            let what = format!("n{node} held {kind} {gone}, in neither history nor conflicts now");
+            let what = format!("n{node} lost {kind} {gone}: it is in neither the history nor the conflicts");
             return Err(("I4", what));
         }
         *before = holds;
@@ -188,7 +188,7 @@ impl Witness {
             (Some(gone), Some(stranger)) if node != *joined => Err((
                 "I14",
                 format!(
-                    "n{node} gives up {gone}, which was committed, for {stranger} of another fleet"
+                    "n{node} replaced committed revision {gone} with {stranger} from another fleet"
                 ),
             )),
             _ => Ok(()),
@@ -217,7 +217,8 @@ impl Witness {
             let missing = before.find(|one| !ancestry.contains(&one.stamp));
             if let Some(missing) = missing {
                 let what = format!(
-                    "n{node} commits {kind} {stamp}, which does not come after {}, committed before it began",
+                    "n{node} committed {kind} {stamp}, which does not descend from {}, committed \
+                     before the write started",
                     missing.stamp
                 );
                 return Err(("I4", what));
@@ -241,18 +242,18 @@ impl Witness {
         };
         let leaders: Vec<_> = runs.iter().filter(|run| run.is_leader()).collect();
         if leaders.len() != 1 {
-            return Err(("I2", format!("{} nodes lead at the end", leaders.len())));
+            return Err(("I2", format!("{} leaders at the end", leaders.len())));
         }
         for run in runs {
             if run.leader() != first.leader() {
-                let what = format!("{} takes another node for the leader", run.id);
+                let what = format!("{} disagrees about the leader", run.id);
                 return Err(("I2", what));
             }
             for other in runs {
                 let seen = run.view.member(&other.id);
                 let generation = seen.map(|member| member.report.generation);
                 if generation != Some(other.generation) {
-                    let what = format!("{} sees run {generation:?} of {}", run.id, other.id);
+                    let what = format!("{} sees generation {generation:?} of {}", run.id, other.id);
                     return Err(("I5", what));
                 }
             }
@@ -264,7 +265,7 @@ impl Witness {
             if let Some(run) = runs.iter().find(|run| head(run) != wanted) {
                 let found = head(run);
                 let what = format!(
-                    "{} has {kind} {found:?}, {} has {wanted:?}",
+                    "{} has {kind} {found:?}, but {} has {wanted:?}",
                     run.id, first.id
                 );
                 return Err(("I3", what));
@@ -279,14 +280,14 @@ impl Witness {
         if let Some(leader) = leaders.find(|run| !run.view.has_majority()) {
             let known = leader.view.known_count();
             let what = format!(
-                "{} leads, and counts {known} nodes, too few of them live",
+                "leader {} has no quorum: too few of its {known} members are live",
                 leader.id
             );
             return Err(("I13", what));
         }
         let new = runs.iter().find(|run| run.is_new());
         new.map_or(Ok(()), |run| {
-            Err(("I13", format!("{} was never counted in a majority", run.id)))
+            Err(("I13", format!("{} was never admitted to the quorum", run.id)))
         })
     }
 
@@ -299,14 +300,14 @@ impl Witness {
                 let stamp = one.stamp;
                 if !holds.contains(&stamp) {
                     let what = format!(
-                        "{kind} {stamp} was acknowledged, and {} has lost it",
+                        "{kind} {stamp} was acknowledged, but {} has lost it",
                         run.id
                     );
                     return Err(("I4", what));
                 }
                 if one.is_committed && !self.has_force && !line.contains(&stamp) {
                     let what = format!(
-                        "{kind} {stamp} was committed, and {} has it as a conflict",
+                        "{kind} {stamp} was committed, but {} has it as a conflict",
                         run.id
                     );
                     return Err(("I4", what));

@@ -65,7 +65,7 @@ impl Run {
                 let (kind, stamp) = (document.kind(), document.stamp());
                 let ancestry = self.setting.keeping.ancestry(&ancestry);
                 repair::take_in(&self.documents, *document, ancestry)?;
-                self.note(|| format!("has fetched {kind} {stamp}"));
+                self.note(|| format!("fetched {kind} {stamp}"));
                 self.effects.push(Effect::Changed);
                 self.effects.push(Effect::Look);
                 Ok(())

@@ -459,7 +459,7 @@ impl Run {
                     origin,
                 };
                 let stored = answer::store(&self.documents, leader, document, &ancestry);
-                self.note(|| format!("was handed {kind} {stamp} by n{from}: {stored:?}"));
+                self.note(|| format!("received {kind} {stamp} from n{from}: {stored:?}"));
                 self.effects.push(Effect::Changed);
                 self.effects.push(Effect::Look);
                 stored
@@ -485,7 +485,7 @@ impl Run {
 }
 
 fn nonsense() -> AskError {
-    AskError::Nonsense("another answer was waited for".to_owned())
+    AskError::Nonsense("unexpected response type".to_owned())
 }
 
 /// How long an answer may take.
@@ -512,7 +512,7 @@ impl Run {
         let left = self.inquiry.left(&view, self.setting.clock.now());
         if left.is_some_and(|left| left.is_zero()) {
             self.documents.revocation_check().finish();
-            self.note(|| "takes documents from now on".to_owned());
+            self.note(|| "finished the revocation check and accepts documents".to_owned());
         }
     }
 

@@ -67,7 +67,7 @@ impl Run {
     fn end_succession(&mut self, outcome: Outcome) {
         self.succession = None;
         if let Outcome::Elected(term) = outcome {
-            self.note(|| format!("is elected to term {term}"));
+            self.note(|| format!("is elected in term {term}"));
             self.elected = Some(term);
             self.effects.push(Effect::Look);
         }

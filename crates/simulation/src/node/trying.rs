@@ -109,7 +109,7 @@ impl Run {
             return;
         };
         if !self.is_leader() || self.read.next.is_some() {
-            self.note(|| format!("does not take write {id}"));
+            self.note(|| format!("rejects write {id}"));
             return;
         }
         let mut overrides = Overrides::clone(&stored);

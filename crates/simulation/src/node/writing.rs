@@ -52,7 +52,7 @@ impl Run {
             return;
         };
         if self.writes[index].is_some() {
-            self.note(|| format!("write {id} has to wait for another, and is given up"));
+            self.note(|| format!("drops write {id}: another write is in progress"));
             self.write_next(id, false);
             return;
         }

@@ -24,7 +24,7 @@ impl World<'_> {
             .open()
             .and_then(|storage| write_alone(storage, clock, Origin::drawn(1, lot)));
         let written = written
-            .map_err(|error| self.broken(("store", format!("n{last} was tried alone: {error}"))))?;
+            .map_err(|error| self.broken(("store", format!("cannot prepare the foreign documents of n{last}: {error}"))))?;
         self.witness.has_strangers(last, written);
         Ok(())
     }
@@ -45,7 +45,7 @@ fn write_alone(
                 let document = document(kind, sequence, parent, origin);
                 document.ok_or_else(|| StoreError::Damaged {
                     path: "memory".into(),
-                    reason: "a digest is wrong".to_owned(),
+                    reason: "digest mismatch".to_owned(),
                 })
             });
             written.insert(appended?.stamp());

@@ -69,7 +69,7 @@ impl World<'_> {
                 Ok(())
             }
             Err(error) => {
-                let what = format!("n{node} cannot start after a loss of power: {error}");
+                let what = format!("n{node} cannot start after a power failure: {error}");
                 Err(self.broken(("store", what)))
             }
         }
@@ -206,7 +206,7 @@ impl World<'_> {
 
     /// Nothing goes wrong from now on.
     pub(super) fn calm(&mut self) {
-        self.tell(|| "-- nothing goes wrong from now on".to_owned());
+        self.tell(|| "-- all faults end".to_owned());
         self.network.act(&Action::Mend);
         self.network.act(&Action::OpenPorts);
         self.network.act(&Action::Weather(Weather::FAIR));

@@ -108,10 +108,10 @@ impl World<'_> {
     /// A node hears of a later run of itself. It ends, and its next run is above that one.
     pub(super) fn hear_of_later_run(&mut self, node: usize, found: u64) -> Step {
         if !self.clones.contains(&(node, found)) {
-            let what = format!("n{node} hears of a later run {found} of itself");
+            let what = format!("n{node} sees a newer generation {found} of itself");
             return Err(self.broken(("I5", what)));
         }
-        self.tell(|| format!("n{node} hears of its clone, and starts again"));
+        self.tell(|| format!("n{node} detects its clone and restarts"));
         self.machines[node].run = None;
         // A disk that refuses has the next run hear of it again.
         let _ = self.machines[node]

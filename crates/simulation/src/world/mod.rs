@@ -233,7 +233,7 @@ impl<'p> World<'p> {
             .collect();
         if runs.len() != self.plan.nodes {
             let up = runs.len();
-            return Err(self.broken(("I2", format!("{up} nodes are up at the end"))));
+            return Err(self.broken(("I2", format!("only {up} nodes are running at the end"))));
         }
         self.witness
             .ended(&runs)
@@ -354,7 +354,7 @@ impl<'p> World<'p> {
         let effects = std::mem::take(&mut run.effects);
         self.machines[node].knows_outcast |= run.knows_outcast;
         if self.machines[node].is_dead() {
-            self.tell(|| format!("n{node} loses power while it writes"));
+            self.tell(|| format!("n{node} loses power during a write"));
             self.lose_power(node);
             return Ok(());
         }
@@ -427,7 +427,7 @@ impl<'p> World<'p> {
                         run.on_written(id, written.committed);
                     }
                     Err(error) => {
-                        self.tell(|| format!("write {id} is refused: {error}"));
+                        self.tell(|| format!("write {id} is rejected: {error}"));
                         run.write_next(id, false);
                     }
                 },

@@ -141,7 +141,7 @@ impl World<'_> {
                 }
                 _ => LinkState::Unreachable {
                     since: instant(now),
-                    reason: "no answer".to_owned(),
+                    reason: "no response".to_owned(),
                     refused_by: None,
                 },
             };
